@@ -8,14 +8,14 @@ import threading
 import pytest
 
 from tests.support.agents import Start, leader_known
-from tests.support.check_answers import REFUSED, TAKEN
+from tests.support.check_answers import ACCEPTED_RESPONSES, REJECTED_RESPONSES
 from tests.support.processes import OURS
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
 
-ANSWERS = [*TAKEN.items(), *REFUSED.items()]
+ANSWERS = [*ACCEPTED_RESPONSES.items(), *REJECTED_RESPONSES.items()]
 
 
 class Answers(socketserver.StreamRequestHandler):
@@ -52,7 +52,7 @@ def test_check_status_matches_consul_for_unusual_responses(start: Start, real_11
         if theirs[0] == "passing":
             assert ours == theirs, f"{case}: passes"
         else:
-            assert ours[0] == ("passing" if case in TAKEN else "critical"), f"{case}: Consul refuses it"
+            assert ours[0] == ("passing" if case in ACCEPTED_RESPONSES else "critical"), f"{case}: Consul refuses it"
 
 
 def test_client_runs_external_checks_for_consul_server(start: Start, real: tuple[str, ...]) -> None:
@@ -72,5 +72,5 @@ def test_client_runs_external_checks_for_consul_server(start: Start, real: tuple
         "one check passes, the other has taken its service away",
     )
     expecting = {**node, "Check": {"Name": "c", "Definition": {**up, "Expect": {"Status": [200]}}}}
-    said = client.send("/v1/catalog/register", expecting)
-    assert "Expect is not supported by server real" in str(said), ("Expect is refused", said)
+    response = client.send("/v1/catalog/register", expecting)
+    assert "Expect is not supported by server real" in str(response), ("Expect is refused", response)

@@ -31,12 +31,12 @@ REGION = "eu-west-1"
 TAG = {"region": REGION, "tag_key": "role", "tag_value": "consul server"}
 
 
-def found(**settings: str) -> list[str]:
+def discover_addresses(**settings: str) -> list[str]:
     """What the provider finds."""
     return sorted(asyncio.run(aws_addresses(RealProcess(), os.environ, {**TAG, **settings})))
 
 
-def instances(ec2: Any, subnet: str, net: str) -> None:
+def check_ec2_instances(ec2: Any, subnet: str, net: str) -> None:
     """Only those that run and have the tag count."""
 
     def run(number: int, role: str) -> Any:
@@ -47,14 +47,14 @@ def instances(ec2: Any, subnet: str, net: str) -> None:
             NetworkInterfaces=[{**interface, "AssociatePublicIpAddress": True}],
         )["Instances"][0]  # fmt: skip
 
-    wanted, stopped, _ = run(11, "consul server"), run(12, "consul server"), run(13, "web")
+    running_server, stopped, _ = run(11, "consul server"), run(12, "consul server"), run(13, "web")
     ec2.stop_instances(InstanceIds=[stopped["InstanceId"]])
-    assert found() == [f"{net}.11"], "the running instance with the tag is found"
-    assert found(addr_type="public_v4") == [wanted["PublicIpAddress"]], "so is its public address"
-    assert found(region="us-east-2") == [], "another region has none"
+    assert discover_addresses() == [f"{net}.11"], "the running instance with the tag is found"
+    assert discover_addresses(addr_type="public_v4") == [running_server["PublicIpAddress"]], "so is its public address"
+    assert discover_addresses(region="us-east-2") == [], "another region has none"
 
 
-def tasks(ecs: Any, subnet: str, group: str) -> None:
+def check_ecs_tasks(ecs: Any, subnet: str, group: str) -> None:
     """Tasks of Fargate, each with an interface of its own."""
     ecs.create_cluster(clusterName="c")
     containers = [{"name": "agent", "image": "pyconsul", "memory": 256}]
@@ -67,9 +67,9 @@ def tasks(ecs: Any, subnet: str, group: str) -> None:
         )["tasks"][0]
         for role in ("consul server", "web")
     ]  # fmt: skip
-    details = {each["name"]: each["value"] for each in started[0]["attachments"][0]["details"]}
-    assert found(service="ecs") == [details["privateIPv4Address"]], "the task with the tag is found"
-    assert found(service="ecs", ecs_cluster="c", ecs_family="other") == [], "another family has none"
+    details = {detail["name"]: detail["value"] for detail in started[0]["attachments"][0]["details"]}
+    assert discover_addresses(service="ecs") == [details["privateIPv4Address"]], "the task with the tag is found"
+    assert discover_addresses(service="ecs", ecs_cluster="c", ecs_family="other") == [], "another family has none"
 
 
 def join(start: Callable[..., Agent], net: str) -> None:
@@ -96,6 +96,6 @@ def test_cloud_auto_join_finds_instances_and_tasks(start, net, monkeypatch):
         ec2.modify_vpc_attribute(VpcId=vpc, EnableDnsHostnames={"Value": True})
         subnet = ec2.create_subnet(VpcId=vpc, CidrBlock=f"{net}.0/24")["Subnet"]["SubnetId"]
         group = ec2.create_security_group(GroupName="g", Description="g", VpcId=vpc)["GroupId"]
-        instances(ec2, subnet, net)
-        tasks(ecs, subnet, group)
+        check_ec2_instances(ec2, subnet, net)
+        check_ecs_tasks(ecs, subnet, group)
         join(start, net)

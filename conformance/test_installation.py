@@ -75,58 +75,58 @@ def fetch(command: Sequence[str | Path], cwd: Path) -> None:
     assert done.returncode == 0, (done.stdout + done.stderr)[-6000:]
 
 
-def must(command: Sequence[str | Path], cwd: Path) -> None:
+def run_checked(command: Sequence[str | Path], cwd: Path) -> None:
     done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, timeout=LIMIT_S)
     assert done.returncode == 0, (done.stdout + done.stderr)[-6000:]
 
 
-def examples(page: Path) -> list[str]:
+def read_examples(page: Path) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```$", page.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
-def installed(folder: Path, interpreter: str, *wanted: str) -> Path:
+def create_venv(folder: Path, interpreter: str, *pip_args: str) -> Path:
     """The interpreter of a fresh environment."""
-    must([interpreter, "-m", "venv", folder], folder.parent)
+    run_checked([interpreter, "-m", "venv", folder], folder.parent)
     python = folder / "bin" / "python"
-    fetch([python, *PIP, "install", "--no-compile", *wanted], folder)
+    fetch([python, *PIP, "install", "--no-compile", *pip_args], folder)
     return python
 
 
-def contents(wheel: Path) -> dict[str, int]:
+def wheel_checksums(wheel: Path) -> dict[str, int]:
     with zipfile.ZipFile(wheel) as archive:
         return {file.filename: file.CRC for file in archive.infolist()}
 
 
-def built(folder: Path, clone: Path) -> Path:
+def build_wheel(folder: Path, clone: Path) -> Path:
     """The wheel, made from the sdist. The git URL must give the same files."""
-    python = installed(folder / "builder", sys.executable, "build", "hatchling")
-    must([python, "-m", "build", "--no-isolation", "--outdir", folder / "dist", clone], folder)
+    python = create_venv(folder / "builder", sys.executable, "build", "hatchling")
+    run_checked([python, "-m", "build", "--no-isolation", "--outdir", folder / "dist", clone], folder)
     fetch([python, *PIP, "wheel", "--no-deps", "--wheel-dir", folder / "from-git", f"git+{clone.as_uri()}"], folder)
     (wheel,) = (folder / "dist").glob("*.whl")
-    assert contents(wheel) == contents(folder / "from-git" / wheel.name)
+    assert wheel_checksums(wheel) == wheel_checksums(folder / "from-git" / wheel.name)
     return wheel
 
 
 def oldest(clone: Path) -> list[str]:
-    declared = tomllib.loads((clone / "pyproject.toml").read_text())["project"]
-    extras = [line for extra in EXTRAS for line in declared["optional-dependencies"][extra]]
-    return [line.replace(">=", "==") for line in declared["dependencies"] + extras]
+    metadata = tomllib.loads((clone / "pyproject.toml").read_text())["project"]
+    extras = [line for extra in EXTRAS for line in metadata["optional-dependencies"][extra]]
+    return [line.replace(">=", "==") for line in metadata["dependencies"] + extras]
 
 
-def project(folder: Path, python: Path, clone: Path, applications: Sequence[str], *more: str) -> None:
+def project(folder: Path, python: Path, clone: Path, applications: Sequence[str], *extra_args: str) -> None:
     """Make a project, and run its tests."""
     (folder / "programs").mkdir(parents=True)
     for page in PROGRAMS:
-        for number, code in enumerate(examples(clone / "docs" / page), 1):
+        for number, code in enumerate(read_examples(clone / "docs" / page), 1):
             (folder / "programs" / f"{Path(page).stem}_{number}.py").write_text(code)
     (folder / "pytest.ini").write_text(SETTINGS)
     (folder / "test_programs.py").write_text(RUNNER)
-    (folder / "test_pytest_page.py").write_text("\n".join(examples(clone / "docs/guides/pytest.md")))
+    (folder / "test_pytest_page.py").write_text("\n".join(read_examples(clone / "docs/guides/pytest.md")))
     for name in applications:
         shutil.copytree(clone / "examples" / name, folder / name)
-    must([python.with_name("consul"), "version"], folder)
-    tests = ["test_programs.py", "test_pytest_page.py", *applications, *more]
-    must([python, "-m", "pytest", "--tb=short", *tests], folder)
+    run_checked([python.with_name("consul"), "version"], folder)
+    tests = ["test_programs.py", "test_pytest_page.py", *applications, *extra_args]
+    run_checked([python, "-m", "pytest", "--tb=short", *tests], folder)
 
 
 def conda_python(folder: Path) -> str:
@@ -148,7 +148,7 @@ def conda_python(folder: Path) -> str:
     return str(folder / "bin" / "python")
 
 
-def serves(command: Sequence[str | Path], ready: str, log: Path) -> None:
+def assert_starts(command: Sequence[str | Path], ready: str, log: Path) -> None:
     """Start a program, and end it when it says that it is ready."""
     with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
         try:
@@ -159,21 +159,21 @@ def serves(command: Sequence[str | Path], ready: str, log: Path) -> None:
 
 @pytest.fixture
 def clone(tmp_path):
-    must(["git", "clone", "-q", ROOT, tmp_path / "clone"], tmp_path)
+    run_checked(["git", "clone", "-q", ROOT, tmp_path / "clone"], tmp_path)
     return tmp_path / "clone"
 
 
 def test_wheel_works_with_either_client_and_without_dependencies(clone, tmp_path):
-    wheel = built(tmp_path, clone)
+    wheel = build_wheel(tmp_path, clone)
     frameworks = [word for name in WEB for word in (clone / "examples" / name / "requirements.txt").read_text().split()]
     for interpreter, client, packages, applications in (
         (sys.executable, "python-consul", [], []),
         (newest() or sys.executable, "py-consul", frameworks, WEB),
     ):
-        python = installed(tmp_path / f"env-{client}", interpreter, f"{wheel}[pytest]", client, *packages)
+        python = create_venv(tmp_path / f"env-{client}", interpreter, f"{wheel}[pytest]", client, *packages)
         project(tmp_path / client, python, clone, ["discovery", "py_consul", *applications])
-    alone = installed(tmp_path / "env-alone", sys.executable, "--no-deps", str(wheel))
-    must([python, "-c", WITH_AN_AGENT, alone, clone / "tests" / "support" / "client_alone.py"], tmp_path)
+    bare_python = create_venv(tmp_path / "env-alone", sys.executable, "--no-deps", str(wheel))
+    run_checked([python, "-c", WITH_AN_AGENT, bare_python, clone / "tests" / "support" / "client_alone.py"], tmp_path)
 
 
 @pytest.mark.parametrize("variant", ["newest", *(in_full(name, id=name) for name in ("floors", "not-linux"))])
@@ -182,8 +182,8 @@ def test_package_with_all_extras_runs_agent_cluster_and_examples(variant, clone,
     the calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.
     """
     interpreter = conda_python(tmp_path / "conda") if variant == "newest" else sys.executable
-    more = {"floors": oldest(clone), "newest": ["--only-binary", ":all:"]}.get(variant, [])
-    python = installed(tmp_path / "env", interpreter, f"{clone}[{','.join(EXTRAS)}]", "python-consul", *more)
+    extra_args = {"floors": oldest(clone), "newest": ["--only-binary", ":all:"]}.get(variant, [])
+    python = create_venv(tmp_path / "env", interpreter, f"{clone}[{','.join(EXTRAS)}]", "python-consul", *extra_args)
     (tmp_path / "project" / "extras").mkdir(parents=True)
     shutil.copy(clone / EXTRAS_TESTS, tmp_path / "project" / "extras")
     (tmp_path / "project" / "extras" / "test_fixtures.py").write_text(FIXTURES_TEST)
@@ -191,8 +191,8 @@ def test_package_with_all_extras_runs_agent_cluster_and_examples(variant, clone,
         (packages,) = (tmp_path / "env" / "lib").glob("*/site-packages")
         shutil.copy(clone / "tests" / "support" / "not_linux" / "sitecustomize.py", packages / "not_linux.py")
         (packages / "not_linux.pth").write_text("import not_linux\n")  # the system may have a sitecustomize
-        must([python, "-c", "import os; assert not hasattr(os, 'O_PATH')"], tmp_path)
+        run_checked([python, "-c", "import os; assert not hasattr(os, 'O_PATH')"], tmp_path)
         dev = [python.with_name("consul"), "agent", "-dev", "-grpc-port=-1", "-grpc-tls-port=-1"]
-        serves(dev, "Synced node info", tmp_path / "dev.log")
-        serves([python, clone / "scripts" / "cluster", "--python", python], "ready: ", tmp_path / "cluster.log")
+        assert_starts(dev, "Synced node info", tmp_path / "dev.log")
+        assert_starts([python, clone / "scripts" / "cluster", "--python", python], "ready: ", tmp_path / "cluster.log")
     project(tmp_path / "project", python, clone, ["discovery", "py_consul"], "extras")

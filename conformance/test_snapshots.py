@@ -43,7 +43,7 @@ def restore(agent: Agent, archive: bytes) -> tuple[int, str]:
     return status, body.decode(errors="replace")
 
 
-def leads(agent: Agent) -> None:
+def wait_until_leader(agent: Agent) -> None:
     """Wait until a lone server leads and has registered itself, without which it makes no session."""
     wait_for(lambda: serf_health(agent, agent.name) == "passing", f"{agent.name} leads")
 
@@ -74,21 +74,21 @@ TAGS = "/v1/catalog/services"
 UNKNOWN_TO_1_8 = ("Proxy", "Connect", "Interval", "Timeout", "ExposedPort")
 
 
-def state_of(agent: Agent) -> dict[str, Any]:
+def read_state(agent: Agent) -> dict[str, Any]:
     """What an agent's servers hold, with their indexes; the agent's own node is not part of it."""
-    found = {}
+    state = {}
     for path in PATHS:
         answer = agent.request("GET", path)
         body = without(answer.body, *UNKNOWN_TO_1_8)
         if path == TAGS and isinstance(body, dict):
             body = {name: sorted(tags) for name, tags in body.items()}
-        found[path] = (answer.status, body)
-    return found
+        state[path] = (answer.status, body)
+    return state
 
 
-def differing(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
+def diff_states(state: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
     """The paths whose answers differ."""
-    return {path: (one[path], other[path]) for path in one if one[path] != other[path]}
+    return {path: (state[path], other[path]) for path in state if state[path] != other[path]}
 
 
 def without(value: Any, *names: str) -> Any:
@@ -106,71 +106,73 @@ def test_consul_and_pyconsul_restore_each_others_snapshots(start: Start, real: P
     ours = start(OURS, "ours", OUR_ADDRESS, "-bootstrap-expect=1", *SERVER)
     theirs = start(real, "real", REAL_ADDRESS, "-bootstrap-expect=1", *SERVER, QUICK_ELECTION)
     for agent in (ours, theirs):
-        leads(agent)
+        wait_until_leader(agent)
         fill(agent, agent.name)
-    before = {agent.name: state_of(agent) for agent in (ours, theirs)}
+    before = {agent.name: read_state(agent) for agent in (ours, theirs)}
     our_archive, their_archive = save(ours), save(theirs)
     for target, archive, source in ((theirs, our_archive, "ours"), (ours, their_archive, "real")):
         assert restore(target, archive) == (200, ""), f"{target.name} restores the archive of {source}"
-        different = differing(state_of(target), before[source])
+        different = diff_states(read_state(target), before[source])
         assert different == {}, f"{target.name} has the state of {source}"
         assert target.send("/v1/kv/later", b"1") is True, f"{target.name} writes afterwards"
-        assert _renewed(target) == 200, f"{target.name} takes its session over"
+        assert _renew_session(target) == 200, f"{target.name} takes its session over"
     assert restore(ours, our_archive) == (200, ""), "ours restores its own again"
-    assert state_of(ours) == before["ours"], "its state is as it was"
-    damaged(ours, theirs, our_archive, before["ours"])
+    assert read_state(ours) == before["ours"], "its state is as it was"
+    check_damaged_archives(ours, theirs, our_archive, before["ours"])
     for program, name in ((real, "real"), (OURS, "our")):
         command_line(program, name, ours)
     command_line(OURS, "our", theirs)
 
 
-def _renewed(agent: Agent) -> int:
+def _renew_session(agent: Agent) -> int:
     sessions = agent.peek("/v1/session/list") or [{"ID": "none"}]
     return agent.request("PUT", f"/v1/session/renew/{sessions[0]['ID']}").status
 
 
 def command_line(program: Program, name: str, agent: Agent) -> None:
     """`consul snapshot` of one make against an agent of another."""
-    who = f"{name} command line on {agent.name}"
+    label = f"{name} command line on {agent.name}"
     with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
         path = os.path.join(folder, "s.snap")
         agent.send("/v1/kv/cli", b"saved")
         code, text = agent.command(program, "snapshot", "save", path)
-        assert code == 0 and text.startswith("Saved and verified snapshot to index "), (f"{who}: save", text)
+        assert code == 0 and text.startswith("Saved and verified snapshot to index "), (f"{label}: save", text)
         if program == OURS:  # 1.8.7 leaves the mode to the umask, 1.10 does not
-            assert os.stat(path).st_mode & 0o777 == 0o600, f"{who}: the file is private"
+            assert os.stat(path).st_mode & 0o777 == 0o600, f"{label}: the file is private"
         agent.send("/v1/kv/cli", b"changed")
         code, text = agent.command(program, "snapshot", "inspect", path)
-        assert code == 0 and "Index" in text and "Version" in text, (f"{who}: inspect", text)
-        assert agent.command(program, "snapshot", "restore", path) == (0, "Restored snapshot\n"), f"{who}: restore"
+        assert code == 0 and "Index" in text and "Version" in text, (f"{label}: inspect", text)
+        assert agent.command(program, "snapshot", "restore", path) == (0, "Restored snapshot\n"), f"{label}: restore"
         value = until(lambda: agent.request("GET", "/v1/kv/cli?raw").body == "saved", PATIENCE_S)
-        assert value, f"{who}: the value is back"
+        assert value, f"{label}: the value is back"
         code, text = agent.command(program, "snapshot", "save", "-stale", path)
-        assert code == 0, (f"{who}: save -stale", text)
+        assert code == 0, (f"{label}: save -stale", text)
         Path(path).write_bytes(b"garbage")
-        bad = (
+        expected_error = (
             "Error restoring snapshot: Unexpected response code: 500 (failed to decompress snapshot: unexpected EOF)\n"
         )
-        assert agent.command(program, "snapshot", "restore", path) == (1, bad), f"{who}: restore of garbage"
+        assert agent.command(program, "snapshot", "restore", path) == (1, expected_error), (
+            f"{label}: restore of garbage"
+        )
 
 
-def damaged(ours: Agent, theirs: Agent, archive: bytes, state: dict[str, Any]) -> None:
+def check_damaged_archives(ours: Agent, theirs: Agent, archive: bytes, state: dict[str, Any]) -> None:
     """Each kind of damage is refused, in the real one's words where they can be had, and changes nothing."""
-    for name, data, same in damages(archive):
+    for name, data, is_same_error in make_damaged_archives(archive):
         our_answer, their_answer = restore(ours, data), restore(theirs, data)
-        wanted = their_answer
-        if not same:
-            wanted = our_answer if our_answer[0] == their_answer[0] == 500 and our_answer[1] else their_answer
-        assert our_answer == wanted, f"damaged archive: {name}"
-    assert state_of(ours) == state, "damaged archives change nothing"
+        expected = their_answer
+        if not is_same_error:
+            expected = our_answer if our_answer[0] == their_answer[0] == 500 and our_answer[1] else their_answer
+        assert our_answer == expected, f"damaged archive: {name}"
+    assert read_state(ours) == state, "damaged archives change nothing"
 
 
-def damages(archive: bytes) -> list[tuple[str, bytes, bool]]:
+def make_damaged_archives(archive: bytes) -> list[tuple[str, bytes, bool]]:
     """(what, the bytes, whether both must say the same)."""
     with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as tar:
         members = {member.name: tar.extractfile(member).read() for member in tar}  # type: ignore[union-attr]
     state = members["state.bin"]
-    flipped = state[:100] + bytes([state[100] ^ 1]) + state[101:]
+    corrupt_state = state[:100] + bytes([state[100] ^ 1]) + state[101:]
     sums = members["SHA256SUMS"]
     return [
         ("nothing", b"", True),
@@ -180,15 +182,15 @@ def damages(archive: bytes) -> list[tuple[str, bytes, bool]]:
         ("cut in the last bytes", archive[:-3], True),
         ("wrong checksum of gzip", archive[:-8] + b"abcd" + archive[-4:], True),
         ("bytes behind it", archive + b"x" * 50, True),
-        ("a changed state", packed({**members, "state.bin": flipped}), True),
-        ("a changed meta.json", packed({**members, "meta.json": members["meta.json"] + b" "}), True),
-        ("an extra member", packed({**members, "evil": b"x"}), True),
-        ("a path out of it", packed({"../../evil": b"x", **members}), True),
-        ("no state", packed({name: data for name, data in members.items() if name != "state.bin"}), True),
-        ("no sums for the state", packed({**members, "SHA256SUMS": sums_without(sums, b"state.bin")}), True),
-        ("a sum of a stranger", packed({**members, "SHA256SUMS": sums + b"00" * 32 + b"  evil\n"}), True),
+        ("a changed state", pack_archive({**members, "state.bin": corrupt_state}), True),
+        ("a changed meta.json", pack_archive({**members, "meta.json": members["meta.json"] + b" "}), True),
+        ("an extra member", pack_archive({**members, "evil": b"x"}), True),
+        ("a path out of it", pack_archive({"../../evil": b"x", **members}), True),
+        ("no state", pack_archive({name: data for name, data in members.items() if name != "state.bin"}), True),
+        ("no sums for the state", pack_archive({**members, "SHA256SUMS": sums_without(sums, b"state.bin")}), True),
+        ("a sum of a stranger", pack_archive({**members, "SHA256SUMS": sums + b"00" * 32 + b"  evil\n"}), True),
         ("garbage inside gzip", gzip.compress(b"x" * 2048), False),
-        ("a bomb", packed({**members, "meta.json": b" " * 30_000_000}), False),
+        ("a bomb", pack_archive({**members, "meta.json": b" " * 30_000_000}), False),
     ]
 
 
@@ -197,7 +199,7 @@ def sums_without(sums: bytes, name: bytes) -> bytes:
     return b"".join(line + b"\n" for line in sums.splitlines() if not line.endswith(name))
 
 
-def packed(members: dict[str, bytes]) -> bytes:
+def pack_archive(members: dict[str, bytes]) -> bytes:
     """An archive of these members."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as tar:
@@ -206,8 +208,8 @@ def packed(members: dict[str, bytes]) -> bytes:
             info.size = len(data)
             tar.addfile(info, io.BytesIO(data))
     # Not padded to 10 KiB as tar(1) does it: Go's reader takes that for bytes that do not belong there.
-    plain = out.getvalue()
-    return gzip.compress(plain.rstrip(b"\0") + bytes(-len(plain.rstrip(b"\0")) % 512) + bytes(1024))
+    tar_bytes = out.getvalue()
+    return gzip.compress(tar_bytes.rstrip(b"\0") + bytes(-len(tar_bytes.rstrip(b"\0")) % 512) + bytes(1024))
 
 
 # --- one quorum ----------------------------------------------------------------------------------------------------
@@ -221,16 +223,16 @@ def quorum(leader: tuple[Program, str, str], follower: tuple[Program, str, str],
         first = start(
             *leader, "-bootstrap-expect=1", *SERVER, promotion, PATIENT, *([QUICK_ELECTION] if voters == 1 else [])
         )
-        leads(first)
+        wait_until_leader(first)
         fill(first, first.name)
         for number in range(KEYS):
             first.send(f"/v1/kv/many/{number}", b"v%d" % number)
         save(first)
         second = start(*follower, "-bootstrap-expect=2", f"-retry-join={leader[2]}", *SERVER)
         if voters == 2:  # autopilot takes its time
-            wait_for(lambda: _voters(first) == 2, f"{second.name} is a voter")
-        wait_for(lambda: _installed(second), f"{second.name} got a snapshot")
-        wait_for(lambda: _same(first, second), f"{second.name} has all keys")
+            wait_for(lambda: _count_voters(first) == 2, f"{second.name} is a voter")
+        wait_for(lambda: _has_installed_snapshot(second), f"{second.name} got a snapshot")
+        wait_for(lambda: _has_same_keys(first, second), f"{second.name} has all keys")
         # 1.8 refuses while a configuration is newer than the last command.
         first.send("/v1/kv/settled", b"1")
         wait_for(lambda: second.peek("/v1/kv/settled?stale"), "both have a command after it")
@@ -241,25 +243,25 @@ def quorum(leader: tuple[Program, str, str], follower: tuple[Program, str, str],
         first.request("DELETE", "/v1/kv/many/1")
         assert restore(second, archive) == (200, ""), f"{second.name} passes a restore on to the leader"
         assert first.request("GET", "/v1/kv/after").status == 404, "the leader has the restored state"
-        wait_for(lambda: _same(first, second), "the follower has it too")
+        wait_for(lambda: _has_same_keys(first, second), "the follower has it too")
         assert second.send("/v1/kv/again", b"1") is True, "writes go on"
         wait_for(lambda: second.peek("/v1/kv/again?stale"), "on both")
         if voters == 2:
-            assert _voters(first) == 2, "they still are a quorum"
+            assert _count_voters(first) == 2, "they still are a quorum"
         assert leader_known(second) == f"{first.address}:{SERVER_PORT}", "the leader is who it was"
 
 
-def _voters(agent: Agent) -> int:
+def _count_voters(agent: Agent) -> int:
     servers = (agent.peek("/v1/operator/raft/configuration") or {"Servers": []})["Servers"]
     return sum(bool(server["Voter"]) for server in servers)
 
 
-def _installed(agent: Agent) -> bool:
+def _has_installed_snapshot(agent: Agent) -> bool:
     words = ("snapshot installed", "Installed remote snapshot", "installed remote snapshot")
     return any(word in line for line in agent.log_lines() for word in words)
 
 
-def _same(first: Agent, second: Agent) -> bool:
+def _has_same_keys(first: Agent, second: Agent) -> bool:
     rows = [agent.peek("/v1/kv/?recurse&stale") for agent in (first, second)]
     return bool(rows[0]) and rows[0] == rows[1]
 

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from conformance.dns.query import ask
-from conformance.mixed.steps import alive, of
+from conformance.dns.query import send_query
+from conformance.mixed.steps import alive, with_datacenter
 from tests.support.agents import Agent, Answer, Start, leader_known
 from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
-from tests.support.waiting import SLOWNESS, becomes, wait_for
+from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
 
 pytestmark = pytest.mark.process
 
@@ -46,150 +46,156 @@ PASSED_ON = (
 
 def start_both(start: Any, net: str) -> dict[str, list[Agent]]:
     """Three servers per datacenter; those of the second know one of the first."""
-    found: dict[str, list[Agent]] = {}
-    for place, name in enumerate(NAMES):
-        addresses = [f"{net}.{2 + place * 3 + number}" for number in range(3)]
-        found[name] = [
-            start(OURS, f"{name}-s{number}", address, *flags(name, net, addresses[0]))
+    datacenters: dict[str, list[Agent]] = {}
+    for index, name in enumerate(NAMES):
+        addresses = [f"{net}.{2 + index * 3 + number}" for number in range(3)]
+        datacenters[name] = [
+            start(OURS, f"{name}-s{number}", address, *server_flags(name, net, addresses[0]))
             for number, address in enumerate(addresses, 1)
         ]
-    return found
+    return datacenters
 
 
-def flags(name: str, net: str, join: str) -> list[str]:
+def server_flags(name: str, net: str, join: str) -> list[str]:
     """A server's command line."""
-    more = [] if name == NAMES[0] else [f"-retry-join-wan={net}.2"]
+    join_flags = [] if name == NAMES[0] else [f"-retry-join-wan={net}.2"]
     return [
         "-server", "-bootstrap-expect=3", f"-datacenter={name}", f"-retry-join={join}", "-retry-interval=1s",
-        "-retry-interval-wan=1s", *more,
+        "-retry-interval-wan=1s", *join_flags,
     ]  # fmt: skip
 
 
-def plain(value: Any) -> Any:
+def without_volatile_fields(value: Any) -> Any:
     """Without what changes by itself between two questions."""
     if isinstance(value, dict):
-        return {key: plain(each) for key, each in value.items() if key not in ("Coord", "LastContact")}
-    return [plain(each) for each in value] if isinstance(value, list) else value
+        return {
+            key: without_volatile_fields(child) for key, child in value.items() if key not in ("Coord", "LastContact")
+        }
+    return [without_volatile_fields(child) for child in value] if isinstance(value, list) else value
 
 
-def meet(both: dict[str, list[Agent]]) -> None:
+def meet(datacenters: dict[str, list[Agent]]) -> None:
     """Every server sees six in the WAN, and both datacenters with its own first."""
-    for name, agents in both.items():
+    for name, agents in datacenters.items():
         wait_for(lambda a=agents: all(leader_known(agent) for agent in a), f"{name} has a leader")
-    names = {f"{agent.name}.{name}" for name, agents in both.items() for agent in agents}
-    for name, agents in both.items():
-        other = next(each for each in NAMES if each != name)
+    names = {f"{agent.name}.{name}" for name, agents in datacenters.items() for agent in agents}
+    for name, agents in datacenters.items():
+        other = next(datacenter for datacenter in NAMES if datacenter != name)
         for agent in agents:
-            becomes(partial(alive, agent), names, f"{agent.name} sees all six")
-            listed = partial(agent.peek, "/v1/catalog/datacenters")
-            becomes(listed, [name, other], f"{agent.name} lists datacenters")
+            wait_for_value(partial(alive, agent), names, f"{agent.name} sees all six")
+            list_datacenters = partial(agent.peek, "/v1/catalog/datacenters")
+            wait_for_value(list_datacenters, [name, other], f"{agent.name} lists datacenters")
 
 
-def calls(near: Agent, far: Agent) -> None:
+def check_forwarding(near: Agent, remote: Agent) -> None:
     """What is asked of the other datacenter is answered as it answers itself."""
     service = {"ID": "web1", "Service": "web", "Port": 80, "Tags": ["v1"]}
     check = {"CheckID": "c", "Name": "c", "Status": "passing", "ServiceID": "web1"}
     body = {"Node": "far", "Address": "10.9.9.9", "Service": service, "Check": check, "Datacenter": "dc2"}
     assert near.send("/v1/catalog/register", body) is True, "a registration crosses"
-    assert near.send(of("/v1/kv/across", "dc2"), b"over there") is True, "a write crosses"
+    assert near.send(with_datacenter("/v1/kv/across", "dc2"), b"over there") is True, "a write crosses"
     transaction = [{"KV": {"Verb": "set", "Key": "txn", "Value": "eA=="}}]
-    assert isinstance(near.send(of("/v1/txn", "dc2"), transaction), dict), "a transaction crosses"
-    session = near.send(of("/v1/session/create", "dc2"), {"Node": "far", "Checks": []})
+    assert isinstance(near.send(with_datacenter("/v1/txn", "dc2"), transaction), dict), "a transaction crosses"
+    session = near.send(with_datacenter("/v1/session/create", "dc2"), {"Node": "far", "Checks": []})
     assert isinstance(session, dict) and session.get("ID"), ("a session is made there", session)
-    assert near.send(of(f"/v1/kv/lock?acquire={session['ID']}", "dc2"), b"") is True, "a lock is had there"
+    assert near.send(with_datacenter(f"/v1/kv/lock?acquire={session['ID']}", "dc2"), b"") is True, "a lock is had there"
     for path in PASSED_ON:  # servers that have just started write to the catalog between the two questions
-        becomes(partial(difference, near, far, path), "", f"GET {path}")
+        wait_for_value(partial(difference, near, remote, path), "", f"GET {path}")
     assert near.request("GET", "/v1/kv/across").status == 404, "the write is not here"
     unknown = near.request("GET", "/v1/catalog/nodes?dc=dc9")
     assert (unknown.status, str(unknown.body).strip()) == (500, "No path to datacenter"), "an unknown datacenter"
-    wakes(near, far)
+    check_blocking_query(near, remote)
 
 
-def difference(near: Agent, far: Agent, path: str) -> str:
+def difference(near: Agent, remote: Agent, path: str) -> str:
     """The answer from across and the other datacenter's own; nothing if they are equal."""
-    answers = near.request("GET", of(path, "dc2")), far.request("GET", path)
-    crossed, own = ((answer.status, plain(answer.body)) for answer in answers)
-    return "" if crossed == own else f"{crossed} instead of {own}"
+    answers = near.request("GET", with_datacenter(path, "dc2")), remote.request("GET", path)
+    forwarded, direct = ((answer.status, without_volatile_fields(answer.body)) for answer in answers)
+    return "" if forwarded == direct else f"{forwarded} instead of {direct}"
 
 
-def wakes(near: Agent, far: Agent) -> None:
+def check_blocking_query(local: Agent, remote: Agent) -> None:
     """A blocking query waits across."""
-    index = near.request("GET", of("/v1/kv/across", "dc2")).index
+    index = local.request("GET", with_datacenter("/v1/kv/across", "dc2")).index
     answers: list[Answer] = []
     asking = threading.Thread(
-        target=lambda: answers.append(near.request("GET", of(f"/v1/kv/across?index={index}&wait=60s", "dc2")))
+        target=lambda: answers.append(
+            local.request("GET", with_datacenter(f"/v1/kv/across?index={index}&wait=60s", "dc2"))
+        )
     )
     asking.start()
     time.sleep(0.5)
-    began = time.monotonic()
-    far.send("/v1/kv/across", b"changed")
+    started_at = time.monotonic()
+    remote.send("/v1/kv/across", b"changed")
     asking.join()
-    assert answers and answers[0].index > index and time.monotonic() - began < 5 * SLOWNESS, (
+    assert answers and answers[0].index > index and time.monotonic() - started_at < 5 * SLOWNESS, (
         "a blocking query across wakes"
     )
 
 
-def names(near: Agent) -> None:
+def check_dns(near: Agent) -> None:
     """DNS names of the other datacenter, which any of its servers may answer, and of this one by name."""
     server = (near.address, DNS_PORT)
-    for what, question, wanted in (
+    for description, question, expected in (
         ("DNS of a service", ("web.service.dc2.consul",), "10.9.9.9"),
         ("DNS of a tag", ("v1.web.service.dc2.consul",), "10.9.9.9"),
         ("DNS of a node", ("far.node.dc2.consul",), "10.9.9.9"),
         ("SRV", ("web.service.dc2.consul", "SRV"), "1 1 80 far.node.dc2.consul."),
     ):
-        becomes(lambda q=question: ask(server, *q).data(), [wanted], f"{what} there")
-    assert ask(server, "web.service.dc1.consul").status == "NXDOMAIN", "DNS of the service here"
+        wait_for_value(lambda q=question: send_query(server, *q).data(), [expected], f"{description} there")
+    assert send_query(server, "web.service.dc1.consul").status == "NXDOMAIN", "DNS of the service here"
 
 
 def failover(near: Agent) -> None:
     """A prepared query finds instances elsewhere when there are none here, and only then."""
-    wanted = (("listed", {"Datacenters": ["dc2"]}), ("nearest", {"NearestN": 1}))
-    for name, rule in wanted:
+    failover_rules = (("listed", {"Datacenters": ["dc2"]}), ("nearest", {"NearestN": 1}))
+    for name, rule in failover_rules:
         query = {"Name": name, "Service": {"Service": "web", "Failover": rule}}
-        made = near.request("POST", "/v1/query", query)
-        assert made.status == 200, f"query {name} is made"
-        found = near.peek(f"/v1/query/{name}/execute") or {}
-        told = (found.get("Datacenter"), found.get("Failovers"), len(found.get("Nodes") or ()))
-        assert told == ("dc2", 1, 1), f"query {name} fails over"
+        response = near.request("POST", "/v1/query", query)
+        assert response.status == 200, f"query {name} is made"
+        result = near.peek(f"/v1/query/{name}/execute") or {}
+        actual = (result.get("Datacenter"), result.get("Failovers"), len(result.get("Nodes") or ()))
+        assert actual == ("dc2", 1, 1), f"query {name} fails over"
         question = ((near.address, DNS_PORT), f"{name}.query.consul")
         # DNS reads are stale: the server asked may not have the query yet.
-        wait_for(lambda q=question: ask(*q).data() == ["10.9.9.9"], f"DNS of query {name} fails over")
+        wait_for(lambda q=question: send_query(*q).data() == ["10.9.9.9"], f"DNS of query {name} fails over")
     body = {"Node": "close", "Address": "10.1.1.1", "Service": {"ID": "web1", "Service": "web", "Port": 80}}
     near.send("/v1/catalog/register", body)
-    found = near.peek("/v1/query/listed/execute") or {}
-    assert (found.get("Datacenter"), found.get("Failovers")) == ("dc1", 0), "no failover with an instance here"
+    result = near.peek("/v1/query/listed/execute") or {}
+    assert (result.get("Datacenter"), result.get("Failovers")) == ("dc1", 0), "no failover with an instance here"
     near.send("/v1/catalog/deregister", {"Node": "close"})
 
 
-def loses_leader(start: Any, net: str, both: dict[str, list[Agent]]) -> None:
+def loses_leader(start: Any, net: str, datacenters: dict[str, list[Agent]]) -> None:
     """The far datacenter loses its leader, then its quorum, and gets it back; the near one does not care."""
-    near = both["dc1"][0]
-    address = str(leader_known(both["dc2"][0])).removesuffix(f":{SERVER_PORT}")
-    old = next(agent for agent in both["dc2"] if agent.address == address)
-    left = [agent for agent in both["dc2"] if agent is not old]
+    local = datacenters["dc1"][0]
+    address = str(leader_known(datacenters["dc2"][0])).removesuffix(f":{SERVER_PORT}")
+    old = next(agent for agent in datacenters["dc2"] if agent.address == address)
+    left = [agent for agent in datacenters["dc2"] if agent is not old]
     old.kill()
-    began = time.monotonic()
-    assert near.send("/v1/kv/here", b"1") is True, "a write here goes on"
-    wait_for(lambda: wrote(near, of("/v1/kv/after", "dc2")), "a write there goes on")
-    print(f"...  {time.monotonic() - began:.1f} s after the leader's end", flush=True)
+    started_at = time.monotonic()
+    assert local.send("/v1/kv/here", b"1") is True, "a write here goes on"
+    wait_for(lambda: wrote(local, with_datacenter("/v1/kv/after", "dc2")), "a write there goes on")
+    print(f"...  {time.monotonic() - started_at:.1f} s after the leader's end", flush=True)
     left[1].kill()
     # The lone server still takes itself or the dead one for leader until its lease is over.
     wait_for(lambda: leader_known(left[0]) == "", "the last one there has no leader")
     # As in Consul, a call that meets a dead server fails, and the next goes to another.
     wait_for(
-        lambda: near.peek(of("/v1/kv/across?stale", "dc2")),
+        lambda: local.peek(with_datacenter("/v1/kv/across?stale", "dc2")),
         "stale reads there go on",
-        detail=lambda: near.request("GET", of("/v1/kv/across?stale", "dc2")),
+        detail=lambda: local.request("GET", with_datacenter("/v1/kv/across?stale", "dc2")),
     )
-    assert near.send("/v1/kv/here", b"2") is True, "a write here goes on without them"
-    wait_for(lambda: refused(near, of("/v1/kv/lost", "dc2")), "a write there is refused")
+    assert local.send("/v1/kv/here", b"2") is True, "a write here goes on without them"
+    wait_for(lambda: is_write_refused(local, with_datacenter("/v1/kv/lost", "dc2")), "a write there is refused")
     for agent in (old, left[1]):
-        start(OURS, agent.name, agent.address, *flags("dc2", net, left[0].address))
-    wait_for(lambda: wrote(near, of("/v1/kv/again", "dc2")), "a write there goes on again")
+        start(OURS, agent.name, agent.address, *server_flags("dc2", net, left[0].address))
+    wait_for(lambda: wrote(local, with_datacenter("/v1/kv/again", "dc2")), "a write there goes on again")
     # A call may still meet the server that is the last to start.
-    becomes(lambda: near.request("GET", of("/v1/kv/lost", "dc2")).status, 404, "what was refused is not there")
-    wait_for(lambda: near.peek(of("/v1/kv/after", "dc2")), "what was acknowledged is there")
+    wait_for_value(
+        lambda: local.request("GET", with_datacenter("/v1/kv/lost", "dc2")).status, 404, "what was refused is not there"
+    )
+    wait_for(lambda: local.peek(with_datacenter("/v1/kv/after", "dc2")), "what was acknowledged is there")
 
 
 def wrote(agent: Agent, path: str) -> bool:
@@ -200,7 +206,7 @@ def wrote(agent: Agent, path: str) -> bool:
         return False
 
 
-def refused(agent: Agent, path: str) -> bool:
+def is_write_refused(agent: Agent, path: str) -> bool:
     """Whether a write is refused for want of a leader."""
     answer = agent.request("PUT", path, b"x")
     return answer.status == 500 and "No cluster leader" in str(answer.body)
@@ -208,9 +214,9 @@ def refused(agent: Agent, path: str) -> bool:
 
 def test_wan_federation_supports_calls_dns_and_failover(start: Start, net: str) -> None:
     """All of it."""
-    both = start_both(start, net)
-    meet(both)
-    calls(both["dc1"][0], both["dc2"][1])
-    names(both["dc1"][1])
-    failover(both["dc1"][2])
-    loses_leader(start, net, both)
+    datacenters = start_both(start, net)
+    meet(datacenters)
+    check_forwarding(datacenters["dc1"][0], datacenters["dc2"][1])
+    check_dns(datacenters["dc1"][1])
+    failover(datacenters["dc1"][2])
+    loses_leader(start, net, datacenters)

@@ -40,9 +40,9 @@ INSTALL = re.compile(r"^ +python3 -m venv .* && (?P<activate>.*)\n +pip install 
 DONE = "end of the block, exit code "
 
 
-def shows(printed: str, wanted: str) -> bool:
-    """Return whether `printed` has the lines of `wanted` in order. `...` matches any text, and spacing is ignored."""
-    lines = (" ".join(line.split()) for line in printed.splitlines())
+def has_lines(output: str, wanted: str) -> bool:
+    """Return whether `output` has the lines of `wanted` in order. `...` matches any text, and spacing is ignored."""
+    lines = (" ".join(line.split()) for line in output.splitlines())
     patterns = [".*".join(map(re.escape, " ".join(line.split()).split("..."))) for line in wanted.splitlines()]
     return all(any(re.fullmatch(pattern, line) for line in lines) for pattern in patterns)
 
@@ -51,8 +51,8 @@ def reader() -> dict[str, Any]:
     """Return the `Popen` arguments that switch from root to `nobody`. Other users need none."""
     if os.geteuid() != 0:
         return {}
-    nobody = pwd.getpwnam("nobody")
-    return {"user": nobody.pw_uid, "group": nobody.pw_gid, "extra_groups": []}
+    account = pwd.getpwnam("nobody")
+    return {"user": account.pw_uid, "group": account.pw_gid, "extra_groups": []}
 
 
 @contextlib.contextmanager
@@ -81,10 +81,10 @@ def enter(shell: subprocess.Popen[str], commands: str) -> tuple[bool, str]:
     assert shell.stdin and shell.stdout
     shell.stdin.write(f"{{\n{commands}}} < /dev/null\nprintf '\\n{DONE}%s\\n' $?\n")
     shell.stdin.flush()
-    printed = ""
+    output = ""
     while (line := shell.stdout.readline()) and not line.startswith(DONE):
-        printed += line
-    return line == f"{DONE}0\n", printed
+        output += line
+    return line == f"{DONE}0\n", output
 
 
 def install(home: Path) -> str:
@@ -95,14 +95,14 @@ def install(home: Path) -> str:
     lines = INSTALL.search((ROOT / "README.md").read_text())
     assert lines, "README.md no longer installs by venv and pip"
     with online(), terminal(home) as shell:
-        succeeded, printed = enter(shell, f"cd clone\n{lines[0]}")
-    assert succeeded, printed
+        succeeded, output = enter(shell, f"cd clone\n{lines[0]}")
+    assert succeeded, output
     return lines["activate"]
 
 
 def follow(page: str, home: Path, activate: str) -> int:
     """Run a page's command blocks and return their number. Raises AssertionError on the first failure."""
-    passed, folder = 0, home / Path(page).stem
+    passed_count, folder = 0, home / Path(page).stem
     with terminal(home) as shell:
         enter(shell, f"{activate} && mkdir {folder.name} && cd {folder.name}\n")
         for block in BLOCK.finditer((ROOT / page).read_text()):
@@ -111,11 +111,11 @@ def follow(page: str, home: Path, activate: str) -> int:
                 continue
             deadline = time.monotonic() + (REPEAT_S if block["output"] and "pytest" not in block["text"] else 0)
             while True:
-                succeeded, printed = enter(shell, block["text"])
-                if succeeded and shows(printed, block["output"] or ""):
+                succeeded, output = enter(shell, block["text"])
+                if succeeded and has_lines(output, block["output"] or ""):
                     break
-                told = f"{block['text']}printed:\n{printed}expected:\n{block['output'] or ''}"
-                assert time.monotonic() <= deadline and shell.poll() is None, told
+                message = f"{block['text']}printed:\n{output}expected:\n{block['output'] or ''}"
+                assert time.monotonic() <= deadline and shell.poll() is None, message
                 time.sleep(1)
-            passed += 1
-    return passed
+            passed_count += 1
+    return passed_count

@@ -34,22 +34,22 @@ def pytest_collection_finish(session):
 
 def open_descriptors():
     """Descriptor -> what it is. The one that lists the directory is gone again, so it is left out."""
-    found = {}
+    descriptors = {}
     if not HAS_PROC:
         for number in range(DESCRIPTORS_SCANNED):
             with contextlib.suppress(OSError):
                 status = os.fstat(number)
-                found[str(number)] = f"{stat.filemode(status.st_mode)[0]}:[{status.st_ino}]"
-        return found
+                descriptors[str(number)] = f"{stat.filemode(status.st_mode)[0]}:[{status.st_ino}]"
+        return descriptors
     for name in os.listdir("/proc/self/fd"):
         try:
-            found[name] = os.readlink(f"/proc/self/fd/{name}")
+            descriptors[name] = os.readlink(f"/proc/self/fd/{name}")
         except FileNotFoundError:
             continue
-    return found
+    return descriptors
 
 
-def lasting_threads():
+def non_daemon_threads():
     return {thread for thread in threading.enumerate() if not thread.daemon}
 
 
@@ -74,12 +74,12 @@ def short_collections():
 
 @pytest.fixture(autouse=True)
 def leaves_nothing_behind(request):
-    threads = lasting_threads()
+    threads = non_daemon_threads()
     descriptors = open_descriptors()
     yield
     if request.session.exitstatus == pytest.ExitCode.INTERRUPTED:  # the test had no chance to clean up
         return
-    new_threads = lasting_threads() - threads
+    new_threads = non_daemon_threads() - threads
     new_descriptors = open_descriptors().items() - descriptors.items()
     if new_descriptors:  # perhaps only waiting for the collector; anything else is a leak
         gc.collect()

@@ -123,7 +123,7 @@ class Recording:
         self._random = random.Random(seed)
         self._store = Store()
         self._heap: list[tuple[float, int, Operation]] = []
-        self._waiting: list[tuple[float, Operation]] = []
+        self._watches: list[tuple[float, Operation]] = []
         self._sessions: dict[int, str] = {}
         self._held: dict[int, str] = {}
         self._headers: dict[int, int] = {}
@@ -131,14 +131,16 @@ class Recording:
             self._next(worker, self._random.random())
         while self._heap and self._heap[0][0] < seconds:
             self._step()
-        self.operations = [each for each in self.operations if each.outcome != "open"]
+        self.operations = [operation for operation in self.operations if operation.outcome != "open"]
 
     def _step(self) -> None:
         now, _, operation = heapq.heappop(self._heap)
         if operation.outcome == "info":
-            late = Operation(number=0, worker=0, node="", f=operation.f, key=operation.key, value=operation.value)
-            late.guard, late.session = operation.guard, operation.session
-            self._store.apply(late, now)
+            delayed_write = Operation(
+                number=0, worker=0, node="", f=operation.f, key=operation.key, value=operation.value
+            )
+            delayed_write.guard, delayed_write.session = operation.guard, operation.session
+            self._store.apply(delayed_write, now)
         elif operation.detail.startswith("wait"):
             self._watch(operation, now)
         else:
@@ -153,17 +155,17 @@ class Recording:
             operation.end = now + 0.01
             self._headers[operation.worker] = operation.header
             self._next(operation.worker, operation.end)
-        elif all(other is not operation for _, other in self._waiting):
-            self._waiting.append((now, operation))
+        elif all(other is not operation for _, other in self._watches):
+            self._watches.append((now, operation))
             heapq.heappush(self._heap, (operation.begin + WAIT_S, len(self.operations), operation))
 
     def _wake(self, now: float) -> None:
-        for each in list(self._waiting):
-            operation = each[1]
+        for watch in list(self._watches):
+            operation = watch[1]
             if operation.outcome != "open":
-                self._waiting.remove(each)
+                self._watches.remove(watch)
             elif self._store.row(operation.key).header > (operation.guard or 0):
-                self._waiting.remove(each)
+                self._watches.remove(watch)
                 self._heap = [other for other in self._heap if other[2] is not operation]
                 heapq.heapify(self._heap)
                 self._watch(operation, now)
@@ -202,7 +204,7 @@ class Recording:
 
     def _lock(self, operation: Operation) -> None:
         worker = operation.worker
-        before = next((each for each in reversed(self.operations) if each.worker == worker), None)
+        before = next((candidate for candidate in reversed(self.operations) if candidate.worker == worker), None)
         if before is None or before.f == "destroy" or before.detail == "unknown session":
             operation.f = "session"
             return
@@ -222,6 +224,6 @@ class Recording:
         self._sessions[worker] = session
 
 
-def recorded(seed: int) -> list[Operation]:
+def record_history(seed: int) -> list[Operation]:
     """All operations that ended, in the order of their beginning."""
     return sorted(Recording(seed).operations, key=lambda each: each.begin)

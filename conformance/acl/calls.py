@@ -9,7 +9,7 @@ from tests.support.waiting import wait_for
 LISTS = ("tokens", "policies", "roles", "auth-methods", "binding-rules")
 
 
-def status(agent: Agent, secret: str, method: str, path: str, body: object = b"") -> int:
+def request_status(agent: Agent, secret: str, method: str, path: str, body: object = b"") -> int:
     """Send a request with the given token and return its status."""
     return agent.request(method, f"/v1/{path}", body, **{"X-Consul-Token": secret}).status
 

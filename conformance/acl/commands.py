@@ -95,18 +95,18 @@ which is not a valid ID.
 """
 
 
-def _outcomes(run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str) -> Iterator[Outcome]:
+def _run_commands(run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str) -> Iterator[Outcome]:
     environ = {"CONSUL_HTTP_ADDR": f"{server.address}:{HTTP_PORT}", "CONSUL_HTTP_TOKEN": MANAGEMENT}
     last = ""
     for line in LINES:
         words = shlex.split(line.format(id=last, start=last[:8], unknown=MANAGEMENT, config=config))
         code, out, err = run(["acl", *words], environ)
-        if "create" in words and (found := UUID.search(out)):
-            last = found[0]
+        if "create" in words and (match := UUID.search(out)):
+            last = match[0]
         yield code, VARYING.sub("#", out), VARYING.sub("#", err)
 
 
-def _ours(words: list[str], environ: dict[str, str]) -> Outcome:
+def _run_our_cli(words: list[str], environ: dict[str, str]) -> Outcome:
     out, err = io.StringIO(), io.StringIO()
     return main(words, out=out, err=err, stdin=io.BytesIO(), environ=environ), out.getvalue(), err.getvalue()
 
@@ -119,6 +119,6 @@ def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> 
         return done.returncode, done.stdout, done.stderr
 
     config = shlex.quote(json.dumps(Issuer().config))
-    both = _outcomes(_ours, real_server, config), _outcomes(theirs, our_server, config)
-    for line, mine, wanted in zip(LINES, *both, strict=True):
-        assert mine == wanted, f"acl {line}"
+    outcome_streams = _run_commands(_run_our_cli, real_server, config), _run_commands(theirs, our_server, config)
+    for line, actual, expected in zip(LINES, *outcome_streams, strict=True):
+        assert actual == expected, f"acl {line}"

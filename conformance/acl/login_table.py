@@ -30,7 +30,7 @@ from tests.support.identity_provider import encoded, public_pem, signature
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "acl" / "logins.json"
 SOURCES = ("static", "jwks", "discovery")
-GONE = object()
+ABSENT = object()
 """Marks a claim that should be omitted."""
 MAPPINGS = {
     "ClaimMappings": {"team": "team", "/org/unit": "unit", "/org/rooms/1": "room", "/a~1b": "slash"},
@@ -58,7 +58,7 @@ def jwk(private):
     return {"kty": "EC", "crv": f"P-{public.key_size}", "x": x, "y": y}
 
 
-def same(value):
+def identity(value):
     """Return the value unchanged."""
     return value
 
@@ -80,11 +80,11 @@ class Row:
     signer: str = ""
     algorithm: str = "ES256"
     header: dict = field(default_factory=dict)
-    pem: Callable = same
+    pem: Callable = identity
     keys: Callable = lambda row: [row]
-    head: Callable = same
-    payload: Callable = same
-    token: Callable = same
+    head: Callable = identity
+    payload: Callable = identity
+    token: Callable = identity
     sources: tuple = SOURCES
 
     def method(self, source, url):
@@ -106,18 +106,20 @@ class Row:
         """Return the signed token."""
         times = {name: now + offset for name, offset in self.times.items()}
         claims = {name: value(now) if callable(value) else value for name, value in self.claims.items()}
-        claims = {name: value for name, value in ({"iss": url} | times | claims).items() if value is not GONE}
+        claims = {name: value for name, value in ({"iss": url} | times | claims).items() if value is not ABSENT}
         head = encoded(self.head(json.dumps({"alg": self.algorithm, "kid": "k"} | self.header).encode()))
         payload = self.payload(json.dumps(claims).encode())
-        signed = f"{head}.".encode() + (payload if self.header.get("b64") is False else encoded(payload).encode())
+        signing_input = f"{head}.".encode() + (
+            payload if self.header.get("b64") is False else encoded(payload).encode()
+        )
         if self.algorithm == "HS256":
-            proof = hmac.digest(b"shared", signed, "sha256")
+            proof = hmac.digest(b"shared", signing_input, "sha256")
         else:
-            proof = signature(key(self.signer or self.key), signed, self.algorithm)
+            proof = signature(key(self.signer or self.key), signing_input, self.algorithm)
         return self.token(f"{head}.{encoded(payload)}.{encoded(proof)}")
 
 
-def _times():
+def _time_cases():
     for times in (
         {}, {"iat": 0}, {"iat": -180}, {"iat": -240}, {"iat": 30}, {"iat": 90}, {"nbf": 0}, {"nbf": -240},
         {"exp": 100}, {"exp": 180}, {"exp": 3600}, {"exp": -20}, {"iat": -300, "exp": -20}, {"iat": -300, "exp": -90},
@@ -139,14 +141,14 @@ def _times():
     yield "exp in capitals", Row({"EXP": 5})
 
 
-def _parties():
+def _party_cases():
     for bound in ([], ["a", "b"]):
-        for audience in (GONE, None, "", "b", "B", "c", [], [""], ["c", "b"], ["c"], ["b", 1], ["b", None], 0, {}):
-            name = "absent" if audience is GONE else repr(audience)
+        for audience in (ABSENT, None, "", "b", "B", "c", [], [""], ["c", "b"], ["c"], ["b", 1], ["b", None], 0, {}):
+            name = "absent" if audience is ABSENT else repr(audience)
             yield f"aud {name} for {bound}", Row({"aud": audience}, config={"BoundAudiences": bound})
     for bound in ("", "us"):
-        for issuer in (GONE, None, "us", "US", 7):
-            name = "absent" if issuer is GONE else repr(issuer)
+        for issuer in (ABSENT, None, "us", "US", 7):
+            name = "absent" if issuer is ABSENT else repr(issuer)
             yield f"iss {name} for {bound!r}", Row({"iss": issuer}, config={"BoundIssuer": bound})
     yield "iss of the provider for 'us'", Row(config={"BoundIssuer": "us"})
     for name in ("sub", "jti", "nonce"):
@@ -154,27 +156,27 @@ def _parties():
             yield f"{name} is {value}", Row({name: value})
 
 
-def _selectors():
-    for team in (GONE, None, "", "bank", "BANK", "shop"):
+def _selector_cases():
+    for team in (ABSENT, None, "", "bank", "BANK", "shop"):
         for selector in (
             '"team" in value', '"team" not in value', "value is empty", "value is not empty", 'value.team == ""',
             'value.team != ""', "value.team == bank", "value.team != bank", "an in value.team", "an not in value.team",
             'value.team matches "^b"', 'value.team not matches "^b"',
         ):  # fmt: skip
-            name = "absent" if team is GONE else repr(team)
+            name = "absent" if team is ABSENT else repr(team)
             yield f"team {name}: {selector}", Row({"team": team}, selector=selector, sources=("static",))
-    for groups in (GONE, None, [], [""], "", "a", ["", "a"], [1, True], [None], [["a"]], {"a": 1}):
+    for groups in (ABSENT, None, [], [""], "", "a", ["", "a"], [1, True], [None], [["a"]], {"a": 1}):
         for selector in (
             "groups in list", "list is empty", "list.groups is empty", "list.groups is not empty", "a in list.groups",
             '"" in list.groups', "a not in list.groups", '"1" in list.groups',
         ):  # fmt: skip
-            name = "absent" if groups is GONE else repr(groups)
+            name = "absent" if groups is ABSENT else repr(groups)
             yield f"groups {name}: {selector}", Row({"groups": groups}, selector=selector, sources=("jwks",))
 
 
-def _names():
-    for team in (GONE, "", "Shop", "a b", "a*", 7, -7, 7.9, 1e3, 2**53 + 1, True, ["a"], {"a": 1}):
-        yield f"binds team {'absent' if team is GONE else repr(team)}", Row({"team": team}, bind="x${value.team}x")
+def _bind_name_cases():
+    for team in (ABSENT, "", "Shop", "a b", "a*", 7, -7, 7.9, 1e3, 2**53 + 1, True, ["a"], {"a": 1}):
+        yield f"binds team {'absent' if team is ABSENT else repr(team)}", Row({"team": team}, bind="x${value.team}x")
     claims = {"org": {"unit": "u", "rooms": ["r0", "r1"]}, "a/b": "s"}
     for bind in ("${value.unit}", "${ value.room }", "${value.slash}", "${value.no}", "${list.groups}", '${"web"}'):
         yield f"binds {bind}", Row(claims, bind=bind)
@@ -187,17 +189,17 @@ def _names():
             yield f"binds team {team!a} if {selector}", row
 
 
-def _as_json(token, *, count=0, **more):
+def _as_json(token, *, count=0, **fields):
     head, payload, proof = token.split(".")
-    one = {"protected": head, "signature": proof, **more}
-    return json.dumps({"payload": payload} | ({"signatures": [one] * count} if count else one))
+    signature_entry = {"protected": head, "signature": proof, **fields}
+    return json.dumps({"payload": payload} | ({"signatures": [signature_entry] * count} if count else signature_entry))
 
 
-def _tokens():
+def _token_cases():
     for name, change in {
         "with a line end": lambda token: token + "\r\n",
         "between spaces": lambda token: f" {token} ",
-        "in lines": lambda token: "\n".join(token[at : at + 64] for at in range(0, len(token), 64)),
+        "in lines": lambda token: "\n".join(token[offset : offset + 64] for offset in range(0, len(token), 64)),
         "with padding": lambda token: token + "==",
         "with other unused bits": lambda token: token[:-1] + chr(ord(token[-1]) + 1),
         "after Bearer": lambda token: f"Bearer {token}",
@@ -229,7 +231,7 @@ def _tokens():
         yield f"claims {name}", Row(payload=change)
 
 
-def _relabeled(label):
+def _make_relabeler(label):
     return lambda pem: pem.replace("PUBLIC KEY", label)
 
 
@@ -241,7 +243,7 @@ def _certificate(_):
     return Authority().sign("issuer", key=key("rsa"))[0]
 
 
-def _keys():
+def _key_cases():
     for name, algorithms in {
         "rsa": ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"), "ed": ("EdDSA",),
         "p256": ("ES256", "ES384"), "p384": ("ES384",), "p521": ("ES512",),
@@ -255,9 +257,9 @@ def _keys():
     yield "ES256 where RS256 is named", Row(config={"JWTSupportedAlgs": ["RS256"]})
     yield "HS256 is named", Row(config={"JWTSupportedAlgs": ["HS256"]})
     for name, change in {
-        "labeled RSA PUBLIC KEY": _relabeled("RSA PUBLIC KEY"),
-        "labeled CERTIFICATE": _relabeled("CERTIFICATE"),
-        "labeled KEY": _relabeled("KEY"),
+        "labeled RSA PUBLIC KEY": _make_relabeler("RSA PUBLIC KEY"),
+        "labeled CERTIFICATE": _make_relabeler("CERTIFICATE"),
+        "labeled KEY": _make_relabeler("KEY"),
         "with CRLF": lambda pem: pem.replace("\n", "\r\n"),
         "between text": lambda pem: f"the key\n{pem}its end",
         "with headers": lambda pem: pem.replace("-----\n", "-----\nComment: a-b\n\n", 1),
@@ -273,8 +275,8 @@ def _keys():
 
 
 def _key_sets():
-    def with_(**more):
-        return lambda row: [row | more]
+    def with_(**fields):
+        return lambda row: [row | fields]
 
     for name, change in {
         "is empty": lambda row: [],
@@ -291,19 +293,19 @@ def _key_sets():
         yield f"key set {name}", Row(key="rsa", algorithm="RS256", keys=change, sources=SOURCES[1:])
     private = encoded(key("p256").private_numbers().private_value.to_bytes(32))
     yield "key set has the private key", Row(keys=with_(d=private), sources=SOURCES[1:])
-    shared = [{"kty": "oct", "kid": "k", "k": encoded(b"shared")}]
-    yield "key set has a shared secret", Row(algorithm="HS256", keys=lambda _: shared, sources=SOURCES[1:])
+    shared_keys = [{"kty": "oct", "kid": "k", "k": encoded(b"shared")}]
+    yield "key set has a shared secret", Row(algorithm="HS256", keys=lambda _: shared_keys, sources=SOURCES[1:])
 
 
 def rows():
     """List all cases as (name, key source, row)."""
-    for family in (_times, _parties, _selectors, _names, _tokens, _keys, _key_sets):
+    for family in (_time_cases, _party_cases, _selector_cases, _bind_name_cases, _token_cases, _key_cases, _key_sets):
         for name, row in family():
             for source in row.sources:
                 yield f"{source}: {name}", source, row
 
 
-def _ask(agent, verb, path, body, token=""):
+def _acl_request(agent, verb, path, body, token=""):
     headers = {"X-Consul-Token": token} if token else {}
     request = urllib.request.Request(f"{agent}/v1/acl/{path}", json.dumps(body).encode(), headers, method=verb)
     try:
@@ -314,17 +316,19 @@ def _ask(agent, verb, path, body, token=""):
 
 
 def _verdict(agent, token, name, config, row, url):
-    if _ask(agent, "PUT", "auth-method", {"Name": name, "Type": "jwt", "Config": config}, token)[0] != 200:
+    if _acl_request(agent, "PUT", "auth-method", {"Name": name, "Type": "jwt", "Config": config}, token)[0] != 200:
         return "no method"
     rule = {"AuthMethod": name, "BindType": "service", "BindName": row.bind, "Selector": row.selector}
-    if _ask(agent, "PUT", "binding-rule", rule, token)[0] != 200:
+    if _acl_request(agent, "PUT", "binding-rule", rule, token)[0] != 200:
         return "no rule"
     login = {"AuthMethod": name, "BearerToken": row.credential(url, int(time.time()))}
-    status, made = _ask(agent, "POST", "login", login)
-    return made["ServiceIdentities"][0]["ServiceName"] if made else {403: "denied", 500: "refused"}[status]
+    status, login_token = _acl_request(agent, "POST", "login", login)
+    return (
+        login_token["ServiceIdentities"][0]["ServiceName"] if login_token else {403: "denied", 500: "refused"}[status]
+    )
 
 
-def verdicts(agent, token):
+def collect_verdicts(agent, token):
     """Run all cases against an agent, and return the verdicts by case name."""
     pages = {}
 
@@ -337,19 +341,19 @@ def verdicts(agent, token):
         def log_message(self, *_):
             pass
 
-    found = {}
+    verdict_by_case = {}
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Provider) as server:
         url = f"http://127.0.0.1:{server.server_port}"
         threading.Thread(target=server.serve_forever, daemon=True).start()
         for number, (name, source, row) in enumerate(rows()):
             pages.update(row.pages(url))
-            found[name] = _verdict(agent, token, f"row-{number}", row.method(source, url), row, url)
+            verdict_by_case[name] = _verdict(agent, token, f"row-{number}", row.method(source, url), row, url)
         server.shutdown()
-    return found
+    return verdict_by_case
 
 
 if __name__ == "__main__":
-    answers = verdicts(*sys.argv[1:3])
+    answers = collect_verdicts(*sys.argv[1:3])
     if "--record" in sys.argv:
         GOLDEN.write_text(json.dumps(answers, indent=0) + "\n")
     for row_name, recorded in json.loads(GOLDEN.read_text()).items():

@@ -22,7 +22,7 @@ from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import API, ROOT, ACLCluster
 
 FOLDER = Path(__file__).parents[1] / "golden" / "acl"
-NOBODY = "00000000-9999-4999-8999-999999999999"
+UNKNOWN_SECRET = "00000000-9999-4999-8999-999999999999"
 GOSSIP_KEY = "cg8StVXbQJ0gPvMd9o7yrg=="
 EXPIRY_S = 61
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -52,8 +52,8 @@ def summary(see: str, answer: HTTPResponse, address: str) -> str:
     text = answer.body.decode("utf-8", "replace").replace(address, "127.0.0.1")
     if "json" not in answer.headers.get("content-type", ""):
         return re.sub(r"(?<=index: )\d+", "N", UUID.sub("<id>", text))
-    if found := {name for path in see.split() for name in values_at(json.loads(text), path.split("."))}:
-        return " ".join(sorted(found))
+    if values := {name for path in see.split() for name in values_at(json.loads(text), path.split("."))}:
+        return " ".join(sorted(values))
     return re.sub(r":\d{4,5}\b", ":PORT", text) if len(text) <= 40 else "..."
 
 
@@ -62,12 +62,13 @@ class Replay:
 
     def __init__(self, api: API) -> None:
         self._api = api
-        self.names = {"answer": NOBODY, "serf_lan": "8301"}
+        self.names = {"answer": UNKNOWN_SECRET, "serf_lan": "8301"}
 
-    async def _ask(self, line: str, body: Any, secret: str) -> HTTPResponse:
+    async def _send_request(self, line: str, body: Any, secret: str) -> HTTPResponse:
         text = body if isinstance(body, str) else "" if body is None else json.dumps(body)
         line, text = (
-            Template(each).substitute(self.names).replace("127.0.0.1", self._api.node.ip) for each in (line, text)
+            Template(template).substitute(self.names).replace("127.0.0.1", self._api.node.ip)
+            for template in (line, text)
         )
         answer: HTTPResponse = await self._api.ask(line, text, token=secret)
         if "json" in answer.headers.get("content-type", "") and isinstance(value := json.loads(answer.body), dict):
@@ -77,11 +78,11 @@ class Replay:
     async def manage(self, line: str, body: Any, *, strict: bool = True) -> None:
         """Run a step with the management token. `AWAIT path` waits for `+text` to appear or `-text` to disappear."""
         if not line.startswith("AWAIT "):
-            answer = await self._ask(line, body, ROOT)
+            answer = await self._send_request(line, body, ROOT)
             assert answer.status < 400 or not strict, (line, answer)
             return
         for _ in range(60):
-            answer = await self._ask(line.replace("AWAIT", "GET"), None, ROOT)
+            answer = await self._send_request(line.replace("AWAIT", "GET"), None, ROOT)
             if (body[1:].encode() in answer.body) == (body[0] == "+"):
                 return
             await asyncio.sleep(0.5)
@@ -110,10 +111,12 @@ class Replay:
         line = call["do"]
         if line.startswith("DNS "):
             return await self._resolve(secret, *line.split()[1:])
-        self.names["answer"] = NOBODY
+        self.names["answer"] = UNKNOWN_SECRET
         for step in call.get("before", ()):
             await self.manage(*step)
-        answer = await self._ask(line if " /" in line else "POST /v1/internal/acl/authorize", call.get("body"), secret)
+        answer = await self._send_request(
+            line if " /" in line else "POST /v1/internal/acl/authorize", call.get("body"), secret
+        )
         for step in call.get("after", ()):
             await self.manage(*step, strict=False)  # there may be nothing to undo
         return f"{answer.status} {summary(call.get('see', ''), answer, self._api.node.ip)}".strip()
@@ -122,8 +125,8 @@ class Replay:
         await self.manage("PUT /v1/agent/token/default", {"Token": secret})
         reply = await self._api.resolve(packet({"name": f"{name}.", "type": kind}))
         await self.manage("PUT /v1/agent/token/default", {"Token": ""})
-        found = [_target(record.data[-1]).replace(self._api.node.ip, "127.0.0.1") for record in reply.answers]
-        return " ".join([RCODES[reply.rcode], *sorted(found)])
+        targets = [_target(record.data[-1]).replace(self._api.node.ip, "127.0.0.1") for record in reply.answers]
+        return " ".join([RCODES[reply.rcode], *sorted(targets)])
 
 
 def _target(data: Any) -> str:
@@ -142,7 +145,7 @@ async def replay(policy: str, wanted: Rows, site: ACLCluster) -> Rows:
             tokens={"agent_recovery": tokens["agent-master"]["secret"]},
         )
     )  # fmt: skip
-    secrets = {name: spec.get("secret", f"{ROOT[:-3]}1{at:02}") for at, (name, spec) in enumerate(tokens.items())}
+    secrets = {name: spec.get("secret", f"{ROOT[:-3]}1{index:02}") for index, (name, spec) in enumerate(tokens.items())}
     for name, spec in tokens.items():
         await run.create(name, spec, secrets[name])
     for line, body, name in plan["state"]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from conformance.acl import commands as acl_commands
-from conformance.acl.calls import LISTS, manage, ready, status
+from conformance.acl.calls import LISTS, manage, ready, request_status
 from pyconsul_agent.cli.dns_probe import probe_dns
 from tests.support.acl import DEFAULT_DENY
 from tests.support.agents import Agent, Program, Start, leader_known
@@ -49,11 +49,11 @@ def team(agent: Agent, name: str) -> dict[str, Any]:
     return dict(answer.body)
 
 
-def client_at(server: Agent, client: Agent) -> None:
+def check_client(server: Agent, client: Agent) -> None:
     """What the client forwards, what it decides itself, and what it does with tokens of its own."""
     ready(server, client)
     secret = team(client, "web")["SecretID"]
-    for what, token, request, wanted in (
+    for description, token, request, expected in (
         ("its keys", secret, ("PUT", "kv/web/a"), 200),
         ("other keys", secret, ("PUT", "kv/db/a"), 403),
         ("the agent, by the role's policy", secret, ("GET", "agent/self"), 200),
@@ -63,31 +63,34 @@ def client_at(server: Agent, client: Agent) -> None:
         ("the agent without a token", "", ("GET", "agent/self"), 403),
         ("an unknown token", "unknown", ("GET", "agent/services"), 403),
     ):
-        assert status(client, token, *request) == wanted, f"{what}: {wanted}"
+        assert request_status(client, token, *request) == expected, f"{description}: {expected}"
     wait_for(lambda: manage(server, "GET", "catalog/service/web"), "the service reaches the catalog")
     assert client.peek("/v1/catalog/service/web") == [], "it is hidden without a token"
     question = client.address, DNS_PORT, "web.service.consul"
     wait_for(lambda: probe_dns(*question) == "NXDOMAIN", "and from DNS")
     manage(client, "PUT", "agent/token/default", {"Token": secret})
     wait_for(lambda: not probe_dns(*question), "DNS has it with a default token")
-    assert status(client, secret, "POST", "acl/logout") == 200, "logout"
-    assert status(client, secret, "GET", "kv/web/a") == 403, "the server refuses the token at once"
-    wait_for(lambda: status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")
+    assert request_status(client, secret, "POST", "acl/logout") == 200, "logout"
+    assert request_status(client, secret, "GET", "kv/web/a") == 403, "the server refuses the token at once"
+    wait_for(lambda: request_status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")
 
 
 def test_consul_and_pyconsul_work_as_clients_of_each_other(start: Start, net: str, real: Program) -> None:
     """A server of each make with a client agent of the other; then each server gets the other make's commands."""
-    alone = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
-    ours, theirs = start(OURS, "our-server", f"{net}.1", *alone), start(real, "real-server", f"{net}.2", *alone)
-    for number, program, name, server in ((3, real, "real-client", ours), (4, OURS, "our-client", theirs)):
+    single_server_flags = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
+    our_server, real_server = (
+        start(OURS, "our-server", f"{net}.1", *single_server_flags),
+        start(real, "real-server", f"{net}.2", *single_server_flags),
+    )
+    for number, program, name, server in ((3, real, "real-client", our_server), (4, OURS, "our-client", real_server)):
         print(f"...  {name} at {server.name}", flush=True)
         ready(server)
         client = start(program, name, f"{net}.{number}", f"-retry-join={server.address}", DEFAULT_DENY, *FLAGS)
-        client_at(server, client)
-    acl_commands.compare(real, our_server=ours, real_server=theirs)
+        check_client(server, client)
+    acl_commands.compare(real, our_server=our_server, real_server=real_server)
 
 
-def rows_at(server: Agent) -> set[tuple[object, ...]]:
+def local_acl_rows(server: Agent) -> set[tuple[object, ...]]:
     """What identifies each ACL object in a server's own copy of the state."""
     fields = ("AccessorID", "ID", "Name", "Hash", "ExpirationTime", "CreateIndex", "ModifyIndex")
     return {(kind, *map(row.get, fields)) for kind in LISTS for row in manage(server, "GET", f"acl/{kind}?stale")}
@@ -96,32 +99,34 @@ def rows_at(server: Agent) -> set[tuple[object, ...]]:
 def agree(servers: list[Agent], secret: str, name: str) -> None:
     """All hold the same objects, and each judges the token by its own copy."""
     wait_for(
-        lambda: len({frozenset(rows_at(s)) for s in servers}) == 1,  # one reading each: a follower may catch up
+        lambda: len({frozenset(local_acl_rows(s)) for s in servers}) == 1,  # one reading each: a follower may catch up
         timeout_s=WAIT_S,
         every_s=0.2,
         what="equal ACL tables",
     )
     for server in servers:
-        found = [status(server, secret, "GET", f"kv/{prefix}/none?stale") for prefix in (name, "other")]
-        assert found == [404, 403], f"{server.name} has the same objects and enforces those of {name}"
+        statuses = [request_status(server, secret, "GET", f"kv/{prefix}/none?stale") for prefix in (name, "other")]
+        assert statuses == [404, 403], f"{server.name} has the same objects and enforces those of {name}"
 
 
 def test_consul_and_pyconsul_each_lead_mixed_quorum(start: Start, net: str, real: Program) -> None:
     """One real server and two of ours; each make leads once, and the other gets what it writes."""
     flags = ("-server", f"-retry-join={net}.11", DEFAULT_DENY, *FLAGS)
     # Only one is told how many to expect, so only that one can stand first.
-    theirs = start(real, "real", f"{net}.11", "-bootstrap-expect=3", *flags)
-    ours = [start(OURS, f"ours{number}", f"{net}.1{number}", *flags) for number in (2, 3)]
-    ready(theirs, *ours)
-    assert leader_known(ours[0]) == f"{theirs.address}:{SERVER_PORT}", "the real server leads"
-    first = team(ours[0], "first")
-    agree([theirs, *ours], first["SecretID"], "first")
-    theirs.kill()
-    wait_for(lambda: manage(ours[0], "PUT", "kv/led"), timeout_s=WAIT_S, what="one of ours leads")
-    second = team(ours[0], "second")
-    manage(ours[0], "DELETE", f"acl/token/{first['AccessorID']}")
-    theirs.start(f"-retry-join={ours[0].address}")
-    ready(theirs)
-    agree([theirs, *ours], second["SecretID"], "second")
-    assert status(theirs, first["SecretID"], "GET", "kv/first/a?stale") == 403, "a deleted token is gone there"
-    agree([theirs, *ours], team(theirs, "forwarded")["SecretID"], "forwarded")
+    real_server = start(real, "real", f"{net}.11", "-bootstrap-expect=3", *flags)
+    our_servers = [start(OURS, f"ours{number}", f"{net}.1{number}", *flags) for number in (2, 3)]
+    ready(real_server, *our_servers)
+    assert leader_known(our_servers[0]) == f"{real_server.address}:{SERVER_PORT}", "the real server leads"
+    first = team(our_servers[0], "first")
+    agree([real_server, *our_servers], first["SecretID"], "first")
+    real_server.kill()
+    wait_for(lambda: manage(our_servers[0], "PUT", "kv/led"), timeout_s=WAIT_S, what="one of ours leads")
+    second = team(our_servers[0], "second")
+    manage(our_servers[0], "DELETE", f"acl/token/{first['AccessorID']}")
+    real_server.start(f"-retry-join={our_servers[0].address}")
+    ready(real_server)
+    agree([real_server, *our_servers], second["SecretID"], "second")
+    assert request_status(real_server, first["SecretID"], "GET", "kv/first/a?stale") == 403, (
+        "a deleted token is gone there"
+    )
+    agree([real_server, *our_servers], team(real_server, "forwarded")["SecretID"], "forwarded")

@@ -30,7 +30,7 @@ DATABASE = {"Node": "external", "Address": "192.0.2.1", "Service": {"Service": "
 SETTINGS = "leave_on_terminate = false autopilot { cleanup_dead_servers = false }"
 
 
-def steps() -> list[tuple[str, str]]:
+def read_steps() -> list[tuple[str, str]]:
     """The title and the block of code of each step; "" for none."""
     sections = re.findall(r"^### (\d+\. .*?)\n(.*?)(?=^##)", PAGE.read_text(), re.MULTILINE | re.DOTALL)
     return [(title, "".join(re.findall(r"```\w+\n(.*?)```", text, re.DOTALL))) for title, text in sections]
@@ -57,19 +57,19 @@ class Application:
         wait_for(lambda: self.rounds >= goal or self.faults, timeout_s=WAIT_S, what="the application is served")
 
     def _is_served(self, agent: Agent) -> bool:
-        served = True
+        all_ok = True
         for method, path in (("PUT", "kv/web/count"), ("GET", "kv/web/count"), ("GET", "health/service/db?stale")):
             try:
                 answer = agent.request(method, f"/v1/{path}", **{"X-Consul-Token": self.token})
             except OSError:  # it is being restarted
                 return False
-            served &= answer.status == 200
+            all_ok &= answer.status == 200
             if answer.status in (401, 403, 404) or answer.body == [] or "ACL" in str(answer.body):
                 self.faults.add(f"{agent.name}: {method} {path}: {answer.status} {answer.body}")
         trouble = probe_dns(agent.address, DNS_PORT, "db.service.consul")
         if trouble in ("NXDOMAIN", "no records"):
             self.faults.add(f"{agent.name}: DNS: {trouble}")
-        return served and not trouble
+        return all_ok and not trouble
 
 
 class Operator:
@@ -78,7 +78,7 @@ class Operator:
     def __init__(self, folder: Path, application: Application) -> None:
         self._folder = folder
         self._application = application
-        self._kept = [f'pyconsul() {{ {shlex.join(OURS)} "$@"; }}']
+        self._shell_preamble = [f'pyconsul() {{ {shlex.join(OURS)} "$@"; }}']
         """Lines whose effect lasts in a shell."""
 
     def type(self, block: str, agents: Sequence[Agent]) -> None:
@@ -86,12 +86,14 @@ class Operator:
         for agent in agents:
             variables = {"NODE": agent.name, "CONSUL_HTTP_ADDR": f"{agent.address}:{HTTP_PORT}"}
             done = subprocess.run(
-                ["bash", "-euo", "pipefail", "-c", "\n".join([*self._kept, block])],
+                ["bash", "-euo", "pipefail", "-c", "\n".join([*self._shell_preamble, block])],
                 cwd=self._folder, env={"PATH": os.environ["PATH"], "PYTHONPATH": str(ROOT), **variables},
                 stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=WAIT_S,
             )  # fmt: skip
             assert (done.returncode, done.stderr) == (0, ""), f"{block}: {done.stderr}"
-        self._kept += [line for line in block.splitlines() if line.startswith(("export ", "umask ", "secret()"))]
+        self._shell_preamble += [
+            line for line in block.splitlines() if line.startswith(("export ", "umask ", "secret()"))
+        ]
 
     def restart(self, settings: str, agents: Sequence[Agent]) -> None:
         """One at a time with a new acl.hcl, the leader last."""
@@ -109,15 +111,15 @@ class Operator:
 
 def _has_caught_up(agent: Agent, token: str) -> bool:
     """Whether its own copy of the state has the latest write."""
-    current, own = (agent.peek(f"/v1/kv/web/count?token={token}{mode}") for mode in ("", "&stale"))
-    return bool(current and own and own[0]["ModifyIndex"] >= current[0]["ModifyIndex"])
+    current, local = (agent.peek(f"/v1/kv/web/count?token={token}{mode}") for mode in ("", "&stale"))
+    return bool(current and local and local[0]["ModifyIndex"] >= current[0]["ModifyIndex"])
 
 
 def follow(folder: Path, application: Application) -> None:
     """All steps, each with a look at what the application met."""
     everybody = list(application.agents)
     servers, clients = everybody[:-1], everybody[-1:]
-    operator, page = Operator(folder, application), steps()
+    operator, page = Operator(folder, application), read_steps()
 
     def with_application(block: str) -> None:
         operator.type(block, clients)

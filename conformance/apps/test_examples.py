@@ -19,7 +19,7 @@ from tests.support.programs import program
 pytestmark = pytest.mark.long
 
 
-def output_of(*arguments, cwd=ROOT):
+def run_python(*arguments, cwd=ROOT):
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYRIGHT_PYTHON_IGNORE_WARNINGS": "1"}  # no update check
     command = [recipes_python(), *arguments]
     done = subprocess.run(command, cwd=cwd, env=environ, capture_output=True, text=True, timeout=900)
@@ -30,8 +30,8 @@ def output_of(*arguments, cwd=ROOT):
 def test_recipes_survive_failover():
     program("redis-server")
     plugins = ("-p", "pyconsul_agent.pytest_plugin", "-p", "no:cacheprovider")
-    assert re.search(r"\b4 passed", output_of("-m", "pytest", *plugins, cwd=ROOT / "examples" / "recipes"))
+    assert re.search(r"\b4 passed", run_python("-m", "pytest", *plugins, cwd=ROOT / "examples" / "recipes"))
 
 
 def test_examples_pass_pyright():
-    assert "0 errors, 0 warnings" in output_of("-m", "pyright", "--pythonpath", recipes_python(), "examples")
+    assert "0 errors, 0 warnings" in run_python("-m", "pyright", "--pythonpath", recipes_python(), "examples")

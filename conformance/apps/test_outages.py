@@ -69,11 +69,11 @@ def test_web_servers_survive_outages_without_failed_requests(site):
         return site.admin.send("GET", "/v1/health/state/critical").json()
 
     def are_passing():
-        found = [each.port for name in ("stock", "shop", "web") for each in site.admin.instances(name)]
-        return sorted(found) == sorted(ports.values())
+        passing_ports = [each.port for name in ("stock", "shop", "web") for each in site.admin.instances(name)]
+        return sorted(passing_ports) == sorted(ports.values())
 
     ports = dict(zip(SERVERS, itertools.count(9000)))
-    called = [server for server in SERVERS if server.path]
+    http_servers = [server for server in SERVERS if server.path]
     processes, outcomes, is_over = {}, [], threading.Event()
     for server, port in ports.items():
         variables = site.over_https() | OUTLASTS_A_WORKER if server.name.endswith("https") else {}
@@ -83,17 +83,17 @@ def test_web_servers_survive_outages_without_failed_requests(site):
         )
     wait_for(are_passing, "the registrations")
     # uvicorn starts to listen only after the application's startup, which includes the registration.
-    wait_for(lambda: all(get(server).status == 200 for server in called), "the first responses")
-    with ThreadPoolExecutor(len(called)) as pool:
-        loads = [pool.submit(load, server) for server in called]
+    wait_for(lambda: all(get(server).status == 200 for server in http_servers), "the first responses")
+    with ThreadPoolExecutor(len(http_servers)) as pool:
+        loads = [pool.submit(load, server) for server in http_servers]
         try:
-            wait_for(lambda: len({name for name, _ in outcomes}) == len(called), "the first requests")
-            for fault, returned in site.faults():
+            wait_for(lambda: len({name for name, _ in outcomes}) == len(http_servers), "the first requests")
+            for fault, recovered_at in site.faults():
                 wait_for(are_passing, f"the registrations after the {fault}", detail=failing_checks)
-                print(f"{fault}: all passing after {time.time() - returned:.1f} s, {len(outcomes)} requests so far")
+                print(f"{fault}: all passing after {time.time() - recovered_at:.1f} s, {len(outcomes)} requests so far")
             for key in ("web/color", "store/settings/currency"):
                 site.admin.kv.put(key, "changed")
-            wait_for(lambda: all(b"changed" in get(server).body for server in called), "the new settings")
+            wait_for(lambda: all(b"changed" in get(server).body for server in http_servers), "the new settings")
         finally:
             is_over.set()
     for each in loads:
@@ -125,7 +125,9 @@ def test_schedulers_never_overlap_and_fail_over_in_time(site):
     def ticks():
         text = "".join(site.log(name) for name in names)
         rows = re.findall(r"^report pid=(\d+) token=(\d+) began=(\S+) ended=(\S+)\n", text, re.MULTILINE)
-        return sorted(Tick(float(began), float(ended), int(pid), int(token)) for pid, token, began, ended in rows)
+        return sorted(
+            Tick(float(started_at), float(ended_at), int(pid), int(token)) for pid, token, started_at, ended_at in rows
+        )
 
     def first_tick(after, but=0):
         return wait_for(lambda: [tick for tick in ticks() if tick.began > after and tick.pid != but], "a tick")[0]
@@ -134,19 +136,21 @@ def test_schedulers_never_overlap_and_fail_over_in_time(site):
     for _ in range(3):
         start_scheduler()
     first_tick(0)
-    for fault, returned in site.faults():
-        tick = first_tick(returned)
-        after_return.append(tick.began - returned)
+    for fault, recovered_at in site.faults():
+        tick = first_tick(recovered_at)
+        after_return.append(tick.began - recovered_at)
         time.sleep(2)  # the other candidates have noticed the return too
-        leader, signalled = schedulers.pop(ticks()[-1].pid), time.time()
+        leader, signalled_at = schedulers.pop(ticks()[-1].pid), time.time()
         leader.terminate()
-        after_sigterm.append(first_tick(signalled, but=leader.pid).began - signalled)
+        after_sigterm.append(first_tick(signalled_at, but=leader.pid).began - signalled_at)
         leader.wait(PATIENCE_S)
         start_scheduler()
         print(f"{fault}: a tick after {after_return[-1]:.2f} s, and {after_sigterm[-1]:.2f} s after SIGTERM")
     pairs = list(itertools.pairwise(ticks()))
     print(f"{len(pairs) + 1} ticks in {len({tick.token for tick in ticks()})} terms")
-    assert [(one, other) for one, other in pairs if other.began < one.ended or other.token < one.token] == []
+    assert [
+        (previous, other) for previous, other in pairs if other.began < previous.ended or other.token < previous.token
+    ] == []
     assert all(process.poll() is None for process in schedulers.values())
     assert max(after_sigterm) < AFTER_SIGTERM_S * SLOWNESS
     assert max(after_return) < AFTER_RETURN_S * SLOWNESS

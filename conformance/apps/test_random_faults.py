@@ -203,7 +203,7 @@ def test_application_recovers_from_random_faults(seed, start, net, tmp_path):
         scenario = Scenario(seed, start, net, tmp_path, stack)
         scenario.run()
         scenario.write_settings()
-        ended = time.monotonic()
+        faults_ended_at = time.monotonic()
 
         def state():
             instances = retried(lambda: scenario.admin.instances("web", passing=False))
@@ -220,10 +220,10 @@ def test_application_recovers_from_random_faults(seed, start, net, tmp_path):
             "leaders": 1,
             "settings": [(scenario.written[-1], None)] * len(scenario.hosts),
         }
-        while (found := state()) != expected and time.monotonic() < ended + SETTLE_S:
+        while (actual := state()) != expected and time.monotonic() < faults_ended_at + SETTLE_S:
             time.sleep(0.5)
-        print(f"settled after {time.monotonic() - ended:.0f} s")
-        assert found == expected
+        print(f"settled after {time.monotonic() - faults_ended_at:.0f} s")
+        assert actual == expected
         assert [scenario.admin.leader("reports", timeout=PATIENCE_S)] == scenario.leaders()
         for host in scenario.hosts:
             assert host.seen <= set(scenario.written)

@@ -29,8 +29,8 @@ BOOTSTRAP = {
     "SecretID": TOKEN, "Description": "Bootstrap Token (Global Management)", "Policies": [{"Name": "global-management"}]
 }  # fmt: skip
 LOWEST_SECRET, APP_SECRET = "0bbd7b55-28c1-4b92-f775-0806d7045e51", "954d290e-1a3c-6bf3-a679-8282c8de63ea"
-PLAIN = {"SecretID": LOWEST_SECRET, "Policies": APP}
-FIXED = {
+PLAIN_TOKEN = {"SecretID": LOWEST_SECRET, "Policies": APP}
+FIXED_IDS = {
     "AccessorID": "12345678-1234-4234-8234-123456789012",
     "SecretID": "12345678-1234-4234-8234-123456789abc",
     "Policies": APP,
@@ -41,8 +41,12 @@ OF_APP = {
     "Description": "tk",
     "Policies": APP,
 }
-UPDATED = {**OF_APP, "Description": "upd", "Policies": [*APP, {"Name": "pj"}]}
-CLONE = {"SecretID": "e901a25d-ad02-f5db-6b6a-6ef2a808cc38", "Description": "cl", "Policies": UPDATED["Policies"]}
+UPDATED_FIELDS = {**OF_APP, "Description": "upd", "Policies": [*APP, {"Name": "pj"}]}
+CLONE = {
+    "SecretID": "e901a25d-ad02-f5db-6b6a-6ef2a808cc38",
+    "Description": "cl",
+    "Policies": UPDATED_FIELDS["Policies"],
+}
 FULL = {
     "SecretID": "a57a47cf-7765-b1d9-f842-51c434fc09ff", "Description": "full", "Local": True, "ExpirationTTL": "1h",
     "Roles": [{"Name": "apprl"}], **IDENTITIES,
@@ -120,11 +124,11 @@ class ACL(Setup):
         if kind == "bootstrap":
             (self.root / "server1" / "acl-bootstrap-reset").write_text(str(self._reset_index))
         elif run["name"] == "acl-token-list-method":
-            self._have_tokens(PLAIN, UPDATED, FULL, CLONE)
+            self._have_tokens(PLAIN_TOKEN, UPDATED_FIELDS, FULL, CLONE)
             while (secret := self._login()) > LOWEST_SECRET:
                 self._acl("POST", f"logout?token={secret}")
         elif kind == "token" and verb != "create":
-            self._have_tokens(PLAIN, FIXED, UPDATED if verb == "clone" else OF_APP, FULL)
+            self._have_tokens(PLAIN_TOKEN, FIXED_IDS, UPDATED_FIELDS if verb == "clone" else OF_APP, FULL)
         elif kind == "binding-rule" and verb != "create":
             rule_id = self._have_rule()
             argv = [rule_id if word == RULE_ID else word for word in argv]
@@ -170,11 +174,11 @@ class ACL(Setup):
         body = {"AuthMethod": "myjwt", "BearerToken": self._issuer.jwt("bob"), "Meta": {"a": "b"}}
         return str(self._acl("POST", "login", body)["SecretID"])
 
-    def _intend(self, wanted: Mapping[tuple[str, str], str]) -> None:
+    def _intend(self, intentions: Mapping[tuple[str, str], str]) -> None:
         """Create any intentions that do not exist yet."""
-        there = {(row["SourceName"], row["DestinationName"]) for row in self.ask("GET", INTENTIONS_PATH) or ()}
-        for (source, destination), action in wanted.items():
-            if (source, destination) not in there:
+        existing = {(row["SourceName"], row["DestinationName"]) for row in self.ask("GET", INTENTIONS_PATH) or ()}
+        for (source, destination), action in intentions.items():
+            if (source, destination) not in existing:
                 row = {"SourceName": source, "DestinationName": destination, "Action": action}
                 self.ask("POST", INTENTIONS_PATH, row)
 
@@ -185,12 +189,12 @@ class ACL(Setup):
             if run["argv"][2] == "get":
                 self.ask("PUT", f"/v1/kv/w/lock?acquire={self.sessions['w/lock']}", b"me")
         argv = list(run["argv"])
-        for at, word in enumerate(argv):
+        for index, word in enumerate(argv):
             if word == "-session=72853685-8423-7146-cca7-e337ab383373":
-                argv[at] = f"-session={self.sessions['w/lock']}"
+                argv[index] = f"-session={self.sessions['w/lock']}"
             if word == "-modify-index=50" and run["name"] == "kv-put-cas-ok":
                 self.put_keys(ACL_KEYS)
-                argv[at] = f"-modify-index={self.ask('GET', '/v1/kv/w/name')[0]['ModifyIndex']}"
+                argv[index] = f"-modify-index={self.ask('GET', '/v1/kv/w/name')[0]['ModifyIndex']}"
         return {**run, "argv": argv}
 
 
@@ -203,11 +207,13 @@ WITH_CLIENT = {
 INTENTIONS_PATH = "/v1/connect/intentions"
 MADE_BY_HAND = {("a", "b"): "allow"}
 FIRST = {("web", "db"): "allow", ("api", "db"): "deny"}
-REPLACED = {**FIRST, ("web", "db"): "deny"}
+REPLACED_INTENTIONS = {**FIRST, ("web", "db"): "deny"}
 INTENTIONS: dict[str, dict[tuple[str, str], str]] = {
     "acl-intention-create-exists": FIRST, "acl-intention-create-replace": FIRST,
-    "acl-intention-list": {**REPLACED, ("f1", "f2"): "allow", **MADE_BY_HAND}, "acl-intention-get": REPLACED,
-    "intention-check-denied": REPLACED, "acl-intention-check-allowed": MADE_BY_HAND,
-    "acl-intention-match": REPLACED, "acl-intention-match-source": REPLACED, "acl-intention-delete": REPLACED,
+    "acl-intention-list": {**REPLACED_INTENTIONS, ("f1", "f2"): "allow", **MADE_BY_HAND},
+    "acl-intention-get": REPLACED_INTENTIONS,
+    "intention-check-denied": REPLACED_INTENTIONS, "acl-intention-check-allowed": MADE_BY_HAND,
+    "acl-intention-match": REPLACED_INTENTIONS, "acl-intention-match-source": REPLACED_INTENTIONS,
+    "acl-intention-delete": REPLACED_INTENTIONS,
 }  # fmt: skip
 """The intentions that must exist before each run."""

@@ -18,12 +18,12 @@ from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
 USAGE = "{{USAGE}}"
 MORE_LOG_LINES = "{{MORE LOG LINES}}"
 SHOWN_CHARACTERS = 600
-KILLED = -9
+KILLED_EXIT_CODE = -9
 
 LOG_LINE = re.compile(r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{3}Z \[(?:TRACE|DEBUG|INFO|WARN|ERROR)\] {1,2}\S+: ")
 JSON_LOG_LINE = re.compile(r'^\{.*"@level":')
 LOG_MARK = "==> Log data will now stream in as it occurs:"
-NOTICED = re.compile(
+COMPARED_LOG_LINE = re.compile(
     r"\[(?:INFO|WARN|ERROR)\] +(agent: (?:Consul agent running!|Caught: signal=\S+|Graceful shutdown disabled\. Exiting"
     r"|Gracefully shutting down agent\.\.\.|Graceful exit completed|Exit code: code=\d+|BootstrapExpect is set to 1.*"
     r"|bootstrap = true: do not enable unless necessary|Node name .*))"
@@ -39,7 +39,7 @@ NO_AGENT = re.compile(r'(?:Get|Put) "http://[^"]+": dial tcp \S+ connect: connec
 """The error after which pyconsul says how to start or reach an agent."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
 """Runs that were recorded while a member was leaving, or just after it was stopped."""
-UNORDERED = {"exec", "keyring"}
+UNORDERED_COMMANDS = {"exec", "keyring"}
 """Commands whose lines come from several nodes, in any order."""
 COUNTER = re.compile(r"^(\t(?!encrypted = |state = ).*? = ).*$", re.MULTILINE)
 COUNTER_GROUPS = ("raft:", "runtime:", "serf_lan:", "serf_wan:")
@@ -66,26 +66,26 @@ def with_advice(stderr: str) -> str:
     return f"{stderr}{NO_AGENT_ADVICE}\n" if NO_AGENT.search(stderr) else stderr
 
 
-def problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
+def find_problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
     run = {**run, "stderr": with_advice(run["stderr"])}
-    return differences(run, ours, hostname)
+    return find_differences(run, ours, hostname)
 
 
-def differences(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
+def find_differences(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """Compare a result with its recording, without allowing for the advice that only pyconsul prints."""
-    found: list[str] = []
+    mismatches: list[str] = []
     if ours.code != run["exit"]:
-        found.append(f"exit code {ours.code}, recorded {run['exit']}")
-    for stream, mine in (("stdout", ours.out), ("stderr", ours.err)):
-        mine = without_hostname(mine, hostname)
+        mismatches.append(f"exit code {ours.code}, recorded {run['exit']}")
+    for stream, actual in (("stdout", ours.out), ("stderr", ours.err)):
+        actual = without_hostname(actual, hostname)
         if run["name"] in WHILE_LEAVING:
             run = {**run, stream: _without_status(run[stream])}
-            mine = _without_status(mine)
-        found += _texts(run, stream, mine)
-    return found + _files(run, ours.folder)
+            actual = _without_status(actual)
+        mismatches += _compare_output(run, stream, actual)
+    return mismatches + _compare_files(run, ours.folder)
 
 
 def without_hostname(text: str, hostname: str) -> str:
@@ -93,30 +93,32 @@ def without_hostname(text: str, hostname: str) -> str:
     return re.sub(rf"\b{re.escape(hostname)}\b", "host1", text)
 
 
-def _texts(run: Mapping[str, Any], stream: str, mine: str) -> list[str]:
+def _compare_output(run: Mapping[str, Any], stream: str, actual: str) -> list[str]:
     recorded: str = run[stream]
     if _is_log(run, recorded):
-        return _log_problems(stream, mine, recorded)
+        return _log_problems(stream, actual, recorded)
     for varying in run.get("varies", ()):
         if varying["in"] == stream and "regex" in varying:
             pattern = re.compile(varying["regex"], re.MULTILINE)
-            mine, recorded = (pattern.sub(f"<{varying['kind']}>", text) for text in (mine, recorded))
-    mine, recorded = _masked(run["argv"], mine), _masked(run["argv"], recorded)
+            actual, recorded = (pattern.sub(f"<{varying['kind']}>", text) for text in (actual, recorded))
+    actual, recorded = _mask_counters(run["argv"], actual), _mask_counters(run["argv"], recorded)
     if USAGE in recorded:
         head = recorded.split(USAGE)[0]
-        same = mine.startswith(head) and len(mine) > len(head)
-    elif run["argv"][1] in UNORDERED:
-        same = sorted(mine.splitlines()) == sorted(recorded.splitlines())
+        is_same = actual.startswith(head) and len(actual) > len(head)
+    elif run["argv"][1] in UNORDERED_COMMANDS:
+        is_same = sorted(actual.splitlines()) == sorted(recorded.splitlines())
     else:
-        same = mine == recorded
-    return [] if same else [f"{stream} is {mine[:SHOWN_CHARACTERS]!r}", f"  recorded {recorded[:SHOWN_CHARACTERS]!r}"]
+        is_same = actual == recorded
+    return (
+        [] if is_same else [f"{stream} is {actual[:SHOWN_CHARACTERS]!r}", f"  recorded {recorded[:SHOWN_CHARACTERS]!r}"]
+    )
 
 
 def _without_status(text: str) -> str:
     return re.sub(r" +", " ", re.sub(r"\b(?:leaving|left|alive|failed)\b", "#", text))
 
 
-def _masked(argv: list[str], text: str) -> str:
+def _mask_counters(argv: list[str], text: str) -> str:
     """Mask the Raft and Serf counters, which vary but are not marked in the recording."""
     if argv[1:] == ["info"]:
         groups = re.split(r"^(?=\w+:$)", text, flags=re.MULTILINE)
@@ -144,8 +146,8 @@ def _inspection(text: str) -> str:
         text = re.sub(r'\{\s+"Name": "\w+",\s+"Sum": \d+,\s+"Count": \d+\s+\},?\s+', "<row> ", text)
         return re.sub(r"(?:<row> )+", "<rows> ", re.sub(r": \d+", ": #", text))
     lines = [re.sub(r"  +", "  ", line) for line in text.splitlines()]
-    kept = [line for line in lines if not re.fullmatch(r" \w+  \d+  [\d.]+[KMG]?B", line)]
-    return "\n".join(re.sub(r"[\d.]+(?:[KMG]?B)?", "#", line) for line in kept)
+    kept_lines = [line for line in lines if not re.fullmatch(r" \w+  \d+  [\d.]+[KMG]?B", line)]
+    return "\n".join(re.sub(r"[\d.]+(?:[KMG]?B)?", "#", line) for line in kept_lines)
 
 
 # --- logs ----------------------------------------------------------------------------------------------------------
@@ -157,23 +159,27 @@ def _is_log(run: Mapping[str, Any], recorded: str) -> bool:
     )
 
 
-def _log_problems(stream: str, mine: str, recorded: str) -> list[str]:
+def _log_problems(stream: str, actual: str, recorded: str) -> list[str]:
     """Check that the banner matches, that log lines are well formed, and that the lines users wait for appear."""
-    banner, log = _split(mine)
+    banner, log = _split(actual)
     wanted_banner, wanted_log = _split(recorded)
-    found = []
+    mismatches = []
     if _ids_masked(banner) != _ids_masked(wanted_banner):
-        found.append(f"{stream}: the banner is {banner!r}, recorded {wanted_banner!r}")
+        mismatches.append(f"{stream}: the banner is {banner!r}, recorded {wanted_banner!r}")
     form = JSON_LOG_LINE if "@level" in wanted_log else LOG_LINE
     # A multi-line message continues on indented lines.
     strange = [line for line in log.splitlines() if line.strip() and line[0] not in ' \t"' and not form.match(line)]
     if strange:
-        found.append(f"{stream}: not a log line: {strange[0]!r}")
+        mismatches.append(f"{stream}: not a log line: {strange[0]!r}")
     if not log.strip() and wanted_banner:
-        found.append(f"{stream}: no log lines")
-    there = set(NOTICED.findall(_ids_masked(log)))
-    found += [f"{stream}: no line {line!r}" for line in NOTICED.findall(_ids_masked(wanted_log)) if line not in there]
-    return found
+        mismatches.append(f"{stream}: no log lines")
+    logged_lines = set(COMPARED_LOG_LINE.findall(_ids_masked(log)))
+    mismatches += [
+        f"{stream}: no line {line!r}"
+        for line in COMPARED_LOG_LINE.findall(_ids_masked(wanted_log))
+        if line not in logged_lines
+    ]
+    return mismatches
 
 
 def _split(text: str) -> tuple[str, str]:
@@ -188,28 +194,28 @@ def _ids_masked(text: str) -> str:
 # --- files ---------------------------------------------------------------------------------------------------------
 
 
-def _files(run: Mapping[str, Any], folder: Path) -> list[str]:
-    found = []
-    for name, wanted in run.get("files", {}).items():
+def _compare_files(run: Mapping[str, Any], folder: Path) -> list[str]:
+    mismatches = []
+    for name, expected in run.get("files", {}).items():
         path = folder / name
         if not path.exists():
-            found.append(f"file {name} was not written")
+            mismatches.append(f"file {name} was not written")
             continue
         mode = oct(path.stat().st_mode & 0o777)
-        if mode != wanted["mode"]:
-            found.append(f"file {name} has mode {mode}, recorded {wanted['mode']}")
-        first, recorded = path.read_text().split("\n")[0], wanted["text"].split("\n")[0]
-        if "-----" in recorded and first != recorded:
-            found.append(f"file {name} begins with {first!r}, recorded {recorded!r}")
+        if mode != expected["mode"]:
+            mismatches.append(f"file {name} has mode {mode}, recorded {expected['mode']}")
+        first, recorded_first = path.read_text().split("\n")[0], expected["text"].split("\n")[0]
+        if "-----" in recorded_first and first != recorded_first:
+            mismatches.append(f"file {name} begins with {first!r}, recorded {recorded_first!r}")
     output = next((a.partition("=")[2] for a in run["argv"] if a.startswith("-output=")), "")
     if "archive" in run:
-        found += _listing(f"{output}.tar.gz", _archived(folder / f"{output}.tar.gz"), run["archive"])
+        mismatches += _compare_listing(f"{output}.tar.gz", _list_archive(folder / f"{output}.tar.gz"), run["archive"])
     if "tree" in run:
-        found += _listing(output, sorted(p.name for p in (folder / output).rglob("*")), run["tree"])
-    return found
+        mismatches += _compare_listing(output, sorted(p.name for p in (folder / output).rglob("*")), run["tree"])
+    return mismatches
 
 
-def _archived(path: Path) -> list[str]:
+def _list_archive(path: Path) -> list[str]:
     import tarfile
 
     if not path.exists():
@@ -218,5 +224,5 @@ def _archived(path: Path) -> list[str]:
         return sorted(member.name.rstrip("/") for member in archive.getmembers())
 
 
-def _listing(what: str, mine: list[str], recorded: list[str]) -> list[str]:
-    return [] if mine == sorted(recorded) else [f"{what} holds {mine}, recorded {recorded}"]
+def _compare_listing(label: str, actual: list[str], recorded: list[str]) -> list[str]:
+    return [] if actual == sorted(recorded) else [f"{label} holds {actual}, recorded {recorded}"]

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import IO, Any
 
 from conformance.cli.acl_setup import ACL
-from conformance.cli.compare import KILLED, Result, problems
-from conformance.cli.setups import TOKEN, Cluster, Nothing, Setup, environment
+from conformance.cli.compare import KILLED_EXIT_CODE, Result, find_problems
+from conformance.cli.setups import TOKEN, Cluster, NoAgents, Setup, environment
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "cli"
 NO_RUNS = {"flags.json"}
-SETUPS: dict[str, type[Setup]] = {"none": Nothing, "cluster": Cluster, "acl": ACL}
+SETUPS: dict[str, type[Setup]] = {"none": NoAgents, "cluster": Cluster, "acl": ACL}
 KILL = 9
 END_TIMEOUT_S = 30.0
 ENDLESS_S = 4.0
@@ -113,10 +113,10 @@ def load(folder: Path) -> list[dict[str, Any]]:
         if path.name not in NO_RUNS:
             for run in json.loads(path.read_text()):
                 runs.append({**run, "file": path.stem, "setup": run["setup"].partition(":")[0]})
-    return sorted(runs, key=lambda run: _place(run["setup"].removesuffix("-denied"), run))
+    return sorted(runs, key=lambda run: _run_order(run["setup"].removesuffix("-denied"), run))
 
 
-def _place(setup: str, run: Mapping[str, Any]) -> tuple[int, int]:
+def _run_order(setup: str, run: Mapping[str, Any]) -> tuple[int, int]:
     last, order = LAST.get(setup, ()), ORDER.get(setup, ())
     if run["name"] in last:
         return 1, last.index(run["name"])
@@ -146,7 +146,7 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
             start_new_session=True,
         )
         try:
-            code = _ended(process, run, out, err)
+            code = _wait_for_exit(process, run, out, err)
         except KeyboardInterrupt:  # The command has its own session, so Ctrl-C does not reach it.
             os.killpg(process.pid, KILL)
             raise
@@ -157,36 +157,36 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
     return Result(code, *texts, folder=setup.folder)
 
 
-def _ended(process: subprocess.Popen[bytes], run: Mapping[str, Any], out: IO[bytes], err: IO[bytes]) -> int:
+def _wait_for_exit(process: subprocess.Popen[bytes], run: Mapping[str, Any], out: IO[bytes], err: IO[bytes]) -> int:
     """Wait for the exit code. Return KILLED if the command exits neither on its own nor on the recorded signal."""
     _, number, _, after = run["ended_by"].split() if "ended_by" in run else ("", "0", "", "0")
     if run["exit"] == 1 and run["argv"][1:2] != ["agent"]:  # the command failed before the signal was due
         number, after = "0", "0"
-    endless = run["exit"] == KILLED
+    endless = run["exit"] == KILLED_EXIT_CODE
     limit_s = ENDLESS_S if endless else float(after.removesuffix("s")) or END_TIMEOUT_S
-    if (code := _waited(process, limit_s)) is None and (endless or number != "0"):
+    if (code := _try_wait(process, limit_s)) is None and (endless or number != "0"):
         # On a busy machine, the command takes longer than in the recording to be ready for the signal.
         deadline = time.monotonic() + END_TIMEOUT_S
-        while not _under_way(run, out, err, process.pid) and time.monotonic() < deadline and process.poll() is None:
+        while not _is_under_way(run, out, err, process.pid) and time.monotonic() < deadline and process.poll() is None:
             time.sleep(0.1)
         if number != "0":
             process.send_signal(int(number))
-            code = _waited(process, END_TIMEOUT_S)
+            code = _try_wait(process, END_TIMEOUT_S)
     if code is not None:
         return code
     os.killpg(process.pid, KILL)
     process.wait()
-    return KILLED
+    return KILLED_EXIT_CODE
 
 
-def _waited(process: subprocess.Popen[bytes], limit_s: float) -> int | None:
+def _try_wait(process: subprocess.Popen[bytes], limit_s: float) -> int | None:
     try:
         return process.wait(limit_s)
     except subprocess.TimeoutExpired:
         return None
 
 
-def _under_way(run: Mapping[str, Any], out: IO[bytes], err: IO[bytes], pid: int) -> bool:
+def _is_under_way(run: Mapping[str, Any], out: IO[bytes], err: IO[bytes], pid: int) -> bool:
     """Return whether the command is ready for its signal.
 
     This means that an agent is running, a monitor is connected, a lock has started its child, or another command has
@@ -206,7 +206,7 @@ def _under_way(run: Mapping[str, Any], out: IO[bytes], err: IO[bytes], pid: int)
 
 def _has_child(pid: int) -> bool:
     try:
-        return any(each.read_text() for each in Path(f"/proc/{pid}/task").glob("*/children"))
+        return any(children_file.read_text() for children_file in Path(f"/proc/{pid}/task").glob("*/children"))
     except OSError:  # the process or one of its threads has exited
         return False
 
@@ -215,12 +215,12 @@ def _is_connected(pid: int) -> bool:
     """Return whether a process has opened a socket. Until then, it may not have installed its signal handlers."""
     folder = Path("/proc") / str(pid) / "fd"
     try:
-        return any(os.readlink(each).startswith("socket:") for each in folder.iterdir())
+        return any(os.readlink(descriptor).startswith("socket:") for descriptor in folder.iterdir())
     except OSError:  # the process has exited, or has just closed a descriptor
         return False
 
 
-def problems_of(run: Mapping[str, Any], setup: Setup) -> list[str]:
+def replay_run(run: Mapping[str, Any], setup: Setup) -> list[str]:
     """Execute a run and return its differences from the recording."""
-    prepared = setup.before(run)
-    return problems(prepared, execute(prepared, setup), socket.gethostname())
+    prepared_run = setup.before(run)
+    return find_problems(prepared_run, execute(prepared_run, setup), socket.gethostname())

@@ -170,9 +170,11 @@ class Setup:
     def healthy(self, nodes: int) -> bool:
         """Return whether the given number of nodes are passing and have sent their metadata."""
         health = self.ask("GET", "/v1/health/state/passing") or []
-        known = self.ask("GET", "/v1/catalog/nodes") or []
-        synced = [node for node in known if "consul-network-segment" in (node["Meta"] or {})]
-        return len({check["Node"] for check in health if check["CheckID"] == "serfHealth"}) == nodes == len(synced)
+        catalog_nodes = self.ask("GET", "/v1/catalog/nodes") or []
+        synced_nodes = [node for node in catalog_nodes if "consul-network-segment" in (node["Meta"] or {})]
+        return (
+            len({check["Node"] for check in health if check["CheckID"] == "serfHealth"}) == nodes == len(synced_nodes)
+        )
 
     def put_keys(self, keys: Mapping[str, tuple[bytes, int]]) -> None:
         """Write any keys that do not exist yet."""
@@ -202,7 +204,7 @@ WEB = {
 API = {"Name": "api", "ID": "api-1", "Port": 9000, "Tags": ["t1", "t2"], "Meta": {"k": "v"}, "Address": "10.0.0.9"}
 
 
-class Nothing(Setup):
+class NoAgents(Setup):
     """A setup without any agents."""
 
     def before(self, run: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -323,8 +325,8 @@ class Cluster(Setup):
 
     def _before_operator(self, name: str, _: list[str]) -> None:
         if name == "autopilot-get-2":
-            changed = {"CleanupDeadServers": False, "MaxTrailingLogs": 500, "LastContactThreshold": "300ms"}
-            body = {**changed, "ServerStabilizationTime": "5s"}
+            overrides = {"CleanupDeadServers": False, "MaxTrailingLogs": 500, "LastContactThreshold": "300ms"}
+            body = {**overrides, "ServerStabilizationTime": "5s"}
             self.ask("PUT", "/v1/operator/autopilot/configuration", body)
         if name == "autopilot-state":  # a stall of 300 ms would show as a server that is not healthy
             path = "/v1/operator/autopilot/configuration"
@@ -333,21 +335,21 @@ class Cluster(Setup):
 
     def _before_keyring(self, name: str, _: list[str]) -> None:
         """Prepare the keyring for runs that install, use, retire and remove a second key."""
-        installed = name in ("keyring-use", "keyring-list-2", "keyring-remove-primary", "keyring-use-back",
+        needs_key = name in ("keyring-use", "keyring-list-2", "keyring-remove-primary", "keyring-use-back",
                              "keyring-remove")  # fmt: skip
         primary = OTHER_KEY if name in ("keyring-list-2", "keyring-remove-primary", "keyring-use-back") else KEY
-        if installed:
+        if needs_key:
             self.ask("POST", "/v1/operator/keyring", {"Key": OTHER_KEY})
         self.ask("PUT", "/v1/operator/keyring", {"Key": primary})
-        if not installed:
+        if not needs_key:
             self.ask("DELETE", "/v1/operator/keyring", {"Key": OTHER_KEY})
 
     # --- the end: one after the other goes -------------------------------------------------------------------------
 
     def _before_members(self, name: str, _: list[str]) -> None:
-        ends = ("members-failed", "members-left", "members-pruned", "members-after-leave", "members-one-server")
-        if name in ends:
-            self._bring_to(ends.index(name) + 1)
+        stages = ("members-failed", "members-left", "members-pruned", "members-after-leave", "members-one-server")
+        if name in stages:
+            self._bring_to(stages.index(name) + 1)
 
     def _before_force_leave(self, name: str, _: list[str]) -> None:
         if name in ("force-leave-failed", "force-leave-prune"):
@@ -390,5 +392,5 @@ class Cluster(Setup):
 
 def environment() -> dict[str, str]:
     """Return the environment variables that all runs share."""
-    kept = {name: os.environ[name] for name in ("PATH", "HOME", "LANG", "TMPDIR") if name in os.environ}
-    return {**kept, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1"}
+    inherited = {name: os.environ[name] for name in ("PATH", "HOME", "LANG", "TMPDIR") if name in os.environ}
+    return {**inherited, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1"}

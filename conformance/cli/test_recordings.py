@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from conformance.cli.replay import GOLDEN, ON_PURPOSE, SETUPS, load, problems_of
+from conformance.cli.replay import GOLDEN, ON_PURPOSE, SETUPS, load, replay_run
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 
 pytestmark = pytest.mark.process
@@ -26,14 +26,14 @@ def setup(request):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(PRESENT_VERSION_VARIABLE, CONSUL_VERSION)
-        made = SETUPS[request.param]()
+        instance = SETUPS[request.param]()
         try:
-            made.start()
-            yield made
+            instance.start()
+            yield instance
         finally:
-            made.stop()
+            instance.stop()
 
 
 @pytest.mark.parametrize(("setup", "run"), RUNS, indirect=["setup"], scope="module")
 def test_command_output_matches_recording(setup, run):
-    assert problems_of(run, setup) == []
+    assert replay_run(run, setup) == []

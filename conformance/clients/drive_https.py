@@ -18,8 +18,8 @@ HOST, PORT, CA, CERTIFICATE, KEY = sys.argv[1:]
 URL = f"https://{HOST}:{PORT}/v1/kv/python"
 
 
-def note(step: str, good: Any, detail: Any = "") -> None:
-    print(json.dumps({"step": step, "good": bool(good), "detail": str(detail)}), flush=True)
+def note(step: str, passed: Any, detail: Any = "") -> None:
+    print(json.dumps({"step": step, "good": bool(passed), "detail": str(detail)}), flush=True)
 
 
 def main() -> None:

@@ -29,12 +29,12 @@ def connect() -> Any:
     return consul.Consul(host=ADDRESS, port=PORT)
 
 
-def note(step: str, good: Any, detail: Any = "") -> None:
-    print(json.dumps({"step": step, "good": bool(good), "detail": str(detail)}), flush=True)
+def note(step: str, passed: Any, detail: Any = "") -> None:
+    print(json.dumps({"step": step, "good": bool(passed), "detail": str(detail)}), flush=True)
 
 
-def equal(step: str, got: Any, wanted: Any) -> None:
-    note(step, got == wanted, f"{got!r} is not {wanted!r}")
+def equal(step: str, actual: Any, expected: Any) -> None:
+    note(step, actual == expected, f"{actual!r} is not {expected!r}")
 
 
 def refused(step: str, kind: type[Exception], text: str, call: Any, *arguments: Any, **options: Any) -> None:
@@ -58,17 +58,17 @@ def blocking(step: str, look: Any, index: str, change: Any, holds: Any) -> None:
     For catalog reads, first wait for the index to settle, as the agent's anti-entropy may still be writing.
     """
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(look, connect(), index)
+        future = pool.submit(look, connect(), index)
         time.sleep(0.4)
         for _ in range(10 if step.startswith(("catalog", "health")) else 0):
-            if not waiting.done():
+            if not future.done():
                 break
-            index = waiting.result()[0]
-            waiting = pool.submit(look, connect(), index)
+            index = future.result()[0]
+            future = pool.submit(look, connect(), index)
             time.sleep(0.4)
-        stood = not waiting.done()
+        stood = not future.done()
         change()
-        after, data = waiting.result(WAIT_S)
+        after, data = future.result(WAIT_S)
     note(step, stood and int(after) > int(index) and holds(data), (stood, index, after, data))
 
 
@@ -88,8 +88,8 @@ def kv(c: Any) -> None:
     equal("kv: cas with a stale index", c.kv.put("app/a", "two", cas=1), False)
     equal("kv: cas 0 on a key that is there", c.kv.put("app/a", "two", cas=0), False)
     equal("kv: cas 0 on a new key", c.kv.put("app/new", "1", cas=0), True)
-    modified = c.kv.get("app/a")[1]["ModifyIndex"]
-    equal("kv: cas with the index", c.kv.put("app/a", "two", cas=modified), True)
+    modify_index = c.kv.get("app/a")[1]["ModifyIndex"]
+    equal("kv: cas with the index", c.kv.put("app/a", "two", cas=modify_index), True)
     rows = c.kv.get("app/", recurse=True)[1]
     equal("kv: recurse, in order", [r["Key"] for r in rows], sorted(r["Key"] for r in rows))
     equal("kv: recurse has all", len(rows), 5)
@@ -128,41 +128,53 @@ def txn(c: Any) -> None:
     answer = c.txn.put([{"KV": {"Verb": "set", "Key": "t/a", "Value": value}}, {"KV": {"Verb": "get", "Key": "t/a"}}])
     equal("txn: errors", answer["Errors"], None)
     equal("txn: what was set is read", base64.b64decode(answer["Results"][1]["KV"]["Value"]), BYTES)
-    wrong = [
+    failing_ops = [
         {"KV": {"Verb": "set", "Key": "t/b", "Value": ""}},
         {"KV": {"Verb": "check-index", "Key": "t/a", "Index": 1}},
     ]
-    refused("txn: one that fails says which", errors.ClientError, '"OpIndex":1', c.txn.put, wrong)
+    refused("txn: one that fails says which", errors.ClientError, '"OpIndex":1', c.txn.put, failing_ops)
     equal("txn: and nothing of it happened", c.kv.get("t/b")[1], None)
 
 
 def sessions(c: Any) -> None:
-    mine = c.session.create("mine", ttl=600, behavior="delete", lock_delay=0)
+    session_id = c.session.create("mine", ttl=600, behavior="delete", lock_delay=0)
     other = c.session.create("other", lock_delay=0)
-    row = c.session.info(mine)[1]
+    row = c.session.info(session_id)[1]
     equal("session: info", (row["Name"], row["TTL"], row["Behavior"], row["Node"]), ("mine", "600s", "delete", NAME))
-    equal("session: list", {s["ID"] for s in c.session.list()[1]}, {mine, other})
-    equal("session: of a node", {s["ID"] for s in c.session.node(NAME)[1]}, {mine, other})
-    equal("session: renew", c.session.renew(mine)["ID"], mine)
-    equal("lock: acquire", c.kv.put("lock", "m", acquire=mine), True)
+    equal("session: list", {s["ID"] for s in c.session.list()[1]}, {session_id, other})
+    equal("session: of a node", {s["ID"] for s in c.session.node(NAME)[1]}, {session_id, other})
+    equal("session: renew", c.session.renew(session_id)["ID"], session_id)
+    equal("lock: acquire", c.kv.put("lock", "m", acquire=session_id), True)
     equal("lock: held, so not for others", c.kv.put("lock", "o", acquire=other), False)
     row = c.kv.get("lock")[1]
-    equal("lock: its row", (row["Session"], row["LockIndex"], row["Value"]), (mine, 1, b"m"))
-    equal("lock: release", c.kv.put("lock", "", release=mine), True)
+    equal("lock: its row", (row["Session"], row["LockIndex"], row["Value"]), (session_id, 1, b"m"))
+    equal("lock: release", c.kv.put("lock", "", release=session_id), True)
     equal("lock: free for others", c.kv.put("lock", "o", acquire=other), True)
     equal("session: destroy", c.session.destroy(other), True)
     note("lock: free, and the key is there", "Session" not in c.kv.get("lock")[1], c.kv.get("lock"))
-    c.kv.put("lock", "m", acquire=mine)
+    c.kv.put("lock", "m", acquire=session_id)
     index = c.kv.get("lock")[0]
     blocking(
         "lock: with behavior delete the key goes with its session, and a waiter hears it",
         lambda client, i: client.kv.get("lock", index=i, wait="2m"), index,
-        lambda: c.session.destroy(mine), lambda row: row is None,
+        lambda: c.session.destroy(session_id), lambda row: row is None,
     )  # fmt: skip
-    refused("session: renew of a gone one", errors.NotFound, f"Session id '{mine}' not found", c.session.renew, mine)
-    equal("session: info of a gone one", c.session.info(mine)[1], None)
     refused(
-        "lock: acquire with a gone session", errors.ConsulException, "invalid session", c.kv.put, "l", "", acquire=mine
+        "session: renew of a gone one",
+        errors.NotFound,
+        f"Session id '{session_id}' not found",
+        c.session.renew,
+        session_id,
+    )
+    equal("session: info of a gone one", c.session.info(session_id)[1], None)
+    refused(
+        "lock: acquire with a gone session",
+        errors.ConsulException,
+        "invalid session",
+        c.kv.put,
+        "l",
+        "",
+        acquire=session_id,
     )
 
 
@@ -179,8 +191,8 @@ def agent(c: Any) -> None:
     )
     c.agent.service.register("web", service_id="web2", port=8081, tags=["v2"])
     service = c.agent.services()["web1"]
-    wanted = ("web", "10.0.0.1", 8080, ["v1", "blue"])
-    equal("agent: services", tuple(service[key] for key in ("Service", "Address", "Port", "Tags")), wanted)
+    expected = ("web", "10.0.0.1", 8080, ["v1", "blue"])
+    equal("agent: services", tuple(service[key] for key in ("Service", "Address", "Port", "Tags")), expected)
 
     def status() -> str:
         return c.agent.checks()["service:web1"]["Status"]
@@ -188,16 +200,16 @@ def agent(c: Any) -> None:
     equal("agent: a TTL check starts critical", status(), "critical")
     for word, call in (("passing", "ttl_pass"), ("warning", "ttl_warn"), ("critical", "ttl_fail")):
         equal(f"agent: {call}", getattr(c.agent.check, call)("service:web1", notes=f"now {word}"), True)
-        found = c.agent.checks()["service:web1"]
-        equal(f"agent: {call} is seen", (found["Status"], found["Output"]), (word, f"now {word}"))
+        check_row = c.agent.checks()["service:web1"]
+        equal(f"agent: {call} is seen", (check_row["Status"], check_row["Output"]), (word, f"now {word}"))
     equal("agent: register a check", c.agent.check.register("mem", check, check_id="mem", notes="of memory"), True)
     c.agent.check.ttl_pass("mem")
     equal("agent: its notes", c.agent.checks()["mem"]["Notes"], "of memory")
     equal("agent: deregister a check", (c.agent.check.deregister("mem"), "mem" in c.agent.checks()), (True, False))
     for kind in ({"http": f"http://{ADDRESS}:{PORT}/v1/status/leader"}, {"tcp": (ADDRESS, PORT)}):
         ((word, target),) = kind.items()
-        made = consul.Check.http(target, "1s") if word == "http" else consul.Check.tcp(*target, "1s")
-        c.agent.check.register(word, made, check_id=word)
+        definition = consul.Check.http(target, "1s") if word == "http" else consul.Check.tcp(*target, "1s")
+        c.agent.check.register(word, definition, check_id=word)
     until("agent: an HTTP check passes", lambda: c.agent.checks()["http"]["Status"] == "passing")
     until("agent: a TCP check passes", lambda: c.agent.checks()["tcp"]["Status"] == "passing")
     equal("agent: maintenance of a service", c.agent.service.maintenance("web1", "true", "upgrade"), True)
@@ -237,8 +249,8 @@ def catalog(c: Any) -> None:
 def health(c: Any) -> None:
     c.agent.check.ttl_pass("service:web1")
 
-    def passing(**more: Any) -> list[str]:
-        return sorted(row["Service"]["ID"] for row in c.health.service("web", passing=True, **more)[1])
+    def passing(**options: Any) -> list[str]:
+        return sorted(row["Service"]["ID"] for row in c.health.service("web", passing=True, **options)[1])
 
     until("health: passing instances", lambda: passing() == ["web1", "web2"])
     equal("health: with a tag", passing(tag="v1"), ["web1"])
@@ -258,24 +270,26 @@ def health(c: Any) -> None:
 
 
 def rest(c: Any) -> None:
-    fired = c.event.fire("deploy", "payload")
-    found = until("event: fired and listed", lambda: c.event.list("deploy")[1])
+    fired_event = c.event.fire("deploy", "payload")
+    events = until("event: fired and listed", lambda: c.event.list("deploy")[1])
     equal(
-        "event: its parts", (found[0]["ID"], found[0]["Name"], found[0]["Payload"]), (fired["ID"], "deploy", b"payload")
+        "event: its parts",
+        (events[0]["ID"], events[0]["Name"], events[0]["Payload"]),
+        (fired_event["ID"], "deploy", b"payload"),
     )
     equal("status: leader", c.status.leader(), f"{ADDRESS}:8300")
     equal("status: peers", c.status.peers(), [f"{ADDRESS}:8300"])
     note("coordinate: nodes", {row["Node"] for row in c.coordinate.nodes()[1]} <= {NAME})  # sent in 15 to 30 s
     equal("coordinate: datacenters", [row["Datacenter"] for row in c.coordinate.datacenters()], ["dc1"])
-    made = c.query.create("web", name="q", onlypassing=True, tags=["v2"], ttl="10s")["ID"]
+    query_id = c.query.create("web", name="q", onlypassing=True, tags=["v2"], ttl="10s")["ID"]
     equal("query: list", [row["Name"] for row in c.query.list()], ["q"])
-    equal("query: get", c.query.get(made)[0]["Service"]["Tags"], ["v2"])
+    equal("query: get", c.query.get(query_id)[0]["Service"]["Tags"], ["v2"])
     answer = c.query.execute("q")
     equal("query: execute by name", [n["Service"]["ID"] for n in answer["Nodes"]], ["web2"])
     equal("query: explain", c.query.explain("q")["Query"]["Service"]["Service"], "web")
-    equal("query: update", c.query.update(made, "web", name="q2"), True)
+    equal("query: update", c.query.update(query_id, "web", name="q2"), True)
     equal("query: execute by its new name", c.query.execute("q2")["Service"], "web")
-    equal("query: delete", (c.query.delete(made), c.query.list()), (True, []))
+    equal("query: delete", (c.query.delete(query_id), c.query.list()), (True, []))
     equal("operator: raft", [s["Leader"] for s in c.operator.raft_config()["Servers"]], [True])
 
 
@@ -296,8 +310,8 @@ def only_new(c: Any) -> None:
     """Exercise the features that only py-consul has."""
     c.agent.service.register("meta", meta={"k": "v"}, weights={"Passing": 7, "Warning": 2},
                              tagged_addresses={"wan": {"Address": "198.51.100.1", "Port": 80}})  # fmt: skip
-    found = c.agent.service_definition("meta")
-    equal("agent: a service's definition", (found["Meta"], found["Weights"]["Passing"]), ({"k": "v"}, 7))
+    definition = c.agent.service_definition("meta")
+    equal("agent: a service's definition", (definition["Meta"], definition["Weights"]["Passing"]), ({"k": "v"}, 7))
     equal("agent: services by filter", list(c.agent.services(filter_expr="Service == meta")), ["meta"])
     refused("agent: join nobody", errors.ConsulException, "connection refused", c.agent.join, "127.0.21.99")
     point = {"Vec": [0.1] * 8, "Error": 1.5, "Adjustment": 0, "Height": 1e-5}

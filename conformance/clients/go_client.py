@@ -42,7 +42,7 @@ def default_version(scenario: Scenario) -> None:
         drive(scenario, binary, agent, agent.address, CONSUL_VERSION)
 
 
-def later_version(scenario: Scenario) -> None:
+def run_later_version(scenario: Scenario) -> None:
     """Test against a client agent and two servers that present 1.22."""
     binary = go_program("go")
     first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"

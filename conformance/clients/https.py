@@ -10,7 +10,7 @@ import tempfile
 from pathlib import Path
 
 from conformance.clients.installs import HERE, python_client
-from conformance.clients.prometheus import ask
+from conformance.clients.prometheus import query_api
 from conformance.clients.scenario import Scenario
 from tests.support.agents import Agent
 from tests.support.processes import ROOT
@@ -40,9 +40,9 @@ def run(scenario: Scenario) -> None:
     """Create certificates, start an agent with them, and query it with each client."""
     with tempfile.TemporaryDirectory(prefix="https-") as scratch:
         folder = Path(scratch) / "tls"
-        quick = ("tls", "quickstart", f"-out={folder}", f"-additional-ipaddress={ADDRESS}")
-        made = call(sys.executable, "-m", "pyconsul_agent", *quick)
-        assert made.returncode == 0, made.stderr
+        quickstart_args = ("tls", "quickstart", f"-out={folder}", f"-additional-ipaddress={ADDRESS}")
+        result = call(sys.executable, "-m", "pyconsul_agent", *quickstart_args)
+        assert result.returncode == 0, result.stderr
         with scenario.agent(ADDRESS, f"-config-file={folder / 'server' / 'tls.hcl'}") as agent:
             files = [str(folder / "cli" / name) for name in ("ca.pem", "cert.pem", "key.pem")]
             curl(scenario, *files)
@@ -55,10 +55,10 @@ def curl(scenario: Scenario, ca: str, certificate: str, key: str) -> None:
     """Test curl with and without a client certificate."""
     url = f"https://{ADDRESS}:{HTTPS_PORT}/v1/kv/curl"
     base = (program("curl"), "-sS", "--cacert", ca)
-    own = ("--cert", certificate, "--key", key)
-    done = call(*base, *own, "-X", "PUT", "-d", "value", url)
+    client_cert_args = ("--cert", certificate, "--key", key)
+    done = call(*base, *client_cert_args, "-X", "PUT", "-d", "value", url)
     assert done.stdout == "true", ("curl: write", done.stderr)
-    done = call(*base, *own, f"{url}?raw", f"{url}?raw")
+    done = call(*base, *client_cert_args, f"{url}?raw", f"{url}?raw")
     assert done.stdout == "valuevalue", ("curl: two reads on one connection", done.stderr)
     done = call(*base, url)
     assert "certificate required" in done.stderr, ("curl: told that a certificate is required", done.stderr)
@@ -109,13 +109,13 @@ def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certific
             stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT,
         )  # fmt: skip
         try:
-            wait_for(lambda: "web1" in found(), "prometheus: finds a service over HTTPS", timeout_s=TIMEOUT_S)
+            wait_for(lambda: "web1" in discovered_ids(), "prometheus: finds a service over HTTPS", timeout_s=TIMEOUT_S)
         finally:
             process.terminate()
             process.wait()
 
 
-def found() -> set[str]:
+def discovered_ids() -> set[str]:
     """Return the IDs of the services that Prometheus has discovered."""
-    answer = ask("targets", address=ADDRESS, state="active") or {"activeTargets": []}
+    answer = query_api("targets", address=ADDRESS, state="active") or {"activeTargets": []}
     return {row["discoveredLabels"].get("__meta_consul_service_id", "") for row in answer["activeTargets"]}

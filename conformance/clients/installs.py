@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.support.downloads import run_download
 from tests.support.environments import NoEnvironment, environment
-from tests.support.programs import Missing, call, installed, program
+from tests.support.programs import Missing, call, ensure_installed, program
 
 HERE = Path(__file__).resolve().parent
 INSTALL_TIMEOUT_S = 900
@@ -31,7 +31,7 @@ def python_client(name: str) -> str:
         environment(folder / "venv", pins, quiet=True)
 
     try:
-        return str(installed(name, (pins,), install) / "venv" / "bin" / "python")
+        return str(ensure_installed(name, (pins,), install) / "venv" / "bin" / "python")
     except NoEnvironment as error:
         raise Missing(str(error)) from error
 
@@ -47,7 +47,7 @@ def node_client() -> Path:
             shutil.copy(path, folder)
         call(npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=folder)
 
-    return installed("npm-consul", pins, install)
+    return ensure_installed("npm-consul", pins, install)
 
 
 def conda_programs(name: str) -> Path:
@@ -55,13 +55,13 @@ def conda_programs(name: str) -> Path:
     pins = HERE / f"conda-{name}.txt"
 
     def install(folder: Path) -> None:
-        where = ("--override-channels", "-c", "conda-forge", "-p", str(folder / "prefix"))
-        call(program("micromamba"), "create", "-qy", *where, *pins.read_text().split())
+        conda_options = ("--override-channels", "-c", "conda-forge", "-p", str(folder / "prefix"))
+        call(program("micromamba"), "create", "-qy", *conda_options, *pins.read_text().split())
 
-    return installed(name, (pins,), install) / "prefix"
+    return ensure_installed(name, (pins,), install) / "prefix"
 
 
-def _files(source: Path) -> tuple[Path, ...]:
+def _list_files(source: Path) -> tuple[Path, ...]:
     return tuple(sorted(path for path in source.rglob("*") if path.is_file()))
 
 
@@ -90,7 +90,7 @@ def go_program(name: str, package: str = ".") -> str:
                 source, variables, go, "build", "-buildvcs=false", "-ldflags=-s", "-o", str(folder / "program"), package
             )
 
-    return str(installed(name, _files(source), install) / "program")
+    return str(ensure_installed(name, _list_files(source), install) / "program")
 
 
 def java_class_path(name: str) -> str:
@@ -102,5 +102,5 @@ def java_class_path(name: str) -> str:
         variables = {"MAVEN_OPTS": " ".join((*SHORT_LIVED_JVM, os.environ.get("MAVEN_OPTS", "")))}
         _build(folder, variables, program("mvn"), "-B", "-q", "-U", "compile", "dependency:copy-dependencies")
 
-    target = installed(name, _files(HERE / name), install) / "target"
+    target = ensure_installed(name, _list_files(HERE / name), install) / "target"
     return f"{target}/classes:{target}/dependency/*"

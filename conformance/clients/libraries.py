@@ -11,7 +11,7 @@ from conformance.clients.scenario import Scenario
 from tests.support.agents import serf_health
 from tests.support.processes import HTTP_PORT, ROOT
 from tests.support.programs import program
-from tests.support.waiting import becomes
+from tests.support.waiting import wait_for_value
 
 DRIVE_TIMEOUT_S = 280
 
@@ -32,7 +32,7 @@ def count_reports(
 def drive(scenario: Scenario, address: str, *command: str) -> None:
     """Run a driver program against its own server."""
     with scenario.agent(address, "-node-meta=rack:r1") as agent:
-        becomes(lambda: serf_health(agent, scenario.name), "passing", "its node can have sessions")
+        wait_for_value(lambda: serf_health(agent, scenario.name), "passing", "its node can have sessions")
         count_reports(scenario, [*command, address, str(HTTP_PORT), scenario.name], DRIVE_TIMEOUT_S)
 
 

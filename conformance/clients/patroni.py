@@ -23,11 +23,11 @@ from pathlib import Path
 from typing import Any
 
 from conformance.clients.scenario import Scenario
-from conformance.dns.query import ask
+from conformance.dns.query import send_query
 from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT
 from tests.support.programs import Missing, program
-from tests.support.waiting import SLOWNESS, becomes, until, wait_for
+from tests.support.waiting import SLOWNESS, until, wait_for, wait_for_value
 
 ADDRESS = "127.0.21.5"
 POSTGRES_PORT, REST_PORT = 5500, 8100
@@ -43,7 +43,7 @@ LEADER_KEY = f"/v1/kv/service/{SCOPE}/leader?raw"
 class Times:
     """Patroni's timing settings in seconds, and the number of members."""
 
-    members: int
+    create_members: int
     ttl: int
     loop_wait: int
     retry_timeout: int
@@ -54,10 +54,10 @@ SHORT, LONG = Times(2, 10, 2, 3), Times(3, 20, 5, 5)
 
 def postgres_folder() -> str:
     """Return the directory of PostgreSQL's binaries. Raises Missing."""
-    found = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    if not found:
+    initdb_paths = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    if not initdb_paths:
         raise Missing("no PostgreSQL on this machine")
-    return str(found[-1].parent)
+    return str(initdb_paths[-1].parent)
 
 
 class Member:
@@ -74,7 +74,7 @@ class Member:
 
     def _configuration(self, folder: Path, times: Times) -> dict[str, Any]:
         postgres, rest = f"{ADDRESS}:{self.postgres_port}", f"{ADDRESS}:{self.rest_port}"
-        hba = [f"{kind} {base} all {where} trust" for kind, where in (("local", ""), ("host", "127.0.0.0/8"))
+        hba = [f"{kind} {base} all {network} trust" for kind, network in (("local", ""), ("host", "127.0.0.0/8"))
                for base in ("all", "replication")]  # fmt: skip
         return {
             "scope": SCOPE,
@@ -99,11 +99,13 @@ class Member:
 
     def start(self) -> None:
         """Start the member. If we are root, run it as `postgres`, because PostgreSQL refuses to run as root."""
-        who: dict[str, Any] = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
+        user_options: dict[str, Any] = (
+            {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
+        )
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
                 [program("patroni"), str(self.config)],
-                stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, cwd=self.config.parent, **who,
+                stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT, cwd=self.config.parent, **user_options,
             )  # fmt: skip
 
     def kill(self) -> None:
@@ -142,19 +144,19 @@ class Member:
 
 
 @contextmanager
-def members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
+def create_members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
     """Yield the members without starting them. Clean up on exit, and show their logs after a failure."""
     folder = Path(tempfile.mkdtemp(prefix="patroni-"))
-    made = {member.name: member for member in (Member(n, folder, times) for n in range(1, times.members + 1))}
+    by_name = {member.name: member for member in (Member(n, folder, times) for n in range(1, times.members + 1))}
     try:
         if os.getuid() == 0:
             account = pwd.getpwnam("postgres")
             os.chown(folder, account.pw_uid, account.pw_gid)
-        yield made
+        yield by_name
     finally:
-        for member in made.values():
+        for member in by_name.values():
             member.kill()
-        for member in made.values():
+        for member in by_name.values():
             if member.log_path.exists():
                 print(f"--- {member.name}", member.log_path.read_text(errors="replace")[-4000:], sep="\n")
         shutil.rmtree(folder, ignore_errors=True)  # children of a killed postgres may still write
@@ -165,7 +167,7 @@ def holder(agent: Agent) -> str:
     return str(agent.peek(LEADER_KEY) or "")
 
 
-def passing(agent: Agent, tag: str) -> list[int]:
+def passing_ports(agent: Agent, tag: str) -> list[int]:
     """Return the ports of the passing instances with a tag."""
     rows = agent.peek(f"/v1/health/service/{SERVICE}?passing&tag={tag}") or ()
     return sorted(row["Service"]["Port"] for row in rows)
@@ -173,7 +175,7 @@ def passing(agent: Agent, tag: str) -> list[int]:
 
 def in_dns(tag: str) -> list[int]:
     """Return the ports in the SRV records for a tag."""
-    answer = ask((ADDRESS, DNS_PORT), f"{tag}.{SERVICE}.service.consul", "SRV", FOLLOW_S)
+    answer = send_query((ADDRESS, DNS_PORT), f"{tag}.{SERVICE}.service.consul", "SRV", FOLLOW_S)
     return sorted(int(text.split()[2]) for text in answer.data())
 
 
@@ -183,22 +185,22 @@ def run(scenario: Scenario) -> None:
         program(name)
     postgres_folder()
     times = LONG if scenario.long else SHORT
-    more = () if scenario.long else ("-hcl", f'session_ttl_min = "{times.ttl // 2}s"')
-    with scenario.agent(ADDRESS, *more) as agent, members(scenario, times) as made:
-        leader = bootstrap(scenario, agent, made)
-        replicas = [member for member in made.values() if member is not leader]
+    extra_flags = () if scenario.long else ("-hcl", f'session_ttl_min = "{times.ttl // 2}s"')
+    with scenario.agent(ADDRESS, *extra_flags) as agent, create_members(scenario, times) as members_by_name:
+        leader = bootstrap(scenario, agent, members_by_name)
+        replicas = [member for member in members_by_name.values() if member is not leader]
         replicate(scenario, agent, leader, replicas)
-        leader = fail_over(scenario, agent, made, leader, times)
+        leader = fail_over(scenario, agent, members_by_name, leader, times)
         if scenario.long:
-            come_back(scenario, agent, made, leader)
+            come_back(scenario, agent, members_by_name, leader)
 
 
-def bootstrap(scenario: Scenario, agent: Agent, made: dict[str, Member]) -> Member:
+def bootstrap(scenario: Scenario, agent: Agent, members_by_name: dict[str, Member]) -> Member:
     """Start all members together, and check that only one initializes the cluster."""
-    for member in made.values():
+    for member in members_by_name.values():
         member.start()
     name = wait_for(lambda: holder(agent), "a leader is elected", timeout_s=START_S)
-    leader = made[name]
+    leader = members_by_name[name]
     wait_for(
         lambda: leader.rest("GET", "/leader")[0] == 200,
         "it leads",
@@ -209,8 +211,8 @@ def bootstrap(scenario: Scenario, agent: Agent, made: dict[str, Member]) -> Memb
     session = agent.peek(f"/v1/session/info/{row['Session']}")
     assert session and session[0]["Name"] == f"{SCOPE}-{name}", ("its session is on the key", session)
     identity = agent.request("GET", f"/v1/kv/service/{SCOPE}/initialize?raw").body
-    wanted = leader.sql("select system_identifier from pg_control_system()")
-    assert str(identity) == wanted, ("the cluster's identity is in the store", (identity, wanted))
+    expected = leader.sql("select system_identifier from pg_control_system()")
+    assert str(identity) == expected, ("the cluster's identity is in the store", (identity, expected))
     return leader
 
 
@@ -222,27 +224,29 @@ def replicate(scenario: Scenario, agent: Agent, leader: Member, replicas: list[M
     for replica in replicas:
         wait_for(lambda r=replica: r.sql("select n from seen") == "1", f"{replica.name} has the row")
     ports = sorted(replica.postgres_port for replica in replicas)
-    for tag, wanted in (("master", [leader.postgres_port]), ("primary", [leader.postgres_port]), ("replica", ports)):
-        wait_for(lambda t=tag, w=wanted: passing(agent, t) == w, f"health: passing as {tag}")
-        becomes(partial(in_dns, tag), wanted, f"DNS: {tag}")
+    for tag, expected in (("master", [leader.postgres_port]), ("primary", [leader.postgres_port]), ("replica", ports)):
+        wait_for(lambda t=tag, w=expected: passing_ports(agent, t) == w, f"health: passing as {tag}")
+        wait_for_value(partial(in_dns, tag), expected, f"DNS: {tag}")
     done = subprocess.run(
         ["patronictl", "-c", str(leader.config), "list", "-f", "json"],
         capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL,
     )  # fmt: skip
-    listed = {row["Member"]: row["Role"] for row in json.loads(done.stdout or "[]")}
+    listed_roles = {row["Member"]: row["Role"] for row in json.loads(done.stdout or "[]")}
     wanted_roles = {leader.name: "Leader"} | {replica.name: "Replica" for replica in replicas}
-    assert listed == wanted_roles, ("patronictl lists them", done)
+    assert listed_roles == wanted_roles, ("patronictl lists them", done)
 
 
-def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Member, times: Times) -> Member:
+def fail_over(
+    scenario: Scenario, agent: Agent, members_by_name: dict[str, Member], old: Member, times: Times
+) -> Member:
     """Kill the leader's patroni and postgres, and check that a replica takes over."""
     old.kill()
-    killed, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
-    name = until(lambda: (found := holder(agent)) and found != old.name and found, bound)
-    took = time.monotonic() - killed
-    assert name, (f"another takes over within {bound:.0f} s", f"{holder(agent)!r} after {took:.0f} s")
-    print(f"...  {scenario.name}: taken over after {took:.1f} s, ttl {times.ttl} s", flush=True)
-    new = made[name]
+    killed_at, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
+    name = until(lambda: (current_holder := holder(agent)) and current_holder != old.name and current_holder, bound)
+    elapsed_s = time.monotonic() - killed_at
+    assert name, (f"another takes over within {bound:.0f} s", f"{holder(agent)!r} after {elapsed_s:.0f} s")
+    print(f"...  {scenario.name}: taken over after {elapsed_s:.1f} s, ttl {times.ttl} s", flush=True)
+    new = members_by_name[name]
 
     def writes() -> bool:
         return new.sql("insert into seen values (2) returning n") == "2"
@@ -250,21 +254,21 @@ def fail_over(scenario: Scenario, agent: Agent, made: dict[str, Member], old: Me
     wait_for(writes, "it accepts writes", detail=lambda: new.sql("select pg_is_in_recovery()"))
     assert new.sql("select min(n) from seen") == "1", "nothing was lost"
     for tag in ("master", "primary"):
-        wait_for(lambda t=tag: passing(agent, t) == [new.postgres_port], f"health: {tag} follows")
-        becomes(partial(in_dns, tag), [new.postgres_port], f"DNS: {tag} follows")
+        wait_for(lambda t=tag: passing_ports(agent, t) == [new.postgres_port], f"health: {tag} follows")
+        wait_for_value(partial(in_dns, tag), [new.postgres_port], f"DNS: {tag} follows")
     return new
 
 
-def come_back(scenario: Scenario, agent: Agent, made: dict[str, Member], leader: Member) -> None:
+def come_back(scenario: Scenario, agent: Agent, members_by_name: dict[str, Member], leader: Member) -> None:
     """Check that the killed member returns as a replica, and becomes the leader again after a switchover."""
-    gone = next(member for member in made.values() if member.process is None)
-    gone.start()
+    killed_member = next(member for member in members_by_name.values() if member.process is None)
+    killed_member.start()
     count = "select count(*) from pg_stat_replication where state = 'streaming'"
-    wait_for(lambda: leader.sql(count) == str(len(made) - 1), "the killed one streams", timeout_s=START_S)
-    ready = {"leader": leader.name, "candidate": gone.name}
-    wait_for(lambda: gone.rest("GET", "/replica")[0] == 200, "it may lead again")
+    wait_for(lambda: leader.sql(count) == str(len(members_by_name) - 1), "the killed one streams", timeout_s=START_S)
+    ready = {"leader": leader.name, "candidate": killed_member.name}
+    wait_for(lambda: killed_member.rest("GET", "/replica")[0] == 200, "it may lead again")
     status, text = leader.rest("POST", "/switchover", ready)
     assert status == 200, ("switchover", (status, text))
-    wait_for(lambda: holder(agent) == gone.name, "the key names it")
-    wait_for(lambda: passing(agent, "master") == [gone.postgres_port], "health follows")
-    becomes(partial(in_dns, "master"), [gone.postgres_port], "DNS follows")
+    wait_for(lambda: holder(agent) == killed_member.name, "the key names it")
+    wait_for(lambda: passing_ports(agent, "master") == [killed_member.postgres_port], "health follows")
+    wait_for_value(partial(in_dns, "master"), [killed_member.postgres_port], "DNS follows")

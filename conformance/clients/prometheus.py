@@ -72,7 +72,7 @@ def target() -> Iterator[int]:
             server.shutdown()
 
 
-def ask(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
+def query_api(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
     """Query the Prometheus API and return the `data` field, or None if there is no response."""
     try:
         with urlopen(f"http://{address}:{PORT}/api/v1/{path}?{urlencode(arguments)}", timeout=5) as reply:
@@ -81,16 +81,16 @@ def ask(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
         return None
 
 
-def targets(job: str) -> dict[str, dict[str, str]]:
+def healthy_targets(job: str) -> dict[str, dict[str, str]]:
     """Return the labels of a job's healthy targets before relabeling, keyed by service ID."""
-    found = (ask("targets", state="active") or {"activeTargets": []})["activeTargets"]
-    rows = [row for row in found if row["scrapePool"] == job and row["health"] == "up"]
+    active_targets = (query_api("targets", state="active") or {"activeTargets": []})["activeTargets"]
+    rows = [row for row in active_targets if row["scrapePool"] == job and row["health"] == "up"]
     return {row["discoveredLabels"].get("__meta_consul_service_id", ""): row["discoveredLabels"] for row in rows}
 
 
-def values(query: str) -> dict[str, float]:
+def query_values(query: str) -> dict[str, float]:
     """Return the values of an instant query, keyed by the `id` label."""
-    answer = ask("query", query=query) or {"result": []}
+    answer = query_api("query", query=query) or {"result": []}
     return {row["metric"].get("id", ""): float(row["value"][1]) for row in answer["result"]}
 
 
@@ -104,23 +104,29 @@ def register(agent: Agent, number: int, port: int, *tags: str) -> None:
 def run(scenario: Scenario) -> None:
     """Start Prometheus and an agent, and run the scenario."""
     binary = debian11("prometheus", "usr/bin/prometheus")
-    with scenario.agent(ADDRESS, "-node-meta=rack:r1", "-hcl", TELEMETRY) as agent, target() as one, target() as two:
-        register(agent, 1, one, "blue", "v1")
+    with (
+        scenario.agent(ADDRESS, "-node-meta=rack:r1", "-hcl", TELEMETRY) as agent,
+        target() as first_port,
+        target() as two,
+    ):
+        register(agent, 1, first_port, "blue", "v1")
         register(agent, 2, two, "green")
         with tempfile.TemporaryDirectory(prefix="prometheus-") as folder:
             config = Path(folder) / "prometheus.yml"
             config.write_text(CONFIG.format(agent=f"{ADDRESS}:{HTTP_PORT}"))
             flags = (f"--storage.tsdb.path={folder}/data", f"--web.listen-address={ADDRESS}:{PORT}")
             with scenario.process((binary, f"--config.file={config}", *flags), Path(folder) / "log"):
-                follow(scenario, agent, one, two)
+                follow(scenario, agent, first_port, two)
 
 
-def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:
+def follow(scenario: Scenario, agent: Agent, first_port: int, two: int) -> None:
     """Change the registrations, and check that Prometheus follows."""
-    found = wait_for(lambda: len(seen := targets("found")) == 2 and seen, "both services are found")
-    labels = (found or {}).get("web1", {})
-    for label, wanted in {
-        "__address__": f"{ADDRESS}:{one}",
+    discovered = wait_for(
+        lambda: len(current_targets := healthy_targets("found")) == 2 and current_targets, "both services are found"
+    )
+    labels = (discovered or {}).get("web1", {})
+    for label, expected in {
+        "__address__": f"{ADDRESS}:{first_port}",
         "__meta_consul_address": ADDRESS,
         "__meta_consul_dc": "dc1",
         "__meta_consul_health": "passing",
@@ -128,19 +134,19 @@ def follow(scenario: Scenario, agent: Agent, one: int, two: int) -> None:
         "__meta_consul_node": scenario.name,
         "__meta_consul_service": "web",
         "__meta_consul_service_metadata_team": "t1",
-        "__meta_consul_service_port": str(one),
+        "__meta_consul_service_port": str(first_port),
         "__meta_consul_tagged_address_lan": ADDRESS,
         "__meta_consul_tags": ",blue,v1,",
     }.items():
-        assert labels.get(label) == wanted, (f"label {label}", labels)
-    wanted = {"web1": float(one), "web2": float(two)}
-    wait_for(lambda: values('shown{job="found"}') == wanted, "both are scraped")
-    wait_for(lambda: list(targets("tagged")) == ["web1"], "one has the tag that is asked for")
+        assert labels.get(label) == expected, (f"label {label}", labels)
+    expected = {"web1": float(first_port), "web2": float(two)}
+    wait_for(lambda: query_values('shown{job="found"}') == expected, "both are scraped")
+    wait_for(lambda: list(healthy_targets("tagged")) == ["web1"], "one has the tag that is asked for")
     register(agent, 2, two, "green", "blue")
-    wait_for(lambda: set(targets("tagged")) == {"web1", "web2"}, "the other gets it")
+    wait_for(lambda: set(healthy_targets("tagged")) == {"web1", "web2"}, "the other gets it")
     agent.send("/v1/agent/service/deregister/web1")
-    wait_for(lambda: list(targets("found")) == ["web2"], "one has gone")
-    wait_for(lambda: "web1" not in values('up{job="found"}'), "it is scraped no more")
-    wait_for(lambda: values('up{job="agent"}') == {"": 1.0}, "our own metrics are scraped")
+    wait_for(lambda: list(healthy_targets("found")) == ["web2"], "one has gone")
+    wait_for(lambda: "web1" not in query_values('up{job="found"}'), "it is scraped no more")
+    wait_for(lambda: query_values('up{job="agent"}') == {"": 1.0}, "our own metrics are scraped")
     size = 'consul_runtime_alloc_bytes{job="agent"}'
-    wait_for(lambda: values(size).get("", 0) > 0, "they have Consul's names")
+    wait_for(lambda: query_values(size).get("", 0) > 0, "they have Consul's names")

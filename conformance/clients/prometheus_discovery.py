@@ -8,11 +8,11 @@ from pathlib import Path
 
 from conformance.acl.calls import manage, ready
 from conformance.clients.installs import go_program
-from conformance.clients.scenario import Scenario, token_with
+from conformance.clients.scenario import Scenario, create_token
 from tests.support.acl import DEFAULT_DENY
 from tests.support.agents import Agent
 from tests.support.processes import HTTP_PORT
-from tests.support.waiting import becomes
+from tests.support.waiting import wait_for_value
 
 ADDRESS = "127.0.21.6"
 RULES = """
@@ -35,13 +35,17 @@ def run(scenario: Scenario) -> None:
     binary = go_program("prometheus3")
     with scenario.agent(ADDRESS, DEFAULT_DENY, *scenario.presenting("1.16.4")) as agent:
         ready(agent)
-        shared = {"server": f"{ADDRESS}:{HTTP_PORT}", "refresh_interval": "100ms", "token": token_with(agent, RULES)}
-        jobs = json.dumps({name: shared | job for name, job in JOBS.items()})
+        common_config = {
+            "server": f"{ADDRESS}:{HTTP_PORT}",
+            "refresh_interval": "100ms",
+            "token": create_token(agent, RULES),
+        }
+        jobs = json.dumps({name: common_config | job for name, job in JOBS.items()})
         with tempfile.TemporaryDirectory() as folder, scenario.process((binary, jobs), Path(folder) / "log"):
             follow(scenario, agent, Path(folder) / "log")
 
 
-def targets(log: Path, job: str) -> dict[str, dict[str, str]]:
+def read_targets(log: Path, job: str) -> dict[str, dict[str, str]]:
     """Return the labels of a job's targets by service ID. Raises AssertionError if discovery logged an error."""
     groups = {}
     for line in log.read_text().split("\n")[:-1]:
@@ -62,8 +66,8 @@ def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
         }  # fmt: skip
         manage(agent, "PUT", "catalog/register", body)
 
-    def finds(job: str, step: str, *wanted: str) -> None:
-        becomes(lambda: sorted(targets(log, job)), list(wanted), f"{job}: {step}")
+    def finds(job: str, step: str, *expected: str) -> None:
+        wait_for_value(lambda: sorted(read_targets(log, job)), list(expected), f"{job}: {step}")
 
     register("db1", "test")
     register("web1", "live", "metrics", "v1")
@@ -73,9 +77,9 @@ def follow(scenario: Scenario, agent: Agent, log: Path) -> None:
     finds("filter by node", "matching services", "db1")
     finds("health_filter", "matching instances", "web1", "web2")
     finds("tags and node_meta", "matching instances", "web1")
-    labels = targets(log, "all")["web1"]
-    wanted = {"dc": "dc1", "health": "passing", "metadata_env": "live", "service_metadata_team": "sales"}
-    assert {name: labels[f"__meta_consul_{name}"] for name in wanted} == wanted, ("labels", labels)
+    labels = read_targets(log, "all")["web1"]
+    expected = {"dc": "dc1", "health": "passing", "metadata_env": "live", "service_metadata_team": "sales"}
+    assert {name: labels[f"__meta_consul_{name}"] for name in expected} == expected, ("labels", labels)
 
     register("web2", "live", "metrics", status="critical")
     finds("health_filter", "an instance fails", "web1")

@@ -11,7 +11,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from conformance.acl.calls import LISTS, manage, ready, status
+from conformance.acl.calls import LISTS, manage, ready, request_status
 from conformance.clients.installs import HERE, conda_programs, python_client
 from conformance.clients.scenario import Scenario
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
@@ -35,12 +35,15 @@ def life_cycle(scenario: Scenario, agent: Agent, issuer: Issuer, apply: Apply) -
         return [len(manage(agent, "GET", f"acl/{kind}")) for kind in LISTS]
 
     def token() -> dict[str, str]:
-        (listed,) = (row for row in manage(agent, "GET", "acl/tokens") if row["Description"].startswith("shop"))
-        return dict(manage(agent, "GET", f"acl/token/{listed['AccessorID']}"))
+        (token_row,) = (row for row in manage(agent, "GET", "acl/tokens") if row["Description"].startswith("shop"))
+        return dict(manage(agent, "GET", f"acl/token/{token_row['AccessorID']}"))
 
-    def may(step: str, secret: str, *wanted: int) -> None:
-        found = status(agent, secret, "GET", "kv/shop/level"), status(agent, secret, "PUT", "kv/shop/other")
-        assert found == wanted, (step, found)
+    def may(step: str, secret: str, *expected: int) -> None:
+        actual = (
+            request_status(agent, secret, "GET", "kv/shop/level"),
+            request_status(agent, secret, "PUT", "kv/shop/other"),
+        )
+        assert actual == expected, (step, actual)
 
     def applies(step: str, level: str, count: int) -> None:
         changes, output = apply(level)
@@ -75,8 +78,8 @@ def _run(folder: str, variables: Mapping[str, str], *words: str | Path) -> str:
 
 def terraform(scenario: Scenario) -> None:
     """Test Terraform's Consul provider with team.tf."""
-    installed, issuer = conda_programs("terraform"), Issuer()
-    tool = installed / "bin" / "terraform"
+    prefix, issuer = conda_programs("terraform"), Issuer()
+    tool = prefix / "bin" / "terraform"
     with tempfile.TemporaryDirectory() as folder, scenario.agent("127.18.3.1", DEFAULT_DENY) as agent:
         variables = {
             "CHECKPOINT_DISABLE": "1",
@@ -92,7 +95,7 @@ def terraform(scenario: Scenario) -> None:
             return sum(map(int, re.findall(r"\d+", summary))), output
 
         shutil.copy(HERE / "team.tf", folder)
-        _run(folder, variables, tool, "init", f"-plugin-dir={installed / 'plugins'}")
+        _run(folder, variables, tool, "init", f"-plugin-dir={prefix / 'plugins'}")
         life_cycle(scenario, agent, issuer, apply)
 
 
@@ -108,7 +111,7 @@ def ansible(scenario: Scenario) -> None:
                 "level": level, "state": "present" if level else "absent",
             }  # fmt: skip
             output = _run(folder, {"ANSIBLE_PIPELINING": "1"}, tool, HERE / "team.yml", "-e", json.dumps(values))
-            (changed,) = re.findall(r"changed=(\d+)", output)
-            return int(changed), output
+            (changed_count,) = re.findall(r"changed=(\d+)", output)
+            return int(changed_count), output
 
         life_cycle(scenario, agent, issuer, apply)

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from docker.models.containers import Container, ContainerCollection
 
-PRESENTED = "1.22"
+PRESENTED_VERSION = "1.22"
 """The nearest `present_version` to each version in the suite's list."""
 
 
@@ -27,8 +27,10 @@ def our_image() -> Iterator[None]:
 
     def run(self: ContainerCollection, image: str, **options: Any) -> Any:
         assert image.startswith("hashicorp/consul:"), image
-        options["environment"] = options["environment"] | {"PYCONSUL_PRESENT_VERSION": PRESENTED}
-        options["ports"] = {inside: ("127.0.0.1", outside) for inside, outside in options["ports"].items()}
+        options["environment"] = options["environment"] | {"PYCONSUL_PRESENT_VERSION": PRESENTED_VERSION}
+        options["ports"] = {
+            container_port: ("127.0.0.1", host_port) for container_port, host_port in options["ports"].items()
+        }
         return original(self, os.environ["SUITE_IMAGE"], labels=[os.environ["SUITE_LABEL"]], **options)
 
     with pytest.MonkeyPatch.context() as patch:

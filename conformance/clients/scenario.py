@@ -16,7 +16,7 @@ from tests.support.waiting import wait_for
 FOLLOW_S = 60.0
 
 
-def token_with(agent: Agent, rules: str) -> str:
+def create_token(agent: Agent, rules: str) -> str:
     """Create a token with these rules and return its secret."""
     policy = manage(agent, "PUT", "acl/policy", {"Name": "client", "Rules": rules})
     return str(manage(agent, "PUT", "acl/token", {"Policies": [{"ID": policy["ID"]}]})["SecretID"])

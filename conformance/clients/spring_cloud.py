@@ -11,11 +11,11 @@ from urllib.request import urlopen
 
 from conformance.acl.calls import manage, ready
 from conformance.clients.installs import SHORT_LIVED_JVM, java_class_path
-from conformance.clients.scenario import FOLLOW_S, Scenario, token_with
+from conformance.clients.scenario import FOLLOW_S, Scenario, create_token
 from tests.support.acl import DEFAULT_DENY
 from tests.support.agents import Agent
 from tests.support.programs import program
-from tests.support.waiting import becomes, wait_for
+from tests.support.waiting import wait_for, wait_for_value
 
 ADDRESS = "127.0.21.7"
 PORT = 8080
@@ -28,7 +28,7 @@ service "shop" { policy = "write" }
 """
 
 
-def ask(path: str) -> Any:
+def query_app(path: str) -> Any:
     """Query the application and return its response, or the error."""
     try:
         with urlopen(f"http://{ADDRESS}:{PORT}/{path}", timeout=FOLLOW_S) as reply:
@@ -43,7 +43,7 @@ def run(scenario: Scenario) -> None:
     with scenario.agent(ADDRESS, DEFAULT_DENY) as agent, tempfile.TemporaryDirectory() as folder:
         ready(agent)
         manage(agent, "PUT", "kv/config/application/shop/greeting", b"shared")
-        token = token_with(agent, RULES)
+        token = create_token(agent, RULES)
         command = (
             program("java"), *SHORT_LIVED_JVM, f"-Djava.io.tmpdir={folder}", "-cp", class_path, "shop.Shop",
             f"--server.address={ADDRESS}", f"--server.port={PORT}", f"--spring.cloud.consul.host={ADDRESS}",
@@ -56,18 +56,18 @@ def run(scenario: Scenario) -> None:
         with scenario.process(command, Path(folder) / "log") as process:
             wait_for(lambda: process.poll() is not None or registered(), timeout_s=START_S, every_s=0.5, what="start")
             assert process.poll() is None, "the application has ended"
-            found = [(row["ServiceTags"], row["ServiceMeta"]["team"]) for row in registered()]
-            assert found == [(["blue"], "sales")], ("it registers with tags and metadata", found)
+            actual = [(row["ServiceTags"], row["ServiceMeta"]["team"]) for row in registered()]
+            assert actual == [(["blue"], "sales")], ("it registers with tags and metadata", actual)
             follow(scenario, agent)
             process.terminate()
-            becomes(registered, [], "it deregisters when it stops")
+            wait_for_value(registered, [], "it deregisters when it stops")
 
 
 def follow(scenario: Scenario, agent: Agent) -> None:
     """Check the application's behavior while it is running."""
 
-    def shows(step: str, path: str, *wanted: str) -> None:
-        becomes(lambda: ask(path), list(wanted), step)
+    def shows(step: str, path: str, *expected: str) -> None:
+        wait_for_value(lambda: query_app(path), list(expected), step)
 
     shows("its health check passes and it finds itself", "services/shop", f"http://{ADDRESS}:{PORT}")
     stock = {"Name": "stock", "Port": 81, "Check": {"TTL": "1h", "Status": "passing"}}

@@ -27,7 +27,7 @@ CLIENTS = {
     "patroni": patroni.run,
     "https": https.run,
     "go": go_client.default_version,
-    "go-later": go_client.later_version,
+    "go-later": go_client.run_later_version,
     "prometheus3": prometheus_discovery.run,
     "spring": spring_cloud.run,
 }

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.clients.installs import HERE, installed, python_client
+from conformance.clients.installs import HERE, ensure_installed, python_client
 from tests.support.programs import call
 
 pytestmark = [pytest.mark.long, pytest.mark.docker]
@@ -31,7 +31,7 @@ def source_archive(python: str) -> Path:
         (folder / "pin.txt").write_text(pin)
         call(python, "-m", "pip", "download", "--no-deps", "--no-binary=py-consul", "-r", "pin.txt", cwd=folder)
 
-    (archive,) = installed("py-consul-source", (pins,), install).glob("*.tar.gz")
+    (archive,) = ensure_installed("py-consul-source", (pins,), install).glob("*.tar.gz")
     return archive
 
 

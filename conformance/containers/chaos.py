@@ -23,16 +23,16 @@ PLACES = range(11, 60)
 
 
 class Chaos:
-    """One chaos run. `say` is called with one line per event."""
+    """One chaos run. `log` is called with one line per event."""
 
-    def __init__(self, at: Containers, seed: int, say: Callable[[str], None]) -> None:
-        self._at, self._say = at, say
+    def __init__(self, containers: Containers, seed: int, log: Callable[[str], None]) -> None:
+        self._containers, self._log = containers, log
         self._chance = random.Random(seed)
-        clients = [node.name for node in at.nodes.values() if not node.is_server]
-        self._load = Load({name: at.host(node) for name, node in at.nodes.items()}, clients, seed)
+        clients = [node.name for node in containers.nodes.values() if not node.is_server]
+        self._load = Load({name: containers.host(node) for name, node in containers.nodes.items()}, clients, seed)
         self._voters: dict[str, str] = {}
         """Maps voter IDs to names, from the most recently seen Raft configuration."""
-        self._replaced: set[str] = set()
+        self._replaced_ids: set[str] = set()
         """IDs of servers that lost their volume. The container with the same name is a new server, not yet a voter."""
         self._returns: list[tuple[float, str]] = []
         """How long writes waited for a leader, and after which event."""
@@ -49,9 +49,9 @@ class Chaos:
 
     def run(self, minutes: float) -> list[tuple[str, str]]:
         """Run the test and return (expectation, problem) pairs. The problem is "" if the expectation was met."""
-        self._at.create_network()
-        for node in self._at.nodes.values():
-            self._at.create(node)
+        self._containers.create_network()
+        for node in self._containers.nodes.values():
+            self._containers.create(node)
         self._load.start()
         try:
             self._leader_returns("first start", time.monotonic())
@@ -67,40 +67,40 @@ class Chaos:
 
     def _event(self) -> None:
         """Inject one random event, and usually heal the cluster shortly afterwards."""
-        if all(node.state != "up" for node in self._at.nodes.values()):
+        if all(node.state != "up" for node in self._containers.nodes.values()):
             self._heal_all("nobody left")
         self._look_at_voters()
         leader = self._leader()
         kind = self._chance.choice(list(self._events))
-        what = self._events[kind]()
+        description = self._events[kind]()
         done = time.monotonic()
-        self._say(f"{what}  (leader was {leader or 'nobody'})")
+        self._log(f"{description}  (leader was {leader or 'nobody'})")
         if self._can_elect(leader):
-            self._leader_returns(what, done, counts=not leader or leader in what)
+            self._leader_returns(description, done, counts=not leader or leader in description)
         if self._chance.random() < 0.8:
-            self._heal_all(what)
+            self._heal_all(description)
         time.sleep(self._chance.uniform(0, 3))
 
-    def _some(self, most: int, *, least: int = 1) -> list[Node]:
+    def _pick_nodes(self, max_count: int, *, min_count: int = 1) -> list[Node]:
         """Pick some running nodes at random, in random order."""
-        up = [node for node in self._at.nodes.values() if node.state == "up"]
-        return self._chance.sample(up, min(len(up), self._chance.randint(least, most)))
+        up = [node for node in self._containers.nodes.values() if node.state == "up"]
+        return self._chance.sample(up, min(len(up), self._chance.randint(min_count, max_count)))
 
-    def _each(self, what: str, nodes: list[Node], action: Callable[[Node], None]) -> str:
+    def _apply_to_nodes(self, label: str, nodes: list[Node], action: Callable[[Node], None]) -> str:
         for node in nodes:
             action(node)
-        return f"{what} {', '.join(node.name for node in nodes) or 'nobody'}"
+        return f"{label} {', '.join(node.name for node in nodes) or 'nobody'}"
 
     def _stop_some(self) -> str:
-        return self._each("stop", self._some(3), self._at.stop)
+        return self._apply_to_nodes("stop", self._pick_nodes(3), self._containers.stop)
 
     def _kill_some(self) -> str:
-        return self._each("kill", self._some(3), self._at.kill)
+        return self._apply_to_nodes("kill", self._pick_nodes(3), self._containers.kill)
 
     def _remove_some(self) -> str:
         """Remove some containers. They return as new containers, with new addresses and their old volumes."""
-        nodes = self._some(3)
-        text = self._each("remove, volume kept,", nodes, self._at.remove_container)
+        nodes = self._pick_nodes(3)
+        text = self._apply_to_nodes("remove, volume kept,", nodes, self._containers.remove_container)
         self._move(nodes)
         return text
 
@@ -109,66 +109,70 @@ class Chaos:
 
         No data is lost as long as only one is replaced at a time.
         """
-        if self._voters_up() < len(self._at.servers):
+        if self._voters_up() < len(self._containers.servers):
             return self._pause_one()
-        node = self._some(1)[0]
-        self._at.remove_container(node, with_data=True)
-        self._replaced |= {id_ for id_, name in self._voters.items() if name == node.name}
+        node = self._pick_nodes(1)[0]
+        self._containers.remove_container(node, with_data=True)
+        self._replaced_ids |= {id_ for id_, name in self._voters.items() if name == node.name}
         if not node.is_server:
             self._load.forget(node.name)
-        self._at.create(node)
+        self._containers.create(node)
         return f"replace {node.name}, without its volume"
 
     def _exchange(self) -> str:
         """Stop or kill two nodes, and swap their addresses before they return."""
-        nodes = self._some(2, least=2)
-        text = self._each("exchange addresses of", nodes, self._chance.choice([self._at.stop, self._at.kill]))
-        self._at.readdress(nodes, [node.at for node in reversed(nodes)])
+        nodes = self._pick_nodes(2, min_count=2)
+        text = self._apply_to_nodes(
+            "exchange addresses of", nodes, self._chance.choice([self._containers.stop, self._containers.kill])
+        )
+        self._containers.readdress(nodes, [node.at for node in reversed(nodes)])
         return text
 
     def _pause_one(self) -> str:
-        return self._each("pause", self._some(1), self._at.pause)
+        return self._apply_to_nodes("pause", self._pick_nodes(1), self._containers.pause)
 
     def _cut_one(self) -> str:
-        return self._each("cut off", self._some(1), self._at.cut)
+        return self._apply_to_nodes("cut off", self._pick_nodes(1), self._containers.cut)
 
     def _all_down(self) -> str:
         """Take all nodes down, as in a host reboot, where addresses are reassigned in startup order."""
-        nodes = self._some(len(self._at.nodes))
-        nodes += [node for node in self._at.nodes.values() if node.state == "up" and node not in nodes]
-        how = self._chance.choice([self._at.stop, self._at.kill])
-        text = self._each(f"all down ({'left' if how == self._at.stop else 'killed'}):", nodes, how)
+        nodes = self._pick_nodes(len(self._containers.nodes))
+        nodes += [node for node in self._containers.nodes.values() if node.state == "up" and node not in nodes]
+        action = self._chance.choice([self._containers.stop, self._containers.kill])
+        text = self._apply_to_nodes(
+            f"all down ({'left' if action == self._containers.stop else 'killed'}):", nodes, action
+        )
         if self._chance.random() < 0.7:
             self._move(nodes)
         return text
 
     def _move(self, nodes: list[Node]) -> None:
         """Assign free addresses to the nodes, which may include their current ones."""
-        taken = {node.at for node in self._at.nodes.values() if node not in nodes}
-        own = [node.at for node in nodes]
-        free = [at for at in PLACES if at not in taken and at not in own]
-        self._at.readdress(nodes, self._chance.sample([*own, *free[: len(own)]], len(nodes)))
+        taken_slots = {node.at for node in self._containers.nodes.values() if node not in nodes}
+        own_slots = [node.at for node in nodes]
+        free_slots = [slot for slot in PLACES if slot not in taken_slots and slot not in own_slots]
+        self._containers.readdress(nodes, self._chance.sample([*own_slots, *free_slots[: len(own_slots)]], len(nodes)))
 
     def _heal_all(self, after: str) -> None:
         """Bring all nodes back in random order, and check that a leader is elected soon."""
-        nodes = [node for node in self._at.nodes.values() if node.state != "up"]
+        nodes = [node for node in self._containers.nodes.values() if node.state != "up"]
         self._chance.shuffle(nodes)
         for node in nodes:
-            self._at.heal(node)
+            self._containers.heal(node)
         if nodes:
             names = ", ".join(node.name for node in nodes)
-            self._say(f"back: {names}")
+            self._log(f"back: {names}")
             self._leader_returns(f"{after}; back: {names}", time.monotonic())
 
     # --- leaders ----------------------------------------------------------------------------------------------------
 
     def _ask_any(self, path: str, *, only: str = "") -> Any:
         """Return the first response from a running agent, or None. `only` restricts the request to one agent."""
-        for node in self._at.nodes.values():
+        for node in self._containers.nodes.values():
             if node.state != "up" or only not in ("", node.name):
                 continue
             try:
-                status, answer = ask(self._at.host(node), "GET", path, timeout_s=2)
+                status, answer = ask(self._containers.host(node), "GET", path, timeout_s=2)
             except OSError:
                 continue
             if status == 200 and answer:
@@ -178,15 +182,15 @@ class Chaos:
     def _leader(self) -> str:
         """Return the leader's name, or "" if there is no leader."""
         address = str(self._ask_any("/v1/status/leader") or "").rpartition(":")[0]
-        return next((node.name for node in self._at.servers if self._at.address(node) == address), "")
+        return next((node.name for node in self._containers.servers if self._containers.address(node) == address), "")
 
     def _look_at_voters(self, last_leader: str = "") -> None:
         """Refresh the voters from the leader, or else the previous leader, which may have just promoted a server."""
-        found = self._ask_any("/v1/operator/raft/configuration")
-        if not found and last_leader:
-            found = self._ask_any("/v1/operator/raft/configuration?stale", only=last_leader)
-        if found:
-            self._voters = {server["ID"]: server["Node"] for server in found["Servers"] if server["Voter"]}
+        configuration = self._ask_any("/v1/operator/raft/configuration")
+        if not configuration and last_leader:
+            configuration = self._ask_any("/v1/operator/raft/configuration?stale", only=last_leader)
+        if configuration:
+            self._voters = {server["ID"]: server["Node"] for server in configuration["Servers"] if server["Voter"]}
 
     def _can_elect(self, last_leader: str) -> bool:
         """Return whether a majority of the last known voters is available.
@@ -197,70 +201,75 @@ class Chaos:
         return 2 * self._voters_up() > len(self._voters)
 
     def _voters_up(self) -> int:
-        up = {node.name for node in self._at.servers if node.state == "up"}
-        return sum(name in up and id_ not in self._replaced for id_, name in self._voters.items())
+        up = {node.name for node in self._containers.servers if node.state == "up"}
+        return sum(name in up and id_ not in self._replaced_ids for id_, name in self._voters.items())
 
     def _leader_returns(self, after: str, since: float, *, counts: bool = True) -> None:
         """Wait for the first write that was sent after `since` and acknowledged."""
         while self._load.last_ack[0] < since and time.monotonic() < since + PATIENCE_S:
             time.sleep(0.02)
-        sent, acknowledged = self._load.last_ack
-        took = acknowledged - since if sent >= since else PATIENCE_S
-        if counts or took > LEADER_S:
-            self._returns.append((took, after))
-        if took > MEDIAN_S:
-            self._say(f"    writes go on after {took:.1f} s" if took < PATIENCE_S else "    NO LEADER")
+        sent_at, acked_at = self._load.last_ack
+        elapsed_s = acked_at - since if sent_at >= since else PATIENCE_S
+        if counts or elapsed_s > LEADER_S:
+            self._returns.append((elapsed_s, after))
+        if elapsed_s > MEDIAN_S:
+            self._log(f"    writes go on after {elapsed_s:.1f} s" if elapsed_s < PATIENCE_S else "    NO LEADER")
 
     # --- the end ----------------------------------------------------------------------------------------------------
 
     def _verdicts(self) -> list[tuple[str, str]]:
-        times = [took for took, _ in self._returns]
-        late = [f"{took:.1f} s after {what}" for took, what in self._returns if took > LEADER_S]
+        times = [elapsed_s for elapsed_s, _ in self._returns]
+        late_returns = [
+            f"{elapsed_s:.1f} s after {event}" for elapsed_s, event in self._returns if elapsed_s > LEADER_S
+        ]
         median = statistics.median(times)
         return [
-            (f"{len(self._load.writes)} acknowledged writes are there", self._lost()),
-            ("one leader at a time takes writes", _some(self._load.doubles)),
-            (f"a leader is back within {LEADER_S:.0f} s, {len(times)} times; at most {max(times):.1f} s", _some(late)),
+            (f"{len(self._load.writes)} acknowledged writes are there", self._find_lost_writes()),
+            ("one leader at a time takes writes", _format_sample(self._load.doubles)),
+            (
+                f"a leader is back within {LEADER_S:.0f} s, {len(times)} times; at most {max(times):.1f} s",
+                _format_sample(late_returns),
+            ),
             (f"median {median:.2f} s", "" if median <= MEDIAN_S else f"more than {MEDIAN_S:.0f} s"),
             ("the catalog is equal to the running containers", self._catalog()),
         ]
 
-    def _lost(self) -> str:
+    def _find_lost_writes(self) -> str:
         deadline = time.monotonic() + PATIENCE_S
-        while not (found := self._ask_any("/v1/kv/chaos/?keys")) and time.monotonic() < deadline:
+        while not (keys := self._ask_any("/v1/kv/chaos/?keys")) and time.monotonic() < deadline:
             time.sleep(0.5)
-        return _some(sorted(self._load.writes.keys() - set(found or ())))
+        return _format_sample(sorted(self._load.writes.keys() - set(keys or ())))
 
     def _catalog(self) -> str:
         """Wait for the catalog to catch up. Return the remaining difference, or "" if there is none."""
         deadline = time.monotonic() + SETTLE_S
-        while (wrong := self._difference()) and time.monotonic() < deadline:
+        while (difference := self._difference()) and time.monotonic() < deadline:
             time.sleep(1)
-        return wrong
+        return difference
 
     def _difference(self) -> str:
         nodes = self._ask_any("/v1/catalog/nodes") or []
-        seen = {node["Node"]: node["Address"] for node in nodes}
-        running = {name: self._at.address(self._at.nodes[name]) for name in self._at.running()}
-        if seen != running:
-            return f"nodes are {seen}, containers {running}"
+        catalog_nodes = {node["Node"]: node["Address"] for node in nodes}
+        running = {name: self._containers.address(self._containers.nodes[name]) for name in self._containers.running()}
+        if catalog_nodes != running:
+            return f"nodes are {catalog_nodes}, containers {running}"
         instances = self._ask_any("/v1/catalog/service/web") or []
-        for name, known in self._load.services.items():
-            there = {instance["ServiceID"] for instance in instances if instance["Node"] == name}
-            must = {service for service, state in known.items() if state}
-            may = {service for service, state in known.items() if state is not False}
-            if not must <= there <= may:
-                return f"services of {name} are {sorted(there)}, registered {sorted(must)}"
+        for name, states in self._load.services.items():
+            actual = {instance["ServiceID"] for instance in instances if instance["Node"] == name}
+            required = {service for service, state in states.items() if state}
+            allowed = {service for service, state in states.items() if state is not False}
+            if not required <= actual <= allowed:
+                return f"services of {name} are {sorted(actual)}, registered {sorted(required)}"
         return ""
 
     def keep_logs(self, folder: Path) -> None:
         """Save the containers' logs, for investigating a failure."""
         folder.mkdir(parents=True, exist_ok=True)
-        for node in self._at.nodes.values():
-            (folder / f"{node.name}.log").write_text(self._at.log(node))
+        for node in self._containers.nodes.values():
+            (folder / f"{node.name}.log").write_text(self._containers.log(node))
 
 
-def _some(texts: list[str]) -> str:
+def _format_sample(texts: list[str]) -> str:
     """Format the first few items and the total count."""
-    more = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
-    return "; ".join(texts[:SHOWN_MAX]) + more
+    suffix = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
+    return "; ".join(texts[:SHOWN_MAX]) + suffix

@@ -20,7 +20,7 @@ STOP_S = 20
 """The stop timeout, which is longer than a graceful leave takes."""
 
 
-class EngineFailed(Exception):
+class DockerError(Exception):
     """A docker command failed. The message is the command's error output."""
 
 
@@ -31,7 +31,7 @@ def docker(*words: str, check: bool = True) -> str:
         stdin=subprocess.DEVNULL, start_new_session=True,
     )  # fmt: skip
     if check and done.returncode:
-        raise EngineFailed(f"docker {' '.join(words)}: {done.stderr.strip()}")
+        raise DockerError(f"docker {' '.join(words)}: {done.stderr.strip()}")
     return done.stdout.strip()
 
 
@@ -51,16 +51,17 @@ class Containers:
     """`servers` servers and `clients` clients on a network `name`, with addresses `subnet`.11 and so on."""
 
     def __init__(
-        self, image: str, name: str, subnet: str, published: str, *, servers: int, clients: int, source: str = ""
+        self, image: str, name: str, subnet: str, host_prefix: str, *, servers: int, clients: int, source: str = ""
     ) -> None:
         """Define the cluster. `source` is a source tree to run instead of the code in the image."""
-        self._image, self.name, self._subnet, self._published = image, name, subnet, published
-        self._more = ["-v", f"{source}:/src:ro", "-e", "PYTHONPATH=/src"] if source else []
+        self._image, self.name, self._subnet, self._host_prefix = image, name, subnet, host_prefix
+        self._source_args = ["-v", f"{source}:/src:ro", "-e", "PYTHONPATH=/src"] if source else []
         names = [f"{name}-s{n}" for n in range(1, servers + 1)] + [f"{name}-c{n}" for n in range(1, clients + 1)]
         self.nodes = {
-            one: Node(one, number, 10 + number, is_server=number <= servers) for number, one in enumerate(names, 1)
+            node_name: Node(node_name, number, 10 + number, is_server=number <= servers)
+            for number, node_name in enumerate(names, 1)
         }
-        self._join = [word for one in names[:servers] for word in ("-retry-join", one)]
+        self._join = [word for node_name in names[:servers] for word in ("-retry-join", node_name)]
         self._expect = servers
         self._past_logs: dict[str, str] = {}
 
@@ -75,7 +76,7 @@ class Containers:
 
     def host(self, node: Node) -> str:
         """Return the host address on which the node's HTTP API is published."""
-        return f"{self._published}.{node.number}"
+        return f"{self._host_prefix}.{node.number}"
 
     def address(self, node: Node) -> str:
         """Return the node's address on the cluster network."""
@@ -89,7 +90,7 @@ class Containers:
         docker(
             "run", "-d", "--name", node.name, "--label", LABEL, "-h", node.name, "--network", self.name,
             "--ip", self.address(node), "-v", f"{node.name}:/data", "-e", "PYCONSUL_RECURSORS=none",
-            "-p", f"{self.host(node)}:8500:8500", *self._more, self._image, *role, *self._join,
+            "-p", f"{self.host(node)}:8500:8500", *self._source_args, self._image, *role, *self._join,
         )  # fmt: skip
         node.state = "up"
 
@@ -123,7 +124,7 @@ class Containers:
             try:
                 docker("pause", node.name)
                 break
-            except EngineFailed:  # a busy machine does not always freeze all processes in time
+            except DockerError:  # a busy machine does not always freeze all processes in time
                 if not left:
                     raise
         node.state = "paused"
@@ -145,8 +146,8 @@ class Containers:
 
     def readdress(self, nodes: Sequence[Node], places: Sequence[int]) -> None:
         """Give stopped or absent containers new addresses."""
-        for node, at in zip(nodes, places, strict=True):
-            node.at = at
+        for node, place in zip(nodes, places, strict=True):
+            node.at = place
             if node.state != "absent":
                 docker("network", "disconnect", "-f", self.name, node.name, check=False)
         for node in nodes:
@@ -176,5 +177,5 @@ class Containers:
         """Remove containers, volumes and network. Idempotent."""
         docker("rm", "-f", "-v", *self.nodes, check=False)
         docker("volume", "rm", *self.nodes, check=False)
-        with contextlib.suppress(EngineFailed):
+        with contextlib.suppress(DockerError):
             docker("network", "rm", self.name)

@@ -44,7 +44,7 @@ class Load:
     def __init__(self, agents: Mapping[str, str], clients: Sequence[str], seed: int, *, writers: int = 3) -> None:
         self._agents, self._clients = dict(agents), list(clients)
         self._lock = threading.Lock()
-        self._ended = threading.Event()
+        self._stop_event = threading.Event()
         self.writes: dict[str, int] = {}
         """Maps each acknowledged key to its index. A key's value is the same as its name."""
         self._by_index: dict[int, str] = {}
@@ -65,7 +65,7 @@ class Load:
 
     def stop(self) -> None:
         """Stop all clients and wait for them to finish."""
-        self._ended.set()
+        self._stop_event.set()
         for thread in self._threads:
             thread.join()
 
@@ -76,11 +76,11 @@ class Load:
 
     def _write(self, writer: int, chance: random.Random) -> None:
         names, count = list(self._agents), 0
-        while not self._ended.wait(PAUSE_S):
+        while not self._stop_event.wait(PAUSE_S):
             count += 1
             key = f"chaos/{writer}/{count}"
             value = base64.b64encode(key.encode()).decode()
-            sent = time.monotonic()
+            sent_at = time.monotonic()
             try:
                 status, answer = ask(
                     self._agents[chance.choice(names)], "PUT", "/v1/txn",
@@ -89,29 +89,29 @@ class Load:
             except OSError:
                 continue
             if status == 200 and isinstance(answer, dict):
-                self._acknowledged(key, answer["Results"][0]["KV"]["ModifyIndex"], sent)
+                self._record_ack(key, answer["Results"][0]["KV"]["ModifyIndex"], sent_at)
 
-    def _acknowledged(self, key: str, index: int, sent: float) -> None:
+    def _record_ack(self, key: str, index: int, sent_at: float) -> None:
         with self._lock:
             if index in self._by_index:
                 self.doubles.append(f"{key} and {self._by_index[index]} both have index {index}")
             self._by_index[index] = key
             self.writes[key] = index
-            if sent > self.last_ack[0]:
-                self.last_ack = (sent, time.monotonic())
+            if sent_at > self.last_ack[0]:
+                self.last_ack = (sent_at, time.monotonic())
 
     def _register(self, chance: random.Random) -> None:
-        while not self._ended.wait(10 * PAUSE_S):
+        while not self._stop_event.wait(10 * PAUSE_S):
             name = chance.choice(self._clients)
             service = f"web-{chance.randrange(20)}"
-            there = self.services[name].get(service)
-            path = f"/v1/agent/service/{f'deregister/{service}' if there else 'register'}"
-            body = None if there else {"Name": "web", "ID": service, "Port": 80}
-            known = self.services[name]
+            is_registered = self.services[name].get(service)
+            path = f"/v1/agent/service/{f'deregister/{service}' if is_registered else 'register'}"
+            body = None if is_registered else {"Name": "web", "ID": service, "Port": 80}
+            states = self.services[name]
             try:
                 status, _ = ask(self._agents[name], "PUT", path, body, timeout_s=ATTEMPT_S)
             except OSError:
-                known[service] = None
+                states[service] = None
                 continue
             if status == 200:
-                known[service] = not there
+                states[service] = not is_registered

@@ -8,19 +8,19 @@ import pytest
 
 from conformance.containers.chaos import Chaos
 from conformance.containers.engine import Containers
-from tests.support.tiers import fresh, in_full
+from tests.support.tiers import fresh_seeds, in_full
 
 pytestmark = pytest.mark.docker
 
 
-@pytest.mark.parametrize(("minutes", "seed"), [pytest.param(1, 1, id="short"), in_full(20, fresh(1)[0])])
+@pytest.mark.parametrize(("minutes", "seed"), [pytest.param(1, 1, id="short"), in_full(20, fresh_seeds(1)[0])])
 def test_container_cluster_survives_random_faults(image, minutes, seed, tmp_path):
-    at = Containers(image, "pyconsul-chaos", "172.28.5", "127.28.5", servers=3, clients=2)
-    chaos = Chaos(at, seed, print)
+    containers = Containers(image, "pyconsul-chaos", "172.28.5", "127.28.5", servers=3, clients=2)
+    chaos = Chaos(containers, seed, print)
     try:
         verdicts = chaos.run(minutes)
         chaos.keep_logs(tmp_path)
     finally:
-        at.remove()
+        containers.remove()
     assert verdicts
-    assert {what: seen for what, seen in verdicts if seen} == {}, f"the logs are in {tmp_path}"
+    assert {claim: problem for claim, problem in verdicts if problem} == {}, f"the logs are in {tmp_path}"

@@ -23,13 +23,13 @@ from tests.support.waiting import SLOWNESS, until
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 
 SECTIONS = {"readme": ("README.md", "In containers"), "manual": ("docs/guides/containers.md", "A cluster")}
-SECURED = ("docs/guides/containers.md", "A secured cluster")
+SECURED_SECTION = ("docs/guides/containers.md", "A secured cluster")
 SECURED_WITHIN_S = 30
 BLOCK_TIMEOUT_S = 180
 PATIENCE_S = 60
 
 
-def commands_of(file: str, section: str) -> str:
+def read_commands(file: str, section: str) -> str:
     """The commands of a section, as a shell gets them when a reader pastes them."""
     text = (ROOT / file).read_text(encoding="utf-8").partition(f"## {section}\n")[2].partition("\n## ")[0]
     lines = [line.removeprefix("    ") for line in text.splitlines() if line.startswith("    ")]
@@ -47,19 +47,19 @@ def run(command: list[str], text: str | None = None) -> subprocess.CompletedProc
 
 def catalog(container: str) -> list[str]:
     """The names of the nodes, as a container tells them."""
-    listed = run(["docker", "exec", container, "pyconsul", "catalog", "nodes"]).stdout
-    return sorted(line.split()[0] for line in listed.splitlines()[1:])
+    output = run(["docker", "exec", container, "pyconsul", "catalog", "nodes"]).stdout
+    return sorted(line.split()[0] for line in output.splitlines()[1:])
 
 
 @contextmanager
-def containers_of(script: str) -> Iterator[list[str]]:
+def script_containers(script: str) -> Iterator[list[str]]:
     """The names of the containers that a script starts. All that it made is removed afterwards."""
     loops = re.findall(r"^for name in (.*); do$", script, flags=re.MULTILINE)
     names = re.findall(r"docker run .*--name (\w+)", script) + " ".join(loops).split()
     networks = re.findall(r"^docker network create (\S+)", script, flags=re.MULTILINE)
-    for kind, taken in (("container", names), ("network", networks), ("volume", names)):
-        if found := [name for name in taken if run(["docker", kind, "inspect", name]).returncode == 0]:
-            pytest.fail(f"a {kind} of this name is there already: {', '.join(found)}")
+    for kind, needed_names in (("container", names), ("network", networks), ("volume", names)):
+        if existing := [name for name in needed_names if run(["docker", kind, "inspect", name]).returncode == 0]:
+            pytest.fail(f"a {kind} of this name is there already: {', '.join(existing)}")
     try:
         yield names
     finally:
@@ -70,16 +70,16 @@ def containers_of(script: str) -> Iterator[list[str]]:
 
 def section_holds(file: str, section: str) -> str:
     """What is wrong with a section's commands, "" if nothing."""
-    script = commands_of(file, section)
-    with containers_of(script) as names:
+    script = read_commands(file, section)
+    with script_containers(script) as names:
         done = run(["sh", "-e"], script)
         if done.returncode:
             return f"exit code {done.returncode}: {done.stdout.strip()[-600:]}"
         until(lambda: catalog(names[-1]) == sorted(names), PATIENCE_S)  # the commands may have waited for another node
         nodes = catalog(names[-1])
-        asked = re.search(r'\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
+        match = re.search(r'\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
         if "/v1/catalog/nodes" in script:
-            nodes = sorted(node["Node"] for node in json.loads(asked[0])) if asked else []
+            nodes = sorted(node["Node"] for node in json.loads(match[0])) if match else []
         if nodes != sorted(names):
             return f"the catalog has {nodes}, not {sorted(names)}"
         if "/v1/status/leader" in script and not re.search(r'"[\d.]+:8300"', done.stdout):
@@ -95,7 +95,7 @@ def as_admin(container: str, command: str) -> str:
 
 
 @contextmanager
-def composed(file: str) -> Iterator[list[str]]:
+def run_compose(file: str) -> Iterator[list[str]]:
     """Run a compose file until its four agents are members. Provides the compose command for that file."""
     compose = [*(["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]), "-f", file]
     try:
@@ -123,35 +123,35 @@ def test_documented_commands_start_cluster(name, round_):
 
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_compose_file_starts_cluster(round_):
-    with composed("compose.yml"):
+    with run_compose("compose.yml"):
         assert catalog("client1")
 
 
 @pytest.mark.long
 def test_ui_login_works_in_secure_compose_started_after_plain_compose():
-    with composed("compose.yml") as plain:
-        run([*plain, "down"])
-        with composed("compose.secure.yml"):
-            printed = run(["docker", "exec", "server1", "pyconsul", "ui"]).stdout
-            origin, code = re.search(r"^(http://\S+)/ui/#login=(\S+)", printed, re.MULTILINE).groups()
+    with run_compose("compose.yml") as plain_compose:
+        run([*plain_compose, "down"])
+        with run_compose("compose.secure.yml"):
+            output = run(["docker", "exec", "server1", "pyconsul", "ui"]).stdout
+            origin, code = re.search(r"^(http://\S+)/ui/#login=(\S+)", output, re.MULTILINE).groups()
             response = run(["curl", "-sS", "-d", code, f"{origin}/v1/internal/ui/login"])
             assert "SecretID" in response.stdout
 
 
-def holds_on(servers: list[str], value: str) -> bool:
+def is_replicated(servers: list[str], value: str) -> bool:
     """Whether each of these servers has the guide's key in its own state."""
     return all(as_admin(name, "kv get -stale app/color") == f"{value}\n" for name in servers)
 
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_secure_cluster_replicates_write_within_30s(restarts):
-    script = commands_of(*SECURED)
-    with containers_of(script) as names:
-        servers, began = names[:3], time.monotonic()
+    script = read_commands(*SECURED_SECTION)
+    with script_containers(script) as names:
+        servers, started_at = names[:3], time.monotonic()
         done = run(["sh", "-e"], script)
         assert done.returncode == 0, done.stdout
-        assert until(lambda: holds_on(servers, "blue"), PATIENCE_S)
-        print(f"replicated after {(took_s := time.monotonic() - began):.1f} s")
+        assert until(lambda: is_replicated(servers, "blue"), PATIENCE_S)
+        print(f"replicated after {(took_s := time.monotonic() - started_at):.1f} s")
         assert took_s < SECURED_WITHIN_S * SLOWNESS
         assert "Permission denied" in run(["docker", "exec", names[3], "pyconsul", "kv", "put", "a", "b"]).stdout
         if restarts:  # in another order, so that each gets another address
@@ -159,5 +159,5 @@ def test_secure_cluster_replicates_write_within_30s(restarts):
             for name in reversed(names):
                 run(["docker", "start", name])
             assert until(lambda: "Success" in as_admin(servers[0], "kv put app/color green"), PATIENCE_S)
-            assert until(lambda: holds_on(servers, "green"), PATIENCE_S)
+            assert until(lambda: is_replicated(servers, "green"), PATIENCE_S)
             assert until(lambda: as_admin(servers[0], "members").count(" alive ") == len(names), PATIENCE_S)

@@ -55,8 +55,8 @@ def test_default_start_runs_dev_agent_like_official_image(start_container):
         nc -w 1 127.0.0.1 8500 </dev/null
         id consul
     """
-    printed = docker("exec", container, "sh", "-ec", script).splitlines()
-    assert printed == ["color", "blue", "uid=100(consul) gid=1000(consul) groups=1000(consul)"]
+    lines = docker("exec", container, "sh", "-ec", script).splitlines()
+    assert lines == ["color", "blue", "uid=100(consul) gid=1000(consul) groups=1000(consul)"]
     assert {row.split()[1] for row in docker("top", container, "-o", "pid,uid").splitlines()[1:]} == {"100"}
 
 

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from conformance.containers.engine import docker
-from tests.support.waiting import becomes, wait_for
+from tests.support.waiting import wait_for, wait_for_value
 
 pytestmark = [pytest.mark.docker, pytest.mark.long]
 
@@ -69,7 +69,7 @@ def run(image, tmp_path):
     subprocess.run(["docker", "rm", "-fv", NAME, f"{NAME}-web"], capture_output=True)
 
 
-def inside(*words):
+def docker_exec(*words):
     return subprocess.run(["docker", "exec", NAME, *words], capture_output=True, text=True)
 
 
@@ -77,7 +77,7 @@ def inside(*words):
 def test_agent_container_runs_as_expected_user_and_stops_with_expected_code(flags, words, uid, code, run):
     assert run(f"-d --name {NAME} {flags}", words)[0] == 0
     wait_for(lambda: "cluster leadership acquired" in docker("logs", NAME), "it leads")
-    assert inside("pyconsul", "healthcheck").returncode == 0
+    assert docker_exec("pyconsul", "healthcheck").returncode == 0
     rows = docker("top", NAME, "-o", "pid,uid,args").splitlines()
     assert [row.split()[1] for row in rows if re.search("pyconsul agent", row) and "-init" not in row] == [str(uid)]
     docker("stop", NAME)
@@ -89,17 +89,17 @@ def test_container_command_gives_expected_output_and_exit_code(flags, words, tex
     if NAME in words:
         run(f"-d --name {NAME} --entrypoint python3", "-m http.server -d /config 80")
         probe = "import socket; socket.create_connection(('127.0.0.1', 80))"
-        wait_for(lambda: inside("python3", "-c", probe).returncode == 0, "the container that is checked")
-    ended, output = run(f"--rm {flags}", words)
-    assert (ended, text in output) == (code, True), output
+        wait_for(lambda: docker_exec("python3", "-c", probe).returncode == 0, "the container that is checked")
+    exit_code, output = run(f"--rm {flags}", words)
+    assert (exit_code, text in output) == (code, True), output
 
 
 def test_other_container_is_registered_until_it_exits(run):
     def is_listed():
-        return "shop" in inside("pyconsul", "catalog", "services").stdout.split()
+        return "shop" in docker_exec("pyconsul", "catalog", "services").stdout.split()
 
     run(f"-d --name {NAME} {SOCKET}", f"{SERVER} -register-containers=internal")
     run(f"-d --name {NAME}-web --expose 80 -l SERVICE_IGNORE= -l SERVICE_80_NAME=shop --entrypoint sleep", "600")
-    becomes(is_listed, True, "it is registered")
+    wait_for_value(is_listed, True, "it is registered")
     docker("rm", "-fv", f"{NAME}-web")
-    becomes(is_listed, False, "it is forgotten")
+    wait_for_value(is_listed, False, "it is forgotten")

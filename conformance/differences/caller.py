@@ -14,7 +14,7 @@ from conformance.differences.xds_stream import Stream
 from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns
 
-UNORDERED = re.compile(r"session/|/query|/acl/|catalog/services|internal/ui/|health/(service|connect|ingress)/")
+UNORDERED_PATHS = re.compile(r"session/|/query|/acl/|catalog/services|internal/ui/|health/(service|connect|ingress)/")
 """Paths whose results Consul orders by random ID, Go map iteration or stream event order."""
 PLACEHOLDER = re.compile(r"<\w+>")
 GENERATED_ID = re.compile(r"\b(?!0000)[0-9a-f]{8}-[0-9a-f-]{27}")
@@ -67,7 +67,7 @@ class Caller:
         """Reset the state for a new sequence."""
         self.ids: dict[str, str] = {}
         self._archives: dict[str, bytes] = {}
-        self._written: dict[str, int] = {}
+        self._step_by_index: dict[str, int] = {}
         self._latest: dict[str, tuple[bytes, Any]] = {}
         self._step = 0
 
@@ -77,11 +77,13 @@ class Caller:
         if request.path == SNAPSHOT:
             return self._snapshot(request)
         names = {**self.ids, "<self>": self.line.address}
-        path, text = (PLACEHOLDER.sub(lambda m: names.get(m[0], ABSENT), each) for each in self._with_indexes(request))
+        path, text = (
+            PLACEHOLDER.sub(lambda m: names.get(m[0], ABSENT), template) for template in self._with_indexes(request)
+        )
         reply = self.line.http(request.method, path, text.encode(), request.token)
         if request.makes and reply.status == 200:
             self.ids[request.makes] = json.loads(reply.body)["ID"]
-        body = self._plain(reply.body)
+        body = self._normalize_body(reply.body)
         return replace(reply, body=in_order(body) if "/acl/" in path else body)
 
     def read(self, request: Request) -> Reply:
@@ -98,16 +100,16 @@ class Caller:
         """Normalize an HTTP response. The latest result is cached, as most do not change between steps."""
         key = read.path + read.token
         if key not in self._latest or self._latest[key][0] != reply.body:
-            body = self._plain(reply.body)
-            self._latest[key] = reply.body, in_order(body) if UNORDERED.search(read.path) else body
+            body = self._normalize_body(reply.body)
+            self._latest[key] = reply.body, in_order(body) if UNORDERED_PATHS.search(read.path) else body
         return Reply(reply.status, self._latest[key][1], reply.index)
 
-    def _plain(self, data: bytes) -> Any:
+    def _normalize_body(self, data: bytes) -> Any:
         names = {value: name for name, value in self.ids.items()}
         text = GENERATED_ID.sub(lambda m: names.get(m[0], "<id>"), data.decode(errors="replace"))
         text = COUNTER.sub(r"\g<1>0", text)
         if not self.exact:
-            text = ROW_INDEX.sub(lambda m: f'"<step {self._written.setdefault(m[0], self._step)}>"', text)
+            text = ROW_INDEX.sub(lambda m: f'"<step {self._step_by_index.setdefault(m[0], self._step)}>"', text)
             text = TIME_OR_HASH.sub('"<varies>"', text.replace(self.line.address, "<self>"))
             text = EXPOSED_PORT.sub(r"\g<1>30000", text.replace(self._server, "<server>"))
         try:
@@ -129,19 +131,19 @@ class Caller:
         return path, text
 
     def _current(self, method: str, path: str, body: str = "") -> str:
-        found = re.findall(rb'"ModifyIndex":(\d+)', self.line.http(method, path, body.encode()).body)
-        return found[-1].decode() if found else "0"
+        indexes = re.findall(rb'"ModifyIndex":(\d+)', self.line.http(method, path, body.encode()).body)
+        return indexes[-1].decode() if indexes else "0"
 
     def _snapshot(self, request: Request) -> Reply:
         if request.method == "GET" or request.body == JUST_BEFORE:
-            saved = self.line.http("GET", SNAPSHOT)
-            self._archives[request.makes or JUST_BEFORE] = saved.body
+            response = self.line.http("GET", SNAPSHOT)
+            self._archives[request.makes or JUST_BEFORE] = response.body
             if request.method == "GET":
-                return Reply(saved.status, "")
+                return Reply(response.status, "")
         if request.body not in self._archives:  # shrinking has dropped the step that saved it
             return Reply(0, "")
         reply = self.line.http("PUT", SNAPSHOT, self._archives[request.body])
-        return replace(reply, body=self._plain(reply.body))
+        return replace(reply, body=self._normalize_body(reply.body))
 
     def _resolve(self, name: str, kind: str) -> Reply:
         """Return a DNS query's response code and answers: addresses, or priority and port. Weights are ignored."""
@@ -149,7 +151,7 @@ class Caller:
         message = dns.parse_message(self.line.datagram(question))
         parts = [record.data[0] for record in message.answers]
         numbers = [(part[1], int.from_bytes(part[4:6])) if kind == "SRV" else part for part in parts]
-        texts = (".".join(map(str, each)).replace(self.line.address, "<self>") for each in numbers)
+        texts = (".".join(map(str, components)).replace(self.line.address, "<self>") for components in numbers)
         return Reply(message.rcode, sorted(texts))
 
     def _resources(self, proxy: str) -> Reply:
@@ -158,5 +160,6 @@ class Caller:
         stream = Stream(proxy, ROOT)
         self.line.converse(stream)
         return Reply(
-            200, stream.error or self._plain(json.dumps(envoy.summary(tokens.with_filters(stream.held))).encode())
+            200,
+            stream.error or self._normalize_body(json.dumps(envoy.summary(tokens.with_filters(stream.held))).encode()),
         )

@@ -54,44 +54,44 @@ class Difference:
         return " ".join(filter(None, [f"{self.harm}:", self.read.route if self.read else "", self.where]))
 
 
-def unequal(ours: Any, real: Any, where: str = "") -> Iterator[tuple[str, Any, Any]]:
+def unequal(ours: Any, real: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
     """Find the paths at which two JSON values differ, with object names removed from the paths."""
     if ours == real:
         return
     if isinstance(ours, dict) and isinstance(real, dict):
         for key in real | ours:
             name = key if re.fullmatch("[A-Z][A-Za-z]+", key) and key.lower() not in SERVICES else "*"
-            yield from unequal(ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{where}.{name}")
+            yield from unequal(ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{path}.{name}")
     elif not (isinstance(ours, list) and isinstance(real, list)):
-        yield where, ours, real
-    elif where in NEIGHBORS:
-        yield from _unequal_neighbors(ours, real, where)
-    elif len(ours) != len(real) or (where == ".Errors" and _places(ours) != _places(real)):
-        yield f"{where} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
+        yield path, ours, real
+    elif path in NEIGHBORS:
+        yield from _unequal_neighbors(ours, real, path)
+    elif len(ours) != len(real) or (path == ".Errors" and _failed_op_indexes(ours) != _failed_op_indexes(real)):
+        yield f"{path} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
     elif all(row in real for row in ours) and all(row in ours for row in real):
-        yield f"{where} order", ours, real
+        yield f"{path} order", ours, real
     else:
-        for one, other in zip(ours, real, strict=True):
-            yield from unequal(one, other, where)
+        for our_item, other in zip(ours, real, strict=True):
+            yield from unequal(our_item, other, path)
 
 
-def _places(errors: list[Json]) -> list[int]:
+def _failed_op_indexes(errors: list[Json]) -> list[int]:
     """Return the positions of a transaction's failed operations."""
     return [error["OpIndex"] for error in errors]
 
 
-def _unequal_neighbors(ours: list[Any], real: list[Any], where: str) -> Iterator[tuple[str, Any, Any]]:
+def _unequal_neighbors(ours: list[Any], real: list[Any], path: str) -> Iterator[tuple[str, Any, Any]]:
     """Compare topology lists by service name. A differing service is reported whole, so exceptions can identify it."""
-    mine, theirs = ({row["Name"]: row for row in side} for side in (ours, real))
-    for name in sorted(mine | theirs):
-        if name not in mine or name not in theirs:
-            yield f"{where} rows", mine.get(name), theirs.get(name)
+    our_rows, real_rows = ({row["Name"]: row for row in side} for side in (ours, real))
+    for name in sorted(our_rows | real_rows):
+        if name not in our_rows or name not in real_rows:
+            yield f"{path} rows", our_rows.get(name), real_rows.get(name)
         else:
-            places = dict.fromkeys(place for place, _, _ in unequal(mine[name], theirs[name], where))
-            yield from ((place, mine[name], theirs[name]) for place in places)
+            places = dict.fromkeys(field_path for field_path, _, _ in unequal(our_rows[name], real_rows[name], path))
+            yield from ((field_path, our_rows[name], real_rows[name]) for field_path in places)
 
 
-def words(error: Any) -> str:
+def error_summary(error: Any) -> str:
     """Return the start of an error message, with object names removed."""
     text = error if isinstance(error, str) else json.dumps(error).partition('"What": "')[2].replace('\\"', '"')
     text = text.replace("rpc error making call: ", "")
@@ -102,11 +102,17 @@ def compare(ours: Reply, real: Reply, read: Request | None) -> list[Difference]:
     """Find all differences between two replies."""
     harm = "state" if read and read.stored else "answer"
     if ours.status != real.status:
-        where = f"{ours.status} for {real.status} {words(max(ours, real, key=lambda reply: reply.status).body)}"
-        return [Difference(harm if read else "status", where, ours.body, real.body, read)]
-    found = []
-    for where, one, other in unequal(ours.body, real.body):
+        location = (
+            f"{ours.status} for {real.status} {error_summary(max(ours, real, key=lambda reply: reply.status).body)}"
+        )
+        return [Difference(harm if read else "status", location, ours.body, real.body, read)]
+    differences = []
+    for location, our_value, other in unequal(ours.body, real.body):
         is_text = isinstance(other, str) and real.status >= 400
-        where = words(other) if is_text else where.strip() or f"{json.dumps(one)[:5]} for {json.dumps(other)[:5]}"
-        found.append(Difference("text" if is_text else harm, where, one, other, read))
-    return found
+        location = (
+            error_summary(other)
+            if is_text
+            else location.strip() or f"{json.dumps(our_value)[:5]} for {json.dumps(other)[:5]}"
+        )
+        differences.append(Difference("text" if is_text else harm, location, our_value, other, read))
+    return differences

@@ -11,7 +11,7 @@ import pytest
 from conformance.differences.agents import BINARIES, LATER, Program
 from conformance.differences.families import FAMILIES
 from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
-from tests.support.addresses import claimed_net, own
+from tests.support.addresses import claimed_net, worker_ip
 from tests.support.processes import OURS
 from tests.support.programs import Missing
 from tests.support.tiers import FIRST_FRESH
@@ -32,14 +32,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(trylast=True)  # after the fresh seeds are drawn
 def pytest_configure(config: pytest.Config) -> None:
     """Reject unknown option values."""
-    for option, known in (("layouts", LAYOUTS), ("families", FAMILIES)):
-        if unknown := set(config.getoption(option).split(",")) - set(known):
-            raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(known)}")
-    if not _cases(config):
+    for option, choices in (("layouts", LAYOUTS), ("families", FAMILIES)):
+        if unknown := set(config.getoption(option).split(",")) - set(choices):
+            raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(choices)}")
+    if not _list_cases(config):
         raise pytest.UsageError("no seed fits these --seeds, --families, --layouts and --beside")
 
 
-def _seeds(config: pytest.Config) -> range:
+def _parse_seeds(config: pytest.Config) -> range:
     text, first = config.getoption("seeds"), int(os.environ[FIRST_FRESH])
     try:
         if text.startswith("fresh:"):
@@ -49,7 +49,7 @@ def _seeds(config: pytest.Config) -> range:
         raise pytest.UsageError(f"--seeds is N, A-B or fresh:COUNT, not {text!r}") from None
 
 
-def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
+def _list_cases(config: pytest.Config) -> list[tuple[str, str, int]]:
     """List the (layout, family, seed) cases, in an order that minimizes agent restarts."""
     choices = [
         (layout, family)
@@ -61,7 +61,7 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
             or config.getoption("beside") == LATER
         )
     ]
-    cases = [(*choices[seed % len(choices)], seed) for seed in _seeds(config) if choices]
+    cases = [(*choices[seed % len(choices)], seed) for seed in _parse_seeds(config) if choices]
     return sorted(
         cases,
         key=lambda case: (case[0], case[1] in ("acl", "jwt"), FAMILIES[case[1]].is_peered, FAMILIES[case[1]].is_local),
@@ -71,7 +71,7 @@ def _cases(config: pytest.Config) -> list[tuple[str, str, int]]:
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Generate one test per seed."""
     if "seed" in metafunc.fixturenames:
-        metafunc.parametrize(("layout", "family", "seed"), _cases(metafunc.config))
+        metafunc.parametrize(("layout", "family", "seed"), _list_cases(metafunc.config))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -81,9 +81,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
         for report in terminalreporter.getreports(outcome):
             counts.update(dict(report.user_properties))
     if counts:
-        terminalreporter.line(f"--seeds {_seeds(config)[0]}-{_seeds(config)[-1]}")
-    for what, count in sorted(counts.items()):
-        terminalreporter.line(f"{count:>7} {what}")
+        terminalreporter.line(f"--seeds {_parse_seeds(config)[0]}-{_parse_seeds(config)[-1]}")
+    for label, count in sorted(counts.items()):
+        terminalreporter.line(f"{count:>7} {label}")
 
 
 @pytest.fixture(scope="session")
@@ -93,13 +93,13 @@ def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     if not (binary := os.environ.get(BINARIES[version])):
         raise Missing(f"${BINARIES[version]} names no binary of Consul {version}")
     real = Program((binary,), version)
-    ours = real if pytestconfig.getoption("control") else Program(OURS, version)
-    with claimed_net(own("127.0.77")) as net:
-        pair = Pair(Setup(ours, real), net)
+    our_program = real if pytestconfig.getoption("control") else Program(OURS, version)
+    with claimed_net(worker_ip("127.0.77")) as net:
+        pair = Pair(Setup(our_program, real), net)
 
         def pair_of(layout: str, acl: bool, grpc: bool = False, peered: bool = False) -> Pair:
             nonlocal pair
-            if pair.setup != (setup := Setup(ours, real, layout, acl, grpc, peered)):
+            if pair.setup != (setup := Setup(our_program, real, layout, acl, grpc, peered)):
                 pair.close()
                 pair = Pair(setup, net)
             return pair

@@ -31,30 +31,34 @@ def is_mesh_gateway(listener: Json) -> bool:
 
 
 def _is_by_name(chain: Json) -> bool:
-    return any(each["name"] == BY_SERVER_NAME for each in chain.get("filters", ()))
+    return any(network_filter["name"] == BY_SERVER_NAME for network_filter in chain.get("filters", ()))
 
 
 def gateway_routes(listener: Json, clusters: dict[str, Json], summarize: Callable[[Json], Json]) -> Json:
     """Return where each server name is routed. `clusters` are summaries, and `summarize` summarizes a filter chain."""
-    found = {}
+    routes_by_name = {}
     for name in SERVER_NAMES:
         chain = _chain_for(listener, name)
-        shown = summarize(chain) | ({"Cluster": name} if _is_by_name(chain) else {})
-        routes = [route for host in shown["Hosts"] for route in host["Routes"]]
-        weighted = (each for route in routes for each, _ in route["Weights"])
-        used = {shown["Cluster"], *(route["Cluster"] for route in routes), *weighted}
-        reached = {each: clusters[each] for each in sorted(used & clusters.keys())}
-        if any(each["Endpoints"] for each in reached.values()):
-            found[name] = {"Mutual": shown["Mutual"], "Hosts": shown["Hosts"], "Clusters": reached}
-    return found
+        chain_summary = summarize(chain) | ({"Cluster": name} if _is_by_name(chain) else {})
+        routes = [route for host in chain_summary["Hosts"] for route in host["Routes"]]
+        weighted_names = (each for route in routes for each, _ in route["Weights"])
+        used_names = {chain_summary["Cluster"], *(route["Cluster"] for route in routes), *weighted_names}
+        reached_clusters = {each: clusters[each] for each in sorted(used_names & clusters.keys())}
+        if any(each["Endpoints"] for each in reached_clusters.values()):
+            routes_by_name[name] = {
+                "Mutual": chain_summary["Mutual"],
+                "Hosts": chain_summary["Hosts"],
+                "Clusters": reached_clusters,
+            }
+    return routes_by_name
 
 
 def _chain_for(listener: Json, name: str) -> Json:
     """Select a chain as Envoy does: by exact name, then by longest wildcard, then the chain without names."""
     labels = name.split(".")
-    for wanted in (name, *(".".join(["*", *labels[cut:]]) for cut in range(1, len(labels))), ""):
+    for server_name in (name, *(".".join(["*", *labels[cut:]]) for cut in range(1, len(labels))), ""):
         for chain in listener["filter_chains"]:
-            if wanted in chain.get("filter_chain_match", {}).get("server_names", [""]):
+            if server_name in chain.get("filter_chain_match", {}).get("server_names", [""]):
                 return chain
     return {}
 

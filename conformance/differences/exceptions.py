@@ -26,50 +26,52 @@ class Case:
     cause: str = ""
     holds: Callable[[Difference, Steps], object] = lambda found, steps: True
 
-    def covers(self, found: Difference, steps: Steps) -> bool:
+    def covers(self, difference: Difference, steps: Steps) -> bool:
         """The last step has brought the difference about."""
         return bool(
-            re.search(self.kind, found.kind) and re.search(self.cause, str(steps[-1])) and self.holds(found, steps)
+            re.search(self.kind, difference.kind)
+            and re.search(self.cause, str(steps[-1]))
+            and self.holds(difference, steps)
         )
 
 
-class Documented:
+class DocumentedDifference:
     """A line of the manual, and the ways in which what it says shows."""
 
     def __init__(self, page: str, line: str, *cases: Case) -> None:
         self.page, self.line, self.cases = page, line, cases
 
 
-def _spellings(pattern: str, steps: Steps) -> set[str]:
+def _find_spellings(pattern: str, steps: Steps) -> set[str]:
     return set(re.findall(pattern, " ".join(map(str, steps))))
 
 
 def _respells_a_node(found: Difference, steps: Steps) -> bool:
     is_spelling = found.where.endswith("Index") or str(found.ours).lower() == str(found.real).lower()
-    return is_spelling and len(_spellings(r'"Node": "([nN]1)"', steps)) == 2
+    return is_spelling and len(_find_spellings(r'"Node": "([nN]1)"', steps)) == 2
 
 
 def _respells_a_node_by_its_id(found: Difference, steps: Steps) -> bool:
     """1.10 takes that for a rename, and deletes what the node has."""
     node = r'"Node": "([nN]1)", "Address": "[^"]*", "ID": "([^"]+)"'
-    earlier = re.findall(node, " ".join(map(str, steps[:-1])))
-    return any((name.swapcase(), identity) in earlier for name, identity in re.findall(node, str(steps[-1])))
+    earlier_nodes = re.findall(node, " ".join(map(str, steps[:-1])))
+    return any((name.swapcase(), identity) in earlier_nodes for name, identity in re.findall(node, str(steps[-1])))
 
 
 def _has_two_spellings(found: Difference, steps: Steps) -> bool:
     if steps[-1].path.startswith("/v1/config"):
         errors = f"{found.ours} {found.real}".lower() if found.harm in ("status", "text") else ""
         names = set(re.findall(r"\w+", errors)) & set(SERVICES)
-        return any(len(_spellings(f'(?i)"({name})"', steps)) == 2 for name in names)
-    numbers = _spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
-    return any(len(_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
+        return any(len(_find_spellings(f'(?i)"({name})"', steps)) == 2 for name in names)
+    numbers = _find_spellings(r'ID": "[sS](\d)"', steps[-1:]) or "123"
+    return any(len(_find_spellings(f'ID": "([sS]{number})"', steps)) == 2 for number in numbers)
 
 
 def _names_another_spelling(found: Difference, steps: Steps) -> bool:
     """Consul's error names a service that the entries, or the entries and the read, spell in two ways."""
     assert found.read is not None
-    spelled = _bodies(steps, "/v1/config") + json.dumps(found.read.path.rpartition("/")[2])
-    return any(len(set(re.findall(f'(?i)"({name})"', spelled))) == 2 for name in re.findall(r'"(\w+)"', found.real))
+    text = _join_matching_steps(steps, "/v1/config") + json.dumps(found.read.path.rpartition("/")[2])
+    return any(len(set(re.findall(f'(?i)"({name})"', text))) == 2 for name in re.findall(r'"(\w+)"', found.real))
 
 
 def _is_dropped_field(found: Difference, steps: Steps) -> bool:
@@ -86,81 +88,97 @@ def _refuses_a_kept_field(found: Difference, steps: Steps) -> bool:
 def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
     if found.harm == "state":
         return OVERLOOKED_CAS in found.diagnosis
-    failed = [steps[-1].body[error["OpIndex"]] for error in _errors(found.ours)]
-    return bool(failed) and all((each.get("Node") or each.get("Check") or {}).get("Verb") == "cas" for each in failed)
+    failed_ops = [steps[-1].body[error["OpIndex"]] for error in _txn_errors(found.ours)]
+    return bool(failed_ops) and all(
+        (operation.get("Node") or operation.get("Check") or {}).get("Verb") == "cas" for operation in failed_ops
+    )
 
 
 def _has_stored_what_was_written(found: Difference, steps: Steps) -> bool:
     return found.ours in EMPTY or json.dumps(found.ours) in str(steps[-1])
 
 
-def _bodies(steps: Steps, pattern: str) -> str:
+def _join_matching_steps(steps: Steps, pattern: str) -> str:
     """The steps that match, as one text."""
     return " ".join(text for text in map(str, steps) if re.search(pattern, text))
 
 
 def _is_missed_by_source(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
-    asked = dict(parse_qsl(found.read.path.partition("?")[2]))
-    external = _bodies(steps, r'"Destination": \{"Addresses"').lower()
+    params = dict(parse_qsl(found.read.path.partition("?")[2]))
+    external = _join_matching_steps(steps, r'"Destination": \{"Addresses"').lower()
     if found.where == ".Allowed":
-        intentions = _bodies(steps, "intentions")
-        sources = re.findall(rf'(?i)(?:SourceName": "|source=|\{{"Name": ")({asked["source"]})\b', intentions)
+        intentions = _join_matching_steps(steps, "intentions")
+        sources = re.findall(rf'(?i)(?:SourceName": "|source=|\{{"Name": ")({params["source"]})\b', intentions)
         destinations = re.findall(
-            rf'(?i)(?:DestinationName": "|destination=|intentions", "Name": ")({asked["destination"]})\b', intentions
+            rf'(?i)(?:DestinationName": "|destination=|intentions", "Name": ")({params["destination"]})\b', intentions
         )
-        is_respelled = set(sources) - {asked["source"]} or set(destinations) - {asked["destination"]}
-        return f'"name": "{asked["destination"]}"' in external or bool(is_respelled)
-    if asked["by"] != "source" or found.real not in EMPTY or not found.ours:
+        is_respelled = set(sources) - {params["source"]} or set(destinations) - {params["destination"]}
+        return f'"name": "{params["destination"]}"' in external or bool(is_respelled)
+    if params["by"] != "source" or found.real not in EMPTY or not found.ours:
         return False
     return all(
-        row["SourceName"] not in (asked["name"], "*") or f'"name": "{row["DestinationName"].lower()}"' in external
+        row["SourceName"] not in (params["name"], "*") or f'"name": "{row["DestinationName"].lower()}"' in external
         for row in found.ours
     )
 
 
 def _calls_a_denied_destination(found: Difference, steps: Steps) -> bool:
     """Consul misses the intentions of a service with a `Destination` when it infers upstreams, so it has one more."""
-    external = re.findall(r'"service-defaults", "Name": "(\w+)"', _bodies(steps, r'"Destination": \{"Addresses"'))
-    denied = _bodies(steps, r'service-intentions.*"deny"')
-    is_extra = any(f'"{name}.default.' in json.dumps(found.real) and f'"{name}"' in denied for name in external)
+    external = re.findall(
+        r'"service-defaults", "Name": "(\w+)"', _join_matching_steps(steps, r'"Destination": \{"Addresses"')
+    )
+    deny_steps = _join_matching_steps(steps, r'service-intentions.*"deny"')
+    is_extra = any(f'"{name}.default.' in json.dumps(found.real) and f'"{name}"' in deny_steps for name in external)
     return is_extra and found.ours in EMPTY
 
 
 def _lacks_an_allowed_destination(found: Difference, steps: Steps) -> bool:
     """Consul misses the intention that allows a service with a `Destination`, and applies the denial for `*`."""
-    external = re.findall(r'"service-defaults", "Name": "(\w+)"', _bodies(steps, r'"Destination": \{"Addresses"'))
-    allowed = _bodies(steps, r'service-intentions.*"allow"')
+    external = re.findall(
+        r'"service-defaults", "Name": "(\w+)"', _join_matching_steps(steps, r'"Destination": \{"Addresses"')
+    )
+    allowed = _join_matching_steps(steps, r'service-intentions.*"allow"')
     is_extra = any(f'"{name}.default.' in json.dumps(found.ours) and f'"{name}"' in allowed for name in external)
-    return bool(is_extra and found.real in EMPTY and _bodies(steps, r'service-intentions", "Name": "\*".*"deny"'))
+    return bool(
+        is_extra and found.real in EMPTY and _join_matching_steps(steps, r'service-intentions", "Name": "\*".*"deny"')
+    )
 
 
 def _keeps_a_destination_gateway(found: Difference, steps: Steps) -> bool:
     """Consul's index for a destination's gateways falls when the last link is removed, so its cache misses that."""
     entries = [step for step in steps if "terminating-gateway" in str(step) and "/v1/config" in step.path]
-    is_gateway = found.ours in EMPTY and [each["Address"] for each in found.real] == ["<self>:80"]
-    return is_gateway and len(entries) > 1 and bool(_bodies(steps, r'"Destination": \{"Addresses"'))
+    is_gateway = found.ours in EMPTY and [endpoint["Address"] for endpoint in found.real] == ["<self>:80"]
+    return is_gateway and len(entries) > 1 and bool(_join_matching_steps(steps, r'"Destination": \{"Addresses"'))
 
 
 def _dials_beside_a_redirect(found: Difference, steps: Steps) -> bool:
     """Ours has an instance for direct dialing, and a chain has two targets, of which Consul keeps the last one read."""
     is_direct = re.search(r"passthrough~(api|db)\.", str(found.ours)) and found.real in EMPTY
-    return bool(is_direct and _bodies(steps, '"Redirect"') and _bodies(steps, '"DialedDirectly": true'))
+    return bool(
+        is_direct
+        and _join_matching_steps(steps, '"Redirect"')
+        and _join_matching_steps(steps, '"DialedDirectly": true')
+    )
 
 
 def _dials_a_denied_upstream(found: Difference, steps: Steps) -> bool:
     is_extra = found.ours in EMPTY and "passthrough~api." in str(found.real)
-    return bool(is_extra and _bodies(steps, '"DestinationName": "api"') and _bodies(steps, r'"(api|\*)".*"deny"'))
+    return bool(
+        is_extra
+        and _join_matching_steps(steps, '"DestinationName": "api"')
+        and _join_matching_steps(steps, r'"(api|\*)".*"deny"')
+    )
 
 
 def _intention_pairs(step: Request) -> list[tuple[str, str]]:
     """The sources and destinations that a step writes."""
-    body, asked = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
+    body, params = step.body if isinstance(step.body, dict) else {}, dict(parse_qsl(step.path.partition("?")[2]))
     if body.get("Kind") == "service-intentions":
-        return [(each["Name"], body["Name"]) for each in body.get("Sources", ())]
+        return [(source["Name"], body["Name"]) for source in body.get("Sources", ())]
     if "intentions" in step.path and body:
         return [
-            (body.get("SourceName") or asked.get("source"), body.get("DestinationName") or asked.get("destination"))
+            (body.get("SourceName") or params.get("source"), body.get("DestinationName") or params.get("destination"))
         ]
     return []
 
@@ -171,7 +189,7 @@ def _follows_a_lower_intention(found: Difference, steps: Steps) -> bool:
         return False
     pairs = {pair for step in steps for pair in _intention_pairs(step)}
     callers = {call.partition("/")[0] for call in set(found.ours.split()) ^ set(found.real.split())}
-    return all((each, "*") in pairs for each in callers) and any(("*", name) in pairs for name in SERVICES)
+    return all((caller, "*") in pairs for caller in callers) and any(("*", name) in pairs for name in SERVICES)
 
 
 def _is_from_proxy_defaults(found: Difference, steps: Steps) -> bool:
@@ -188,22 +206,25 @@ def _is_under_a_wildcard(found: Difference, steps: Steps) -> bool:
     if found.where == ".Service.Name" and found.ours.lower() == found.real.lower():
         return True
     if found.where.endswith(("Index", ".ServiceKind")):
-        return steps[-1].path == SNAPSHOT or bool(_bodies(steps, r'-gateway".*"Name": "\*"'))
+        return steps[-1].path == SNAPSHOT or bool(_join_matching_steps(steps, r'-gateway".*"Name": "\*"'))
     gateway = found.read.path.rpartition("/")[2]
-    if not _bodies(steps, rf'-gateway", "Name": "{gateway}".*"Name": "\*"'):
+    if not _join_matching_steps(steps, rf'-gateway", "Name": "{gateway}".*"Name": "\*"'):
         return False
     rows = [] if found.where.startswith(".") else [*(found.ours or ()), *(found.real or ())]
-    covered = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
+    wildcard_names = {row["Service"]["Name"].lower() for row in rows if row.get("FromWildcard")}
     names = {row["Service"]["Name"] for row in rows}
-    respelled = {name.lower() for name in names if name != name.lower() and name.lower() in names}
-    return all(name.lower() in covered | respelled for name in names)
+    respelled_names = {name.lower() for name in names if name != name.lower() and name.lower() in names}
+    return all(name.lower() in wildcard_names | respelled_names for name in names)
 
 
 def _has_the_sni_of_the_wildcard(found: Difference, steps: Steps) -> bool:
     """Consul's cluster has the SNI of an entry's `*`, and ours that of a service which the entry names."""
     for step in steps:
         if isinstance(step.body, dict) and step.body.get("Kind") == "terminating-gateway":
-            names = {each["Name"]: each.get("CAFile") and each.get("SNI") for each in step.body.get("Services", ())}
+            names = {
+                service["Name"]: service.get("CAFile") and service.get("SNI")
+                for service in step.body.get("Services", ())
+            }
             if "*" in names and names.pop("*") == found.real and found.ours in names.values():
                 return True
     return False
@@ -216,33 +237,38 @@ def _is_beyond_an_ingress_wildcard(found: Difference, steps: Steps) -> bool:
     """
     assert found.read is not None
     name = re.findall(r"(?:ingress/|topology/|^)(\w+)(?:$|\?|\.ingress)", found.read.path)[0]
-    own = [each for each in found.instances if each["Service"].lower() == name and not each.get("Kind")]
-    is_in_mesh = any(each["Connect"].get("Native") for each in own) or any(
-        each["Proxy"].get("DestinationServiceName", "").lower() == name for each in found.instances
+    own_instances = [
+        instance for instance in found.instances if instance["Service"].lower() == name and not instance.get("Kind")
+    ]
+    is_in_mesh = any(instance["Connect"].get("Native") for instance in own_instances) or any(
+        instance["Proxy"].get("DestinationServiceName", "").lower() == name for instance in found.instances
     )
     is_gateway = not isinstance(found.real, dict) or found.real.get("Kind") == "ingress-gateway"
-    has_wildcard = bool(_bodies(steps, r'"ingress-gateway".*"Name": "\*"'))
-    return not found.ours and is_gateway and has_wildcard and not (own and is_in_mesh)
+    has_wildcard = bool(_join_matching_steps(steps, r'"ingress-gateway".*"Name": "\*"'))
+    return not found.ours and is_gateway and has_wildcard and not (own_instances and is_in_mesh)
 
 
 def _is_left_out_of_the_topology(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
-    own = re.findall(r"topology/(\w+)", found.read.path)[0]
+    service = re.findall(r"topology/(\w+)", found.read.path)[0]
     row, is_upstream = found.ours or found.real, found.where.startswith(".Upstreams")
-    caller, called = (own, row["Name"]) if is_upstream else (row["Name"], own)
+    caller, callee = (service, row["Name"]) if is_upstream else (row["Name"], service)
     if found.ours and found.real and found.ours["Source"] == found.real["Source"]:
         return False
-    if is_upstream and f'"{called}"' in _bodies(steps, '"service-(resolver|splitter|router)"'):
+    if is_upstream and f'"{callee}"' in _join_matching_steps(steps, '"service-(resolver|splitter|router)"'):
         return True
     if found.ours and row["Source"] == "proxy-registration":
-        return _bodies(steps, f'"DestinationServiceName": "{caller}"').count(f'"DestinationName": "{called}"') > 1
+        return (
+            _join_matching_steps(steps, f'"DestinationServiceName": "{caller}"').count(f'"DestinationName": "{callee}"')
+            > 1
+        )
     if found.ours:
         return not (found.real or is_upstream or row["InstanceCount"])
-    leads_away = _bodies(steps, rf'"Redirect": \{{"Service": "{called}"[^}}]*"Datacenter"')
+    leads_away = _join_matching_steps(steps, rf'"Redirect": \{{"Service": "{callee}"[^}}]*"Datacenter"')
     if leads_away and not is_upstream and row["Source"] == "proxy-registration":
         return True
-    return caller == called or any(
-        each["Service"] == caller and each["Connect"].get("Native") for each in found.instances
+    return caller == callee or any(
+        instance["Service"] == caller and instance["Connect"].get("Native") for instance in found.instances
     )
 
 
@@ -251,30 +277,30 @@ def _counts_natives_twice(found: Difference, steps: Steps) -> bool:
     if not (found.ours and found.real):
         return False
     natives = [
-        each["Node"]
-        for each in found.instances
-        if each["Service"] == found.ours["Name"] and each["Connect"].get("Native")
+        instance["Node"]
+        for instance in found.instances
+        if instance["Service"] == found.ours["Name"] and instance["Connect"].get("Native")
     ]
     nodes = sorted((found.ours["Nodes"] or []) + natives)
     return (found.real["Nodes"], found.real["InstanceCount"]) == (nodes, found.ours["InstanceCount"] + len(natives))
 
 
-def _errors(value: Any) -> list[Json]:
+def _txn_errors(value: Any) -> list[Json]:
     """Those of a transaction, from its answer or from the rows of `Errors` that differ."""
     return (value["Errors"] or []) if isinstance(value, dict) else value
 
 
 def _misses_only_gets(found: Difference, steps: Steps) -> bool:
     """Consul has further errors, each for a `get` with a token that is not the management token."""
-    ours, real = ({error["OpIndex"]: error["What"] for error in _errors(side)} for side in (found.ours, found.real))
-    verbs = {next(iter(steps[-1].body[place].values()))["Verb"] for place in real}
-    return not ours and verbs == {"get"} and all(what.endswith("doesn't exist") for what in real.values())
+    ours, real = ({error["OpIndex"]: error["What"] for error in _txn_errors(side)} for side in (found.ours, found.real))
+    verbs = {next(iter(steps[-1].body[op_index].values()))["Verb"] for op_index in real}
+    return not ours and verbs == {"get"} and all(message.endswith("doesn't exist") for message in real.values())
 
 
 def _refuses_only_unnamed_checks(found: Difference, steps: Steps) -> bool:
     """Each operation that Consul refuses is on a check of an instance, and lacks that instance's name."""
-    checks = [steps[-1].body[error["OpIndex"]].get("Check", {}).get("Check", {}) for error in _errors(found.real)]
-    return all(each.get("ServiceID") and not each.get("ServiceName") for each in checks)
+    checks = [steps[-1].body[error["OpIndex"]].get("Check", {}).get("Check", {}) for error in _txn_errors(found.real)]
+    return all(check.get("ServiceID") and not check.get("ServiceName") for check in checks)
 
 
 def _names_only_unknown_instances(found: Difference, steps: Steps) -> bool:
@@ -284,8 +310,8 @@ def _names_only_unknown_instances(found: Difference, steps: Steps) -> bool:
 
 def _has_other_words(found: Difference, steps: Steps) -> bool:
     return any(
-        re.search(ours, found.ours, re.IGNORECASE) and re.search(real, found.real, re.IGNORECASE)
-        for ours, real in (
+        re.search(our_pattern, found.ours, re.IGNORECASE) and re.search(real, found.real, re.IGNORECASE)
+        for our_pattern, real in (
             ("no such (ACL )?(policy|role)",) * 2,
             ("(unknown|missing) service",) * 2,
             ("lacks permission '(node|service):write'",) * 2,
@@ -299,7 +325,7 @@ def _is_judged_by_name(found: Difference, steps: Steps) -> bool:
     assert found.read is not None
     is_shown, node = found.ours != "<absent>", found.read.path.rpartition("/")[2]
     identity = (found.ours if is_shown else found.real)["ID"]
-    return is_shown == any((each["Node"], each["ID"]) == (node, identity) for each in found.instances)
+    return is_shown == any((instance["Node"], instance["ID"]) == (node, identity) for instance in found.instances)
 
 
 def _stays_in_maintenance(found: Difference, steps: Steps) -> bool:
@@ -311,7 +337,7 @@ def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
     ports = {
         str(step.body["Port"]) for step in steps if '"Kind": "terminating-gateway"' in str(step) and "Port" in step.body
     }
-    return not found.ours and all(each["Address"].rpartition(":")[2] in ports for each in found.real)
+    return not found.ours and all(endpoint["Address"].rpartition(":")[2] in ports for endpoint in found.real)
 
 
 PAGE = "reference/differences.md"
@@ -323,11 +349,11 @@ def _has_only_a_gateway_to_nothing(found: Difference, steps: Steps) -> bool:
     is_asked = re.search(
         r'"DestinationName": "web", "LocalBindPort": \d+, "DestinationPeer"', " ".join(map(str, steps))
     )
-    return bool(is_asked) and found.ours == [] and {each["Address"] for each in found.real} == {"<self>:8443"}
+    return bool(is_asked) and found.ours == [] and {endpoint["Address"] for endpoint in found.real} == {"<self>:8443"}
 
 
 EXCEPTIONS = [
-    Documented(
+    DocumentedDifference(
         PAGE,
         "`X-Consul-Index` can be higher than Consul's in the same cluster.",
         Case(
@@ -339,7 +365,7 @@ EXCEPTIONS = [
             _keeps_an_unlinked_gateway,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Keys, nodes and a node's services that ACLs hide from the caller appear not to exist.",
         Case(
@@ -353,13 +379,13 @@ EXCEPTIONS = [
             lambda found, _: not found.ours,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Access to a service instance is authorized against the service name stored in the catalog",
         Case(r"^status: 200 for 409 Permission denied", r"^PUT /v1/txn .*\(token ", _refuses_only_unnamed_checks),
         Case(r"^answer: @catalog/node \.Services\.\*$", holds=_is_judged_by_name),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "| A catalog registration without service and checks | `node:write`, even if it changes nothing |",
         Case(
@@ -367,7 +393,7 @@ EXCEPTIONS = [
             r'/v1/catalog/register (?!.*"(Service|Checks?)": (\{"|\[\{))',
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Services and checks keep every field when a transaction writes them.",
         Case(
@@ -379,7 +405,7 @@ EXCEPTIONS = [
         Case(r"^status: 409 for 200 |^answer: \.Errors rows$", r'/v1/txn .*"Service": \{"Verb"', _refuses_a_kept_field),
         Case(r"^state: A:\{s\}\.virtual rows$", r'/v1/txn .*"Native": true', lambda found, _: not found.real),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Both refuse the request, but pyconsul may report a different fault, or use different wording.",
         Case(r"^status: 403 for 500 .*Cannot (delete|modify) non"),
@@ -388,12 +414,12 @@ EXCEPTIONS = [
         Case(r"^text: ", holds=_has_other_words),
         Case(r"^answer: \.Errors rows$", r"\(token ", _names_only_unknown_instances),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A service stays in maintenance, even with `replace-existing-checks`.",
         Case(r"^state: agent/checks \.\*$", r"\?replace-existing-checks", _stays_in_maintenance),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A change to `proxy-defaults` is validated against the protocol in the entry's `Config`.",
         Case(
@@ -403,7 +429,7 @@ EXCEPTIONS = [
             _is_from_proxy_defaults,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A transaction aborts when a `cas` of a node or check fails for a reason other than its index.",
         Case(
@@ -412,7 +438,7 @@ EXCEPTIONS = [
             _fails_at_a_cas,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Names that differ only in letter case are treated as the same name.",
         Case(
@@ -435,7 +461,7 @@ EXCEPTIONS = [
         Case(r"^state: ", r"/v1/config", lambda found, _: ENTRY_CASE_MISMATCH in found.diagnosis),
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A registration that changes only `SocketPath` or `Locality` is stored.",
         Case(
@@ -444,7 +470,7 @@ EXCEPTIONS = [
             _has_stored_what_was_written,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Nodes and checks are restored from a snapshot as they were",
         Case(r"^(state: health/state |answer: internal/ui/nodes \.Checks)\.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
@@ -454,7 +480,7 @@ EXCEPTIONS = [
             lambda found, _: found.real in EMPTY,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A gateway's wildcard (`*`) covers the same services regardless of the order",
         Case(
@@ -468,7 +494,7 @@ EXCEPTIONS = [
         ),
         Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.SNI$", holds=_has_the_sni_of_the_wildcard),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Every instance with `DialedDirectly` can be dialed, even if its service is redirected.",
         Case(
@@ -476,17 +502,17 @@ EXCEPTIONS = [
             holds=_dials_beside_a_redirect,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A sidecar stops using a terminating gateway for a destination that the gateway no longer lists.",
         Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_a_destination_gateway),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "An explicitly configured upstream cannot be dialed directly if intentions deny access to it.",
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_dials_a_denied_upstream),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "The topology of a service can list different neighbors than it does in Consul.",
         Case(
@@ -501,7 +527,7 @@ EXCEPTIONS = [
             holds=lambda found, _: "failed to compile discovery chain" in found.real,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "Intentions can have a different effect than in Consul",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
@@ -515,7 +541,7 @@ EXCEPTIONS = [
             holds=_is_missed_by_source,
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "A sidecar stops trusting a peer when the last export to that peer is removed.",
         Case(
@@ -524,7 +550,7 @@ EXCEPTIONS = [
             lambda found, _: found.ours == "<absent>",
         ),
     ),
-    Documented(
+    DocumentedDifference(
         PAGE,
         "An upstream target at a cluster peer has no endpoints if the peer does not export that service.",
         Case(r"^answer: ENVOY:\S+ \.Clusters\.\*\.Endpoints rows$", holds=_has_only_a_gateway_to_nothing),
@@ -532,16 +558,19 @@ EXCEPTIONS = [
 ]
 
 
-def explanation(found: Difference, steps: Steps) -> Documented | None:
+def explanation(found: Difference, steps: Steps) -> DocumentedDifference | None:
     """The exception that covers a difference, if any. The last step has brought it about."""
-    return next((each for each in EXCEPTIONS if any(case.covers(found, steps) for case in each.cases)), None)
+    return next(
+        (exception for exception in EXCEPTIONS if any(case.covers(found, steps) for case in exception.cases)), None
+    )
 
 
-def unexplained(found: Sequence[Difference], steps: Steps) -> list[Difference]:
+def filter_unexplained(differences: Sequence[Difference], steps: Steps) -> list[Difference]:
     """Of the differences after one step. A row that differs on purpose may have another ModifyIndex too."""
-    covered = {each.read for each in found if explanation(each, steps)}
+    explained_reads = {difference.read for difference in differences if explanation(difference, steps)}
     return [
-        each
-        for each in found
-        if not explanation(each, steps) and not (each.read in covered and each.where.endswith("ModifyIndex"))
+        difference
+        for difference in differences
+        if not explanation(difference, steps)
+        and not (difference.read in explained_reads and difference.where.endswith("ModifyIndex"))
     ]

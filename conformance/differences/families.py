@@ -138,21 +138,24 @@ FAMILIES = {
 POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KINDS, "{p}": PROXIES}
 
 
-def read_of(text: str, token: str = "") -> Request:
+def make_read(text: str, token: str = "") -> Request:
     """Build the read request for `/v1/path`, `A:name`, `SRV:name` or `ENVOY:proxy`."""
     method, path = ("GET", text) if text.startswith("/") else text.split(":", 1)
     return Request(method, path, token=token, route=text)
 
 
-def reads_of(family: str, *, later: bool = True) -> list[Request]:
-    """Return the reads that follow each write. Unless `later` is true, include only those that 1.10.11 supports."""
+def family_reads(family: str, *, include_later: bool = True) -> list[Request]:
+    """Return the reads that follow each write.
+
+    Unless `include_later` is true, include only those that 1.10.11 supports.
+    """
     reads = []
-    for stored, routes in ((True, FAMILIES[family].rows), (False, FAMILIES[family].views)):
+    for is_stored, routes in ((True, FAMILIES[family].rows), (False, FAMILIES[family].views)):
         for route in routes.split():
             bare = re.sub(r"\?.*|/(\{.\}|web|Web|db|n1|any|passing|critical)\b|/\{.\}", "", route)
             mark = next((mark for mark in POOLS if mark in route), "{}")
             for name in POOLS.get(mark, [""]):
                 text = ("" if route[0].isupper() else "/v1/") + route.lstrip("@").replace(mark, name)
                 tokens = SECRETS if route[0] == "@" else [""]
-                reads += [replace(read_of(text, token), route=bare, stored=stored) for token in tokens]
-    return [read for read in reads if later or not LATER_READS.search(read.path)]
+                reads += [replace(make_read(text, token), route=bare, stored=is_stored) for token in tokens]
+    return [read for read in reads if include_later or not LATER_READS.search(read.path)]

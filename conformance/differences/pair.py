@@ -17,7 +17,7 @@ from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
 from conformance.differences.messages import PEER, PEER_CLUSTER, SNAPSHOT, Json, Reply, Request
 from conformance.differences.site_writes import AT_THE_PEER
-from conformance.differences.watchers import REFRESHED, Watchers
+from conformance.differences.watchers import REFRESHED_PATHS, Watchers
 from tests.support.waiting import until
 
 LAYOUTS = {
@@ -55,10 +55,10 @@ class Setup:
 class Side:
     """A server and the agent that receives the requests, which is either that server or its client."""
 
-    def __init__(self, server: Agent, asked: Agent, *, exact: bool) -> None:
-        self.server, self.asked = server, asked
-        self.caller = Caller(asked, exact=exact, server=server.address)
-        self.watchers = Watchers(asked, self.caller)
+    def __init__(self, server: Agent, queried_agent: Agent, *, exact: bool) -> None:
+        self.server, self.asked = server, queried_agent
+        self.caller = Caller(queried_agent, exact=exact, server=server.address)
+        self.watchers = Watchers(queried_agent, self.caller)
         self.empty = b""
         """The snapshot at which every sequence begins."""
         self._importer: Caller | None = None
@@ -84,9 +84,9 @@ class Side:
 
     def _peer(self, importer: Line) -> None:
         def establishes() -> bool:
-            made = importer.http("POST", "/v1/peering/token", json.dumps({"PeerName": PEER}).encode())
-            asked = {"PeerName": PEER} | json.loads(made.body)
-            return self.server.http("POST", "/v1/peering/establish", json.dumps(asked).encode()).status == 200
+            token_reply = importer.http("POST", "/v1/peering/token", json.dumps({"PeerName": PEER}).encode())
+            body = {"PeerName": PEER} | json.loads(token_reply.body)
+            return self.server.http("POST", "/v1/peering/establish", json.dumps(body).encode()).status == 200
 
         importer.wait_for(establishes, "the peering")
         importer.wait_for(lambda: b"ACTIVE" in importer.http("GET", "/v1/peerings").body, "the stream")
@@ -100,8 +100,10 @@ class Side:
     def delete_entries(self) -> bool:
         """Delete the config entries. Return False if some remain because they depend on each other."""
         for _ in KINDS:
-            listed = [json.loads(self.server.http("GET", f"/v1/config/{kind}").body) or [] for kind in KINDS]
-            paths = [f"/v1/config/{each['Kind']}/{each.get('Name', 'mesh')}" for kind in listed for each in kind]
+            entries_by_kind = [json.loads(self.server.http("GET", f"/v1/config/{kind}").body) or [] for kind in KINDS]
+            paths = [
+                f"/v1/config/{entry['Kind']}/{entry.get('Name', 'mesh')}" for kind in entries_by_kind for entry in kind
+            ]
             if {self.server.http("DELETE", path).status for path in reversed(paths)} <= {200}:
                 return True
         return False
@@ -110,9 +112,9 @@ class Side:
         """Return to the empty state."""
         if self._importer:
             self._unpeer(self._importer.line)
-        for what in ("service", "check"):
-            for name in json.loads(self.asked.http("GET", f"/v1/agent/{what}s").body):
-                self.asked.http("PUT", f"/v1/agent/{what}/deregister/{name}")
+        for kind in ("service", "check"):
+            for name in json.loads(self.asked.http("GET", f"/v1/agent/{kind}s").body):
+                self.asked.http("PUT", f"/v1/agent/{kind}/deregister/{name}")
         if (reply := self.server.http("PUT", SNAPSHOT, self.empty)).status != 200:
             raise OSError(f"{self.server.address} restores no snapshot: {reply.body}")
         if self._importer:
@@ -135,7 +137,7 @@ class Pair:
 
     @property
     def _writers(self) -> list[Side]:
-        return [side for at, side in enumerate(self.sides) if self._leader in (None, at)]
+        return [side for index, side in enumerate(self.sides) if self._leader in (None, index)]
 
     # --- the agents -----------------------------------------------------------------------------------------------
 
@@ -197,16 +199,18 @@ class Pair:
             side.empty = side.server.http("GET", SNAPSHOT).body
         self.sides = sides
 
-    def _side(self, at: int, program: Program) -> Side:
+    def _side(self, index: int, program: Program) -> Side:
         is_mixed = self._leader is not None
-        role: Json = {"bootstrap": True} if self._leader in (None, at) else self._joining(12 - at)
+        role: Json = {"bootstrap": True} if self._leader in (None, index) else self._joining(12 - index)
         # A busy machine must not cause a leader change.
         role |= {"performance": {"raft_multiplier": 5}} if is_mixed else {}
-        server = asked = self._agent(program, f"server{at * is_mixed}", 11 + at, role, number=at * is_mixed)
+        server = queried_agent = self._agent(
+            program, f"server{index * is_mixed}", 11 + index, role, number=index * is_mixed
+        )
         if self.setup.layout in ("clients", "crossed"):
             program = self.setup.real if self.setup.layout == "crossed" else program
-            asked = self._agent(program, "client", 21 + at, self._joining(11 + at), number=2)
-        return Side(server, asked, exact=is_mixed)
+            queried_agent = self._agent(program, "client", 21 + index, self._joining(11 + index), number=2)
+        return Side(server, queried_agent, exact=is_mixed)
 
     def _importer(self, at: int) -> Agent:
         program = (self.setup.ours, self.setup.real)[at]
@@ -240,18 +244,20 @@ class Pair:
         try:
             self.reset()
             self._has_played = True
-            seen: list[Difference] = []
-            for at, step in enumerate(steps):
-                if at == begin:
+            current: list[Difference] = []
+            for index, step in enumerate(steps):
+                if index == begin:
                     self._before.clear()
                     before = self._look(reads, watch_s, [])
-                    seen = before if at else []  # differences in the empty state are reported too
+                    current = before if index else []  # differences in the empty state are reported too
                 replies = self._write(step)
                 if step.path == SNAPSHOT:
                     self._before.clear()
-                if at >= begin:
-                    known, seen = seen, self._look(reads, watch_s, seen)
-                    yield compare(replies[0], replies[-1], None) + [each for each in seen if each not in known]
+                if index >= begin:
+                    previous, current = current, self._look(reads, watch_s, current)
+                    yield compare(replies[0], replies[-1], None) + [
+                        difference for difference in current if difference not in previous
+                    ]
         except ConsulDeadlock:
             self.deadlocks += 1
             self.close()
@@ -271,7 +277,7 @@ class Pair:
         """
         replies = [side.caller.write(step) for side in self._writers]
         for _ in range(REFUSALS_MAX if step.path.startswith("/v1/config") else 0):
-            if replies[0].body == replies[-1].body or any(each.status != 500 for each in replies):
+            if replies[0].body == replies[-1].body or any(reply.status != 500 for reply in replies):
                 break
             replies[-1] = self.sides[-1].caller.write(step, again=True)
         return replies
@@ -294,33 +300,40 @@ class Pair:
         self.settle()
         if any(read.method == "ENVOY" for read in reads):
             time.sleep(COALESCE_S)
-        found = []
+        all_differences = []
         for read in reads:
             if read.is_local or read.is_imported:
-                found += self._at_last(read, known, watch_s + CATCH_UP_S)
+                all_differences += self._at_last(read, known, watch_s + CATCH_UP_S)
                 continue
             ours, real = (side.caller.read(read) for side in self.sides)
-            found += (differences := compare(ours, real, read))
+            all_differences += (differences := compare(ours, real, read))
             if self._leader is not None:
-                found += [] if differences else self._indexes(read, ours, real)
+                all_differences += [] if differences else self._indexes(read, ours, real)
             elif watch_s and "/query/" not in read.path:  # prepared queries have an index, but never block
-                missed = list(self._missed(read, ours, real, watch_s))
-                found += [] if differences else missed
-        tokens = {each.read.token for each in found if each.read and DERIVED.search(each.read.path)}
+                missed_wakeups = list(self._find_missed_wakeups(read, ours, real, watch_s))
+                all_differences += [] if differences else missed_wakeups
+        tokens = {
+            difference.read.token
+            for difference in all_differences
+            if difference.read and DERIVED.search(difference.read.path)
+        }
         instances = {token: self._instances(token) for token in tokens}
-        found = [replace(each, instances=instances.get(each.read and each.read.token, ())) for each in found]
-        if self._leader is not None and any(each.harm == "state" for each in found):
+        all_differences = [
+            replace(difference, instances=instances.get(difference.read and difference.read.token, ()))
+            for difference in all_differences
+        ]
+        if self._leader is not None and any(difference.harm == "state" for difference in all_differences):
             diagnosis = self.sides[0].server.http("GET", "/v1/status/diagnosis").body.decode()
-            return [replace(each, diagnosis=diagnosis) for each in found]
-        return found
+            return [replace(difference, diagnosis=diagnosis) for difference in all_differences]
+        return all_differences
 
     def _instances(self, token: str) -> list[Json]:
-        found: list[Json] = []
+        instances: list[Json] = []
         for node in NODES:
             reply = self.sides[-1].server.http("GET", f"/v1/catalog/node-services/{node}?stale", token=token)
-            listed = json.loads(reply.body) if reply.status == 200 else None
-            found += [each | {"Node": node} for each in (listed or {}).get("Services") or ()]
-        return found
+            listing = json.loads(reply.body) if reply.status == 200 else None
+            instances += [service | {"Node": node} for service in (listing or {}).get("Services") or ()]
+        return instances
 
     def _indexes(self, read: Request, ours: Reply, real: Reply) -> list[Difference]:
         """Compare the indexes, but only if a write has changed the response.
@@ -333,29 +346,29 @@ class Pair:
             return []
         return [Difference("index", "lower" if ours.index < real.index else "higher", ours.index, real.index, read)]
 
-    def _at_last(self, read: Request, known: list[Difference], timeout_s: float) -> list[Difference]:
+    def _at_last(self, read: Request, known_differences: list[Difference], timeout_s: float) -> list[Difference]:
         """Return the differences in a read that remain after both agents have had time to catch up."""
-        found: list[Difference] = []
+        differences: list[Difference] = []
 
         def has_nothing_new() -> bool:
             ours, real = (side.read(read) for side in self.sides)
-            found[:] = compare(ours, real, read)
-            return all(each in known for each in found)
+            differences[:] = compare(ours, real, read)
+            return all(difference in known_differences for difference in differences)
 
         until(has_nothing_new, timeout_s, every_s=0.1)
-        return found
+        return differences
 
-    def _missed(self, read: Request, ours: Reply, real: Reply, watch_s: float) -> Iterator[Difference]:
-        mine, theirs = (side.watchers for side in self.sides)
-        before = mine.index(read), theirs.index(read)
-        is_awake = mine.follows(read, ours, watch_s)
-        is_shared = not theirs.follows(read, real, 0 if is_awake else watch_s)
+    def _find_missed_wakeups(self, read: Request, ours: Reply, real: Reply, watch_s: float) -> Iterator[Difference]:
+        our_watchers, real_watchers = (side.watchers for side in self.sides)
+        before = our_watchers.index(read), real_watchers.index(read)
+        is_awake = our_watchers.follows(read, ours, watch_s)
+        is_shared = not real_watchers.follows(read, real, 0 if is_awake else watch_s)
         if not is_awake:
-            where = "index rose" if ours.index > before[0] else "index did not rise"
+            description = "index rose" if ours.index > before[0] else "index did not rise"
             moves = f"index {before[0]}, then {ours.index}", f"index {before[1]}, then {real.index}"
-            yield Difference("shared" if is_shared else "watch", where, *moves, read)
-        if self.setup.layout != "apart" and ours.status == 200 and REFRESHED.match(read.path):
-            is_fresh = mine.cache_follows(read, ours, watch_s)
-            is_shared = not theirs.cache_follows(read, real, 0 if is_fresh else watch_s)
+            yield Difference("shared" if is_shared else "watch", description, *moves, read)
+        if self.setup.layout != "apart" and ours.status == 200 and REFRESHED_PATHS.match(read.path):
+            is_fresh = our_watchers.cache_follows(read, ours, watch_s)
+            is_shared = not real_watchers.cache_follows(read, real, 0 if is_fresh else watch_s)
             if not is_fresh:
                 yield Difference("shared" if is_shared else "cache", "stays behind", "", "", read)

@@ -41,11 +41,11 @@ class _ClusterLine:
 
 def record(pair: Pair, name: str) -> bool:
     """Record one sequence. Return False if Consul's responses vary."""
-    saved = sequences.load(name)
+    sequence = sequences.load(name)
     pair.reset()
     pair.settle()
-    callers = [Caller(_ClusterLine(pair))] if saved.mixed else [side.caller for side in pair.sides]
-    answers = [saved.answers(caller, time.sleep) for caller in callers]
+    callers = [Caller(_ClusterLine(pair))] if sequence.mixed else [side.caller for side in pair.sides]
+    answers = [sequence.answers(caller, time.sleep) for caller in callers]
     if answers[0] != answers[-1]:
         print(f"FAIL {name}: Consul's answers vary: {next(unequal(*answers))}")
         return False
@@ -55,18 +55,20 @@ def record(pair: Pair, name: str) -> bool:
 
 def main(names: list[str]) -> int:
     """Record the named sequences and return the exit code."""
-    saved = {name: sequences.load(name) for name in sequences.names() if name in names or not names}
-    if set(names) - set(saved) or not all(os.environ.get(BINARIES[each.beside]) for each in saved.values()):
+    saved_sequences = {name: sequences.load(name) for name in sequences.list_names() if name in names or not names}
+    if set(names) - set(saved_sequences) or not all(
+        os.environ.get(BINARIES[sequence.beside]) for sequence in saved_sequences.values()
+    ):
         print(__doc__, file=sys.stderr)
         return 2
     results = []
     sequences.RECORDINGS.mkdir(exist_ok=True)
-    kinds = {name: (each.beside, each.mixed, each.needs_acls) for name, each in saved.items()}
-    for version, mixed, acl in sorted(set(kinds.values())):
+    kinds = {name: (sequence.beside, sequence.mixed, sequence.needs_acls) for name, sequence in saved_sequences.items()}
+    for version, is_mixed, acl in sorted(set(kinds.values())):
         consul = Program((os.environ[BINARIES[version]],), version)
-        setup = Setup(Program(OURS, version), consul, "ours-leads", acl) if mixed else Setup(consul, consul, acl=acl)
+        setup = Setup(Program(OURS, version), consul, "ours-leads", acl) if is_mixed else Setup(consul, consul, acl=acl)
         with claimed_net("127.0.77") as net, closing(Pair(setup, net)) as pair:
-            results += [record(pair, name) for name, kind in kinds.items() if kind == (version, mixed, acl)]
+            results += [record(pair, name) for name, kind in kinds.items() if kind == (version, is_mixed, acl)]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     return int(not all(results))
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from conformance.differences.agents import LATER
 from conformance.differences.caller import Caller
-from conformance.differences.families import read_of
+from conformance.differences.families import make_read
 from conformance.differences.messages import SNAPSHOT, Json, Request
 
 SEQUENCES = Path(__file__).parent / "sequences"
@@ -35,7 +35,7 @@ CREATIONS = {
 
 
 @dataclass(frozen=True)
-class Saved:
+class SavedSequence:
     """A saved sequence. `mixed` means that it was found between servers in the same cluster."""
 
     about: str
@@ -48,66 +48,66 @@ class Saved:
     @property
     def needs_acls(self) -> bool:
         return any(
-            each.token or each.path.startswith("/v1/acl/") or '"JWT"' in str(each)
-            for each in (*self.steps, *self.reads)
+            request.token or request.path.startswith("/v1/acl/") or '"JWT"' in str(request)
+            for request in (*self.steps, *self.reads)
         )
 
     def text(self) -> str:
         """Return the contents of the sequence's file."""
         requests = []
         for step in self.steps:
-            more = {name: value for name in ("token", "makes") if (value := getattr(step, name))}
-            requests.append([step.method, step.path, step.body, *([more] if more else [])])
-        reads = [[_named(read), read.token] if read.token else _named(read) for read in self.reads]
+            options = {name: value for name in ("token", "makes") if (value := getattr(step, name))}
+            requests.append([step.method, step.path, step.body, *([options] if options else [])])
+        read_specs = [[_format_read(read), read.token] if read.token else _format_read(read) for read in self.reads]
         head = f'"about": {json.dumps(self.about)},\n"mixed": {json.dumps(self.mixed)}'
         head += "" if self.beside == LATER else f',\n"beside": "{self.beside}"'
-        return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(reads)}\n}}\n'
+        return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(read_specs)}\n}}\n'
 
     def answers(self, caller: Caller, pause: Callable[[float], object]) -> list[Json]:
         """Run the sequence on an empty agent. Collect the response to each step, and to each read that changed."""
-        said: list[Json] = []
+        transcript: list[Json] = []
         latest = {read: caller.read(read) for read in self.reads}
         for step in self.steps:
             reply = caller.write(step)
-            said.append({"request": str(step), "status": reply.status, "body": reply.body})
+            transcript.append({"request": str(step), "status": reply.status, "body": reply.body})
             if any(read.is_local for read in self.reads):
                 pause(CATCH_UP_S)
             for read in self.reads:
                 before, now = latest[read], caller.read(read)
                 if (now.status, now.body) != (before.status, before.body) or step is self.steps[-1]:
-                    said.append({"read": str(read), "status": now.status, "body": now.body})
+                    transcript.append({"read": str(read), "status": now.status, "body": now.body})
                 latest[read] = now
-        return said
+        return transcript
 
 
-def _named(read: Request) -> str:
+def _format_read(read: Request) -> str:
     return read.path if read.method == "GET" else f"{read.method}:{read.path}"
 
 
 def one_per_line(items: list[Any]) -> str:
     """Format a JSON list with one item per line, for readable diffs."""
-    return "[\n" + ",\n".join(f" {json.dumps(each)}" for each in items) + "\n]"
+    return "[\n" + ",\n".join(f" {json.dumps(item)}" for item in items) + "\n]"
 
 
-def names() -> list[str]:
+def list_names() -> list[str]:
     """Return the names of all saved sequences."""
     return sorted(path.stem for path in SEQUENCES.glob("*.json"))
 
 
-def load(name: str) -> Saved:
+def load(name: str) -> SavedSequence:
     """Load a saved sequence."""
     return parse((SEQUENCES / f"{name}.json").read_text())
 
 
-def parse(text: str) -> Saved:
+def parse(text: str) -> SavedSequence:
     """Parse the contents of a sequence file."""
     document, steps = json.loads(text), []
-    made: Counter[str] = Counter()
-    for method, path, body, *more in document["requests"]:
-        options = dict(*more)
-        if what := CREATIONS.get((method, path)):
-            made[what] += 1
-            options.setdefault("makes", f"<{what}{made[what]}>")
+    created_counts: Counter[str] = Counter()
+    for method, path, body, *extras in document["requests"]:
+        options = dict(*extras)
+        if kind := CREATIONS.get((method, path)):
+            created_counts[kind] += 1
+            options.setdefault("makes", f"<{kind}{created_counts[kind]}>")
         steps.append(Request(method, path, body, **options))
-    reads = [read_of(each) if isinstance(each, str) else read_of(*each) for each in document["reads"]]
-    return Saved(document["about"], document["mixed"], steps, reads, document.get("beside", LATER))
+    reads = [make_read(spec) if isinstance(spec, str) else make_read(*spec) for spec in document["reads"]]
+    return SavedSequence(document["about"], document["mixed"], steps, reads, document.get("beside", LATER))

@@ -8,7 +8,7 @@ from typing import Any
 
 from conformance.differences.messages import Request
 
-NEEDED = {
+REQUIRED_KEYS = {
     "Verb",
     "Kind",
     "Name",
@@ -34,30 +34,36 @@ def _is_needed(value: dict[str, Any], key: str) -> bool:
 def smaller(value: Any) -> Iterator[Any]:
     """Yield copies of the value with one field or item removed, at any depth."""
     if isinstance(value, dict):
-        spare = [key for key in value if len(value) > 1 and not (key in NEEDED and _is_needed(value, key))]
-        yield from ({k: v for k, v in value.items() if k != key} for key in spare)
-        yield from (value | {key: less} for key in value for less in smaller(value[key]))
+        removable_keys = [
+            key for key in value if len(value) > 1 and not (key in REQUIRED_KEYS and _is_needed(value, key))
+        ]
+        yield from ({k: v for k, v in value.items() if k != key} for key in removable_keys)
+        yield from (value | {key: reduced} for key in value for reduced in smaller(value[key]))
     elif isinstance(value, list):
-        yield from (value[:at] + value[at + 1 :] for at in range(len(value)))
-        yield from ([*value[:at], less, *value[at + 1 :]] for at in range(len(value)) for less in smaller(value[at]))
+        yield from (value[:index] + value[index + 1 :] for index in range(len(value)))
+        yield from (
+            [*value[:index], reduced, *value[index + 1 :]]
+            for index in range(len(value))
+            for reduced in smaller(value[index])
+        )
 
 
 def shrink(steps: list[Request], shows: Callable[[list[Request]], object]) -> list[Request]:
     """Remove steps and fields for as long as the last step still shows the difference."""
     size = len(steps) // 2
     while size:
-        for at in reversed(range(0, len(steps) - 1, size)):
-            if shows(less := steps[:at] + steps[min(at + size, len(steps) - 1) :]):
-                steps = less
+        for index in reversed(range(0, len(steps) - 1, size)):
+            if shows(candidate := steps[:index] + steps[min(index + size, len(steps) - 1) :]):
+                steps = candidate
         size = min(size, len(steps)) // 2
-    for at in reversed(range(len(steps))):
+    for index in reversed(range(len(steps))):
         skip = 0
-        while skip < len(bodies := list(smaller(steps[at].body))):
-            if shows(less := [*steps[:at], replace(steps[at], body=bodies[skip]), *steps[at + 1 :]]):
-                steps, skip = less, max(0, skip - 1)  # a field that is now the only one is no longer a candidate
+        while skip < len(bodies := list(smaller(steps[index].body))):
+            if shows(candidate := [*steps[:index], replace(steps[index], body=bodies[skip]), *steps[index + 1 :]]):
+                steps, skip = candidate, max(0, skip - 1)  # a field that is now the only one is no longer a candidate
             else:
                 skip += 1
-    for at in reversed(range(len(steps) - 1)):
-        if shows(less := steps[:at] + steps[at + 1 :]):
-            steps = less
+    for index in reversed(range(len(steps) - 1)):
+        if shows(candidate := steps[:index] + steps[index + 1 :]):
+            steps = candidate
     return steps

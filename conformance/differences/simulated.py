@@ -67,15 +67,17 @@ class SimulatedLine:
 
 
 @contextlib.contextmanager
-def simulated(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
+def run_simulated_server(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
     """Run a simulated server for comparison with this Consul version.
 
     It starts in the same state as real agents do for a sequence, and must not log an internal error.
     """
     with World(seed=1) as world:
         cluster, line = Cluster(world), SimulatedLine(world)
-        presented = {"present_version": LATER} if version == LATER else {}
-        node = cluster.add("server0", line.address, **configuration(version, acl=acl), **presented, bootstrap=True)
+        version_options = {"present_version": LATER} if version == LATER else {}
+        node = cluster.add(
+            "server0", line.address, **configuration(version, acl=acl), **version_options, bootstrap=True
+        )
         node.start()
         world.run(cluster.until("the server runs", lambda: node.running, TIMEOUT_S))
         prepare(Caller(line), version)

@@ -51,10 +51,10 @@ class SiteWriter(StateWriter):
     def site_sidecar(self) -> Request:
         name = self.one("web", "db")
         upstreams = [
-            {"DestinationName": other, "LocalBindPort": 9000 + place}
+            {"DestinationName": other, "LocalBindPort": 9000 + offset}
             | self.some(0.5, DestinationPeer=PEER)
             | self.some(0.4, MeshGateway=self.mode())
-            for place, other in enumerate(self.few([each for each in SERVICES if each != name], 1))
+            for offset, other in enumerate(self.few([service for service in SERVICES if service != name], 1))
         ]
         sidecar = {"Proxy": {"Upstreams": upstreams} | self.some(0.3, MeshGateway=self.mode()), "Check": PASSING}
         body = {"Name": name, "Port": 80, "Address": "<self>", "Connect": {"SidecarService": sidecar}}
@@ -71,7 +71,9 @@ class SiteWriter(StateWriter):
         )
         sources = [
             {"Name": source} | ({"Peer": peer} if peer else {}) | self.verdict()
-            for source, peer in self.few([(each, peer) for each in ("web", "*") for peer in ("", PEER)], 1)
+            for source, peer in self.few(
+                [(source_name, peer) for source_name in ("web", "*") for peer in ("", PEER)], 1
+            )
         ]
         route = {"Match": {"HTTP": {"PathPrefix": "/a"}}, "Destination": {"Service": other}}
         return self.one(

@@ -87,11 +87,11 @@ class StateWriter:
         body |= self.some(0.08, EnableTagOverride=True, TaggedAddresses={"wan": {"Address": "10.3.0.1", "Port": 1}})
         body |= self.some(0.02, SocketPath="/s", Locality={"Region": "r"})
         upstreams = [
-            {"DestinationName": other, "LocalBindPort": 9000 + place}
+            {"DestinationName": other, "LocalBindPort": 9000 + offset}
             | self.some(
                 0.1, Datacenter="dc2", DestinationType="prepared_query", Config={"protocol": "http"}, MeshGateway=mode
             )
-            for place, other in enumerate(self.few(SERVICES))
+            for offset, other in enumerate(self.few(SERVICES))
         ]
         proxy = {"DestinationServiceName": name, "Upstreams": upstreams} | self.some(
             0.15, DestinationServiceID="s1", LocalServicePort=80, Mode="transparent", Config={"a": 1}, MeshGateway=mode
@@ -189,7 +189,7 @@ class StateWriter:
             {"Redirect": target | self.some(0.2, Datacenter="dc2")},
         ]
         upstream = self.some(0.4, ConnectTimeoutMs=9, Protocol=protocol, Limits={"MaxConnections": 1}, MeshGateway=mode)
-        names = [self.name([each]) for each in self.few([*SERVICES, "*"], 1)]
+        names = [self.name([service_name]) for service_name in self.few([*SERVICES, "*"], 1)]
         members = {
             "service-defaults": self.some(0.8, Protocol=protocol)
             | self.some(
@@ -226,17 +226,19 @@ class StateWriter:
                         "Port": port,
                         "Protocol": protocol,
                         "Services": [
-                            {"Name": each} | self.some(0.1, Hosts=["x.test"])
-                            for each in names[: 1 if protocol == "tcp" else 2]
+                            {"Name": service_name} | self.some(0.1, Hosts=["x.test"])
+                            for service_name in names[: 1 if protocol == "tcp" else 2]
                         ],
                     }
                     for port in self.few([80, 81], 1)
                 ]
             },
             "terminating-gateway": {
-                "Services": [{"Name": each} | self.some(0.2, SNI="x.test", CAFile="/ca") for each in names]
+                "Services": [
+                    {"Name": service_name} | self.some(0.2, SNI="x.test", CAFile="/ca") for service_name in names
+                ]
             },
-            "service-intentions": {"Sources": [{"Name": each} | self.verdict() for each in names]},
+            "service-intentions": {"Sources": [{"Name": service_name} | self.verdict() for service_name in names]},
             "mesh": self.some(0.5, TransparentProxy={"MeshDestinationsOnly": True}),
         }[kind]
         head = {"Kind": kind} | ({} if kind == "mesh" else {"Name": name})
@@ -285,7 +287,7 @@ class StateWriter:
         )
 
     def acl(self) -> Request:
-        what, slot = self.one("policy", "policy", "role", "token", "token"), self.one(0, 1)
+        kind, slot = self.one("policy", "policy", "role", "token", "token"), self.one(0, 1)
         subjects = [
             'key_prefix ""',
             'key_prefix "a/"',
@@ -298,8 +300,8 @@ class StateWriter:
             'session_prefix ""',
         ]
         rules = [
-            f'{each} {{ policy = "{self.one("read", "write", "write", "deny")}" }}'
-            for each in self.random.sample(subjects, 4)
+            f'{subject} {{ policy = "{self.one("read", "write", "write", "deny")}" }}'
+            for subject in self.random.sample(subjects, 4)
         ]
         links = self.some(
             0.8, Policies=[self.one({"ID": self.old("policy")}, {"Name": name}) for name in self.few(["p1", "p2"], 1)]
@@ -313,13 +315,13 @@ class StateWriter:
                 for name in self.few(["web", "web", "db"])
             ],
         )
-        if what == "policy":
+        if kind == "policy":
             body = {"Name": self.one("p1", "p2", "p3"), "Rules": " ".join(rules)}
             return self.change(
-                what, "PUT", "/v1/acl/policy", body | self.some(0.1, Datacenters=self.few(["dc1", "dc2"]))
+                kind, "PUT", "/v1/acl/policy", body | self.some(0.1, Datacenters=self.few(["dc1", "dc2"]))
             )
-        if what == "role":
-            return self.change(what, "PUT", "/v1/acl/role", {"Name": self.one("r1", "r2")} | links)
+        if kind == "role":
+            return self.change(kind, "PUT", "/v1/acl/role", {"Name": self.one("r1", "r2")} | links)
         links |= self.some(0.3, Roles=[self.one({"ID": self.old("role")}, {"Name": "r1"})]) | self.some(
             0.05, Local=True
         )

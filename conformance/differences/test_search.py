@@ -7,7 +7,7 @@ import pytest
 from conformance.differences import envoy, sequences
 from conformance.differences.compare import Difference, compare
 from conformance.differences.exceptions import EXCEPTIONS, explanation
-from conformance.differences.families import FAMILIES, read_of
+from conformance.differences.families import FAMILIES, make_read
 from conformance.differences.messages import SECRETS, Reply, Request
 from conformance.differences.shrink import shrink
 from conformance.differences.writes import Writer
@@ -27,7 +27,7 @@ def test_known_difference_quote_appears_once_in_manual(exception):
 
 def test_known_difference_matches_only_its_own_case():
     """A lower index, or the refusal of a registration with a service, is still reported."""
-    refusal, read = Difference("status", "403 for 200 Permission denied", "", True), read_of("/v1/catalog/nodes")
+    refusal, read = Difference("status", "403 for 200 Permission denied", "", True), make_read("/v1/catalog/nodes")
     assert explanation(refusal, [register()])
     assert not explanation(refusal, [register(), register(Service={"Service": "web"})])
     assert explanation(Difference("index", "higher", 9, 8, read), [register()])
@@ -37,36 +37,36 @@ def test_known_difference_matches_only_its_own_case():
 
 def test_topology_exception_covers_only_connect_native_services():
     """A native caller lacks its upstreams; another caller may not."""
-    read = replace(read_of("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
-    [found] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
+    read = replace(make_read("/v1/internal/ui/service-topology/web?kind="), route="internal/ui/service-topology")
+    [difference] = compare(Reply(200, {"Upstreams": []}), Reply(200, {"Upstreams": [{"Name": "db"}]}), read)
     for name, is_covered in (("web", True), ("api", False)):
         native = {"Service": name, "Connect": {"Native": True}}
-        assert bool(explanation(replace(found, instances=[native]), [register()])) is is_covered
+        assert bool(explanation(replace(difference, instances=[native]), [register()])) is is_covered
 
 
 def test_ingress_wildcard_exception_excludes_services_with_instance_and_proxy():
     """Only its proxy, or only its instance, is not enough for an ingress gateway's `*`."""
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Services": [{"Name": "*"}]}]}
-    read = replace(read_of("/v1/health/ingress/web"), route="health/ingress")
-    [found] = compare(Reply(200, []), Reply(200, [{"Service": {"Service": "in"}}]), read)
-    own = {"Service": "web", "Connect": {}, "Proxy": {}}
+    read = replace(make_read("/v1/health/ingress/web"), route="health/ingress")
+    [difference] = compare(Reply(200, []), Reply(200, [{"Service": {"Service": "in"}}]), read)
+    instance = {"Service": "web", "Connect": {}, "Proxy": {}}
     proxy = {"Service": "web-proxy", "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
-    for instances, is_covered in (([own], True), ([proxy], True), ([own, proxy], False)):
+    for instances, is_covered in (([instance], True), ([proxy], True), ([instance, proxy], False)):
         steps = [Request("PUT", "/v1/config", entry)]
-        assert bool(explanation(replace(found, instances=instances), steps)) is is_covered
+        assert bool(explanation(replace(difference, instances=instances), steps)) is is_covered
 
 
 def test_node_services_exception_does_not_hide_leaks():
     """An instance that we show must be one that the token may read by its name."""
-    read, row = replace(read_of("/v1/catalog/node/n1"), route="@catalog/node"), {"Node": "n1", "ID": "s1"}
-    [found] = compare(Reply(200, {"Services": {"s1": row}}), Reply(200, {"Services": {}}), read)
-    assert explanation(replace(found, instances=[row]), [register()])
-    assert not explanation(found, [register()])
+    read, row = replace(make_read("/v1/catalog/node/n1"), route="@catalog/node"), {"Node": "n1", "ID": "s1"}
+    [difference] = compare(Reply(200, {"Services": {"s1": row}}), Reply(200, {"Services": {}}), read)
+    assert explanation(replace(difference, instances=[row]), [register()])
+    assert not explanation(difference, [register()])
 
 
 def test_intention_exception_requires_wildcard_destination():
     """Any other verdict that differs would expose a service, or take it down."""
-    read = replace(read_of("ENVOY:web-sidecar-proxy"), route="ENVOY:{p}")
+    read = replace(make_read("ENVOY:web-sidecar-proxy"), route="ENVOY:{p}")
     to_all, from_all = (
         Request("PUT", f"/v1/connect/intentions/exact?{pair}", {"Action": action})
         for pair, action in (("source=api&destination=*", "allow"), ("source=*&destination=web", "deny"))
@@ -75,8 +75,8 @@ def test_intention_exception_requires_wildcard_destination():
     assert explanation(api, [to_all, from_all])
     assert not explanation(db, [to_all, from_all])
     assert not explanation(api, [to_all])
-    opened = Difference("answer", ".Listeners.*.Chains.Denied", "", "api/a", read)
-    assert not explanation(opened, [to_all, from_all])
+    difference = Difference("answer", ".Listeners.*.Chains.Denied", "", "api/a", read)
+    assert not explanation(difference, [to_all, from_all])
 
 
 def test_shrinking_keeps_relevant_steps_and_fields():
@@ -88,16 +88,22 @@ def test_shrinking_keeps_relevant_steps_and_fields():
 @pytest.mark.parametrize("family", FAMILIES)
 def test_seeded_sequence_is_reproducible_and_round_trips_through_text(family):
     """With their tokens and placeholders."""
-    reads = [read_of("A:web.virtual"), read_of("/v1/kv/a", SECRETS[0])]
-    text = sequences.Saved("about", True, Writer(7, family).sequence(), reads).text()
-    assert sequences.parse(text) == sequences.Saved("about", True, Writer(7, family).sequence(), reads)
+    reads = [make_read("A:web.virtual"), make_read("/v1/kv/a", SECRETS[0])]
+    text = sequences.SavedSequence("about", True, Writer(7, family).sequence(), reads).text()
+    assert sequences.parse(text) == sequences.SavedSequence("about", True, Writer(7, family).sequence(), reads)
 
 
 def test_newer_fields_are_not_generated_for_1_10():
     """Our default version takes them, and 1.10.11 does not."""
-    for later in (True, False):
-        text = str([Writer(seed, family).sequence(later=later) for seed in range(30) for family in ("kv", "mesh")])
-        assert {word in text for word in ("Locality", "get-or-empty", "Targets", "'Addresses'")} == {later}
+    for include_later in (True, False):
+        text = str(
+            [
+                Writer(seed, family).sequence(include_later=include_later)
+                for seed in range(30)
+                for family in ("kv", "mesh")
+            ]
+        )
+        assert {word in text for word in ("Locality", "get-or-empty", "Targets", "'Addresses'")} == {include_later}
 
 
 def test_allowlist_and_denylist_rules_are_equivalent():
@@ -108,4 +114,4 @@ def test_allowlist_and_denylist_rules_are_equivalent():
         {"policies": {"a": {"principals": [{"not_id": by_suffix}], "permissions": [{"any": 1}]}}},
         {"action": "DENY", "policies": {"a": {"principals": [by_pattern], "permissions": [{"any": 1}]}}},
     ):
-        assert [envoy.allows(rules, source, "/a") for source in ("web", "db")] == [False, True]
+        assert [envoy.is_allowed(rules, source, "/a") for source in ("web", "db")] == [False, True]

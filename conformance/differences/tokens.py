@@ -44,7 +44,7 @@ def provider(draw: StateWriter, name: str) -> Request:
     return Request("PUT", "/v1/config", body)
 
 
-def intentions(draw: StateWriter) -> Request:
+def write_intentions(draw: StateWriter) -> Request:
     """Write the intentions of a service, with requirements in the entry and in its permissions."""
 
     def permission() -> Json:
@@ -68,49 +68,51 @@ def first_steps(draw: StateWriter) -> list[Request]:
     return [
         Request("PUT", "/v1/config", defaults),
         *(provider(draw, name) for name in PROVIDERS),
-        *(Request("PUT", "/v1/agent/service/register", each) for each in services),
+        *(Request("PUT", "/v1/agent/service/register", service) for service in services),
     ]
 
 
-def with_filters(held: dict[str, dict[str, Json]]) -> dict[str, dict[str, Json]]:
+def with_filters(resources: dict[str, dict[str, Json]]) -> dict[str, dict[str, Json]]:
     """Inline separately delivered filters into the listeners that refer to them, as Consul does."""
 
     def filled(value: Any) -> Any:
         if isinstance(value, dict) and "config_discovery" in value:
-            return held.get(xds.FILTERS, {}).get(value["name"], {})
+            return resources.get(xds.FILTERS, {}).get(value["name"], {})
         if isinstance(value, dict):
-            return {key: filled(each) for key, each in value.items()}
-        return [filled(each) for each in value] if isinstance(value, list) else value
+            return {key: filled(child) for key, child in value.items()}
+        return [filled(child) for child in value] if isinstance(value, list) else value
 
-    return {**held, xds.LISTENERS: filled(held.get(xds.LISTENERS, {}))}
+    return {**resources, xds.LISTENERS: filled(resources.get(xds.LISTENERS, {}))}
 
 
-def summary(http_filters: Sequence[Json], rules: Sequence[Json], denied: Callable[[Sequence[Json]], str]) -> Json:
+def summary(http_filters: Sequence[Json], rules: Sequence[Json], denied_calls: Callable[[Sequence[Json]], str]) -> Json:
     """Return the providers of a chain, and the calls that it denies with each token. Empty if it verifies none."""
-    configs = [each.get("typed_config") or {} for each in http_filters]
-    providers = next((each["providers"] for each in configs if isinstance(each, dict) and "providers" in each), None)
+    configs = [entry.get("typed_config") or {} for entry in http_filters]
+    providers = next(
+        (entry["providers"] for entry in configs if isinstance(entry, dict) and "providers" in entry), None
+    )
     if providers is None:
         return {}
     return {
         "Providers": {
-            name: {key: value for key, value in each.items() if key not in NOT_SENT_BY_CONSUL}
-            for name, each in providers.items()
+            name: {key: value for key, value in entry.items() if key not in NOT_SENT_BY_CONSUL}
+            for name, entry in providers.items()
         },
-        "Tokens": {name: denied(with_metadata(list(rules), metadata)) for name, metadata in TOKENS.items()},
+        "Tokens": {name: denied_calls(with_metadata(list(rules), metadata)) for name, metadata in TOKENS.items()},
     }
 
 
 def with_metadata(rule: Any, metadata: Json) -> Any:
     """Replace each condition on a claim by its result for a request with this metadata."""
     if isinstance(rule, list):
-        return [with_metadata(each, metadata) for each in rule]
+        return [with_metadata(child, metadata) for child in rule]
     if not isinstance(rule, dict):
         return rule
     if "metadata" not in rule:
-        return {key: with_metadata(each, metadata) for key, each in rule.items()}
-    found: Any = metadata
+        return {key: with_metadata(child, metadata) for key, child in rule.items()}
+    actual: Any = metadata
     for segment in rule["metadata"]["path"]:
-        found = found.get(segment["key"]) if isinstance(found, dict) else None
-    wanted = rule["metadata"]["value"].get("string_match")
-    holds = wanted is not None and found == wanted.get("exact", "")
-    return {"any": True} if holds else {"not_rule": {"any": True}}
+        actual = actual.get(segment["key"]) if isinstance(actual, dict) else None
+    matcher = rule["metadata"]["value"].get("string_match")
+    is_match = matcher is not None and actual == matcher.get("exact", "")
+    return {"any": True} if is_match else {"not_rule": {"any": True}}

@@ -19,9 +19,9 @@ class TransparentWriter(StateWriter):
 
     def transparent_sidecar(self) -> Request:
         name = self.one("web", "web", "db")
-        listed = [{"DestinationName": "api", "LocalBindPort": 9000}]
+        upstreams = [{"DestinationName": "api", "LocalBindPort": 9000}]
         proxy = self.some(0.8, Mode="transparent") | self.some(
-            0.2, Upstreams=listed, TransparentProxy={"OutboundListenerPort": 15002}
+            0.2, Upstreams=upstreams, TransparentProxy={"OutboundListenerPort": 15002}
         )
         sidecar = {"Proxy": proxy, "Check": {"TTL": "9000h", "Status": "passing"}}
         body = {"Name": name, "Port": 80, "Address": "<self>", "Connect": {"SidecarService": sidecar}}
@@ -62,12 +62,13 @@ class TransparentWriter(StateWriter):
     def destination(self) -> Request:
         name = self.one(*DESTINATIONS)
         addresses = {"Addresses": self.few(DESTINATIONS[name], 1), "Port": self.one(80, 443)}
-        linked = [
-            {"Name": each} | self.some(0.3, CAFile="/ca", SNI="x.test") for each in self.few(list(DESTINATIONS), 1)
+        linked_services = [
+            {"Name": service_name} | self.some(0.3, CAFile="/ca", SNI="x.test")
+            for service_name in self.few(list(DESTINATIONS), 1)
         ]
         return self.one(
             _entry("service-defaults", name, {"Protocol": self.one("tcp", "http"), "Destination": addresses}),
             _entry("service-defaults", name, {"Protocol": self.one("tcp", "http"), "Destination": addresses}),
-            _entry("terminating-gateway", "out", {"Services": linked}),
+            _entry("terminating-gateway", "out", {"Services": linked_services}),
             Request("PUT", "/v1/agent/service/register", {"Name": "out", "Kind": "terminating-gateway", "Port": 80}),
         )

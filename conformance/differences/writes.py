@@ -25,8 +25,8 @@ NEVER = "9000h"
 class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
     """Generates the requests for one seed."""
 
-    def sequence(self, *, later: bool = True) -> list[Request]:
-        """Return the seed's requests. Unless `later` is true, use only features that 1.10.11 supports."""
+    def sequence(self, *, include_later: bool = True) -> list[Request]:
+        """Return the seed's requests. Unless `include_later` is true, use only features that 1.10.11 supports."""
         family = FAMILIES[self.family]
         pairs = [word.split(":") for word in family.writes.split()]
         names = [name for name, weight in pairs for _ in range(int(weight))]
@@ -42,25 +42,27 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
             steps.append(self.export())
         restores = not (family.is_local or family.is_peered)
         while len(steps) < family.length:
-            draw, earlier = self.random.random(), self.one(*steps[-12:])
+            draw, earlier_step = self.random.random(), self.one(*steps[-12:])
             if draw < 0.02 and restores and not NOT_RESTORED.search(str(steps)):
                 steps.append(Request("PUT", SNAPSHOT, JUST_BEFORE))
-            elif draw < 0.2 and not earlier.makes:  # repeat an earlier request, possibly with one field removed
-                body = earlier.body if family.is_local else self.one(earlier.body, *smaller(earlier.body))
-                steps.append(replace(earlier, body=self.one(earlier.body, body)))
+            elif draw < 0.2 and not earlier_step.makes:  # repeat an earlier request, possibly with one field removed
+                body = (
+                    earlier_step.body if family.is_local else self.one(earlier_step.body, *smaller(earlier_step.body))
+                )
+                steps.append(replace(earlier_step, body=self.one(earlier_step.body, body)))
             else:
                 name = self.one(*names)
                 token = self.one("", *SECRETS) if self.family == "acl" and name != "acl" else ""
                 steps.append(replace(getattr(self, name)(), token=token))
         if family.is_local and '"Limits"' in " ".join(map(str, steps)):  # the manual says how the two are merged
             steps = [replace(step, body=_without(step.body, {"limits"})) for step in steps]
-        return steps if later else [_as_of_1_10(step) for step in steps]
+        return steps if include_later else [_as_of_1_10(step) for step in steps]
 
     def jwt_provider(self) -> Request:
         return tokens.provider(self, self.one(*tokens.PROVIDERS))
 
     def jwt_intentions(self) -> Request:
-        return tokens.intentions(self)
+        return tokens.write_intentions(self)
 
     def export(self) -> Request:
         """Replace the exports to the cluster peer, or delete them."""
@@ -78,15 +80,15 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         Each type has its own ID, because Consul keeps running the old check when its type changes.
         """
         targets = [{"HTTP": "http://<self>:8500/v1/status/leader"}, {"GRPC": "<self>:8502/a"}, {"TCP": "<self>:8500"}]
-        check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | each for each in targets))
+        check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | target for target in targets))
         check["CheckID"] = f"{name}-{list(check)[-1].lower()}"
         return check | self.some(0.5, Status="passing") | self.some(0.15, Notes="note", Timeout="3s")
 
     def local_proxy(self, name: str) -> Json:
         config = self.some(0.4, connect_timeout_ms=9, protocol="http", limits={"max_connections": 2})
         upstreams = [
-            {"DestinationName": other, "LocalBindPort": 9000 + place} | self.some(0.2, Config=config)
-            for place, other in enumerate(self.few([each for each in SERVICES if each != name], 1))
+            {"DestinationName": other, "LocalBindPort": 9000 + offset} | self.some(0.2, Config=config)
+            for offset, other in enumerate(self.few([service for service in SERVICES if service != name], 1))
         ]
         path = {"Path": "/a", "LocalPathPort": 80, "ListenerPort": 9100} | self.some(0.3, Protocol="http2")
         expose = self.some(0.6, Checks=True, Paths=[path])
@@ -119,7 +121,7 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
     def local_check(self) -> Request:
         """Generate a local check request. Each ID has a fixed definition, as Consul keeps a changed check's status."""
         service = self.one("web", "web", "db", "")
-        check = {key: each for key, each in self.probe(f"c{service}").items() if key not in ("Notes", "Timeout")}
+        check = {key: value for key, value in self.probe(f"c{service}").items() if key not in ("Notes", "Timeout")}
         name = check.pop("CheckID")
         if self.random.random() < 0.3:
             return Request("PUT", f"/v1/agent/check/deregister/{name}")
@@ -177,8 +179,8 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         headers = self.some(0.6, Add={"a": "b"}, Set={"c": "d"}, Remove=["e"])
         target = {"Service": other} | self.some(0.3, RequestHeaders=headers, ResponseHeaders=headers)
         failover = {"Targets": [{"Service": other} | self.some(0.3, Peer="p")]}
-        behind = {"Name": other} | self.some(0.3, MaxConnections=3, RequestHeaders=headers, PassiveHealthCheck=passive)
-        listener = {"Port": 80, "Protocol": "http", "Services": [behind]} | self.some(0.3, TLS={"Enabled": True} | tls)
+        service = {"Name": other} | self.some(0.3, MaxConnections=3, RequestHeaders=headers, PassiveHealthCheck=passive)
+        listener = {"Port": 80, "Protocol": "http", "Services": [service]} | self.some(0.3, TLS={"Enabled": True} | tls)
         retries = self.some(0.4, RetryOn=["reset"], IdleTimeout="2s")
         entries: list[tuple[str, str, Json]] = [
             ("service-defaults", name, {"Protocol": "http"} | self.some(
@@ -207,27 +209,27 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
 
 def _without(value: Any, members: set[str]) -> Any:
     if isinstance(value, list):
-        return [_without(each, members) for each in value]
+        return [_without(child, members) for child in value]
     if not isinstance(value, dict):
         return value
-    return {key: _without(each, members) for key, each in value.items() if key not in members}
+    return {key: _without(child, members) for key, child in value.items() if key not in members}
 
 
 def _as_of_1_10(step: Request) -> Request:
     """Strip the additions listed in docs/reference/versions.md from a step, as 1.10.11 rejects or ignores them."""
     is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
-    body = _earlier(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
+    body = _drop_later_fields(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
     return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=body)
 
 
-def _earlier(value: Any, members: set[str]) -> Any:
+def _drop_later_fields(value: Any, members: set[str]) -> Any:
     if isinstance(value, list):
-        return [_earlier(each, members) for each in value]
+        return [_drop_later_fields(child, members) for child in value]
     if not isinstance(value, dict):
         return "get" if value == "get-or-empty" else value
     if value.get("Protocol") == "grpc" and "Services" in value:
         value = value | {"Services": value["Services"][:1]}
-    later = members | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
+    later_fields = members | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
         value.get("Kind"), set()
     )
-    return {key: _earlier(each, members) for key, each in value.items() if key not in later}
+    return {key: _drop_later_fields(child, members) for key, child in value.items() if key not in later_fields}

@@ -25,16 +25,16 @@ def decode(message: str, data: bytes) -> Json:
         if kind[0] == "*":
             document.setdefault(name, []).append(_value(kind[1:], raw))
         elif kind[0] == "%":
-            entry = _parts(raw)
+            entry = _decode_fields(raw)
             document.setdefault(name, {})[entry[1].decode()] = _value(kind[1:], entry.get(2, b""))
         elif kind[0] == "?":
-            document[name] = _value(kind[1:], _parts(raw).get(1, 0))
+            document[name] = _value(kind[1:], _decode_fields(raw).get(1, 0))
         elif raw or xds.is_known_message(kind) or kind == "duration":  # a scalar's zero is the same as its absence
             document[name] = _value(kind, raw)
     return document
 
 
-def _parts(data: bytes) -> dict[int, Any]:
+def _decode_fields(data: bytes) -> dict[int, Any]:
     return {number: value for number, _, value in protobuf.parse_fields(data)}
 
 
@@ -44,9 +44,9 @@ def _value(kind: str, raw: Any) -> Any:
     if kind == "string":
         return raw.decode()
     if kind == "duration":
-        return _parts(raw).get(1, 0) + _parts(raw).get(2, 0) / 1e9
+        return _decode_fields(raw).get(1, 0) + _decode_fields(raw).get(2, 0) / 1e9
     if kind == "any":
-        parts = _parts(raw)
+        parts = _decode_fields(raw)
         return _value(parts.get(1, b"").decode().removeprefix(xds.TYPE_PREFIX), parts.get(2, b""))
     return decode(kind, raw) if xds.is_known_message(kind) else raw.hex()
 
@@ -76,7 +76,7 @@ class Stream:
     def __init__(self, proxy: str, token: str = "") -> None:
         self.held: dict[str, dict[str, Json]] = {}
         self.error = ""
-        self._wanted: dict[str, set[str]] = {xds.CLUSTERS: set(), xds.LISTENERS: set()}
+        self._subscriptions: dict[str, set[str]] = {xds.CLUSTERS: set(), xds.LISTENERS: set()}
         self._cutter = grpc.MessageSplitter()
         self._h2 = H2Connection(H2Configuration(header_encoding="ascii"))
         self._h2.initiate_connection()
@@ -91,7 +91,9 @@ class Stream:
     @property
     def is_complete(self) -> bool:
         """Whether all requested resources have arrived."""
-        has_all = all(kind in self.held and names <= self.held[kind].keys() for kind, names in self._wanted.items())
+        has_all = all(
+            kind in self.held and names <= self.held[kind].keys() for kind, names in self._subscriptions.items()
+        )
         return has_all or bool(self.error)
 
     @property
@@ -118,20 +120,22 @@ class Stream:
 
     def _accept(self, response: Json) -> None:
         kind = response["type_url"]
-        held = self.held.setdefault(kind, {})
-        held.update({each["name"]: each["resource"] for each in response.get("resources", ())})
+        resources = self.held.setdefault(kind, {})
+        resources.update({resource["name"]: resource["resource"] for resource in response.get("resources", ())})
         for name in response.get("removed_resources", ()):
-            held.pop(name, None)
+            resources.pop(name, None)
         if kind in (xds.CLUSTERS, xds.LISTENERS):
-            self._subscribe(xds.SECRETS, _secret_names(list(held.values())))
+            self._subscribe(xds.SECRETS, _secret_names(list(resources.values())))
         if kind == xds.CLUSTERS:
-            self._subscribe(xds.ENDPOINTS, {name for name, each in held.items() if each.get("type") == "EDS"})
+            self._subscribe(
+                xds.ENDPOINTS, {name for name, resource in resources.items() if resource.get("type") == "EDS"}
+            )
         elif kind == xds.LISTENERS:
-            self._subscribe(xds.FILTERS, _filter_names(list(held.values())))
-            self._subscribe(xds.ROUTES, _route_names(list(held.values())))
+            self._subscribe(xds.FILTERS, _filter_names(list(resources.values())))
+            self._subscribe(xds.ROUTES, _route_names(list(resources.values())))
         self._send(kind, bytes_field(6, response["nonce"].encode()))
 
     def _subscribe(self, kind: str, names: set[str]) -> None:
-        if new := names - self._wanted.get(kind, set()):
-            self._wanted.setdefault(kind, set()).update(new)
+        if new := names - self._subscriptions.get(kind, set()):
+            self._subscriptions.setdefault(kind, set()).update(new)
             self._send(kind, b"".join(bytes_field(3, name.encode()) for name in sorted(new)))

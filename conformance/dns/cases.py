@@ -24,24 +24,24 @@ def load(name):
     return json.loads((CASES / f"{name}.json").read_text())
 
 
-def config_of(case):
+def make_dns_config(case):
     """Return a case's DNS settings."""
-    given = case.get("config", {})
-    own = given.get("dns_config", {})
-    soa = own.get("soa", {})
-    alt = given.get("alt_domain", "")
+    agent_config = case.get("config", {})
+    dns_config = agent_config.get("dns_config", {})
+    soa = dns_config.get("soa", {})
+    alt = agent_config.get("alt_domain", "")
     return DNSConfig(
         node_name="golden",
-        domain=given.get("domain", "consul").strip(".").lower() + ".",
+        domain=agent_config.get("domain", "consul").strip(".").lower() + ".",
         alt_domain=alt.strip(".").lower() + "." if alt else "",
-        node_ttl_s=seconds(own.get("node_ttl", "0s")),
-        service_ttl_s={name: seconds(text) for name, text in own.get("service_ttl", {}).items()},
-        enable_truncate=own.get("enable_truncate", False),
-        only_passing=own.get("only_passing", False),
-        udp_answer_limit=own.get("udp_answer_limit", 3),
-        a_record_limit=own.get("a_record_limit", 0),
-        disable_compression=own.get("disable_compression", False),
-        node_meta_txt=own.get("enable_additional_node_meta_txt", True),
+        node_ttl_s=parse_seconds(dns_config.get("node_ttl", "0s")),
+        service_ttl_s={name: parse_seconds(text) for name, text in dns_config.get("service_ttl", {}).items()},
+        enable_truncate=dns_config.get("enable_truncate", False),
+        only_passing=dns_config.get("only_passing", False),
+        udp_answer_limit=dns_config.get("udp_answer_limit", 3),
+        a_record_limit=dns_config.get("a_record_limit", 0),
+        disable_compression=dns_config.get("disable_compression", False),
+        node_meta_txt=dns_config.get("enable_additional_node_meta_txt", True),
         soa_refresh_s=soa.get("refresh", 3600),
         soa_retry_s=soa.get("retry", 600),
         soa_expire_s=soa.get("expire", 86400),
@@ -49,7 +49,7 @@ def config_of(case):
     )
 
 
-def seconds(text):
+def parse_seconds(text):
     """Convert a duration from a case to whole seconds."""
     unit = {"s": 1, "m": 60, "h": 3600}
     if text.endswith("ms"):
@@ -131,13 +131,13 @@ class Catalog:
 
     def _check(self, node, body):
         service = body.get("ServiceID", "")
-        known = self.services.get((node.lower(), service))
+        service_row = self.services.get((node.lower(), service))
         row = HealthCheck(
             node=node,
             check_id=body.get("CheckID") or body.get("Name", ""),
             status=body.get("Status", "critical"),
             service_id=service,
-            service_name=known.service if known else "",
+            service_name=service_row.service if service_row else "",
         )
         self.checks[node.lower(), row.check_id] = row
 
@@ -165,11 +165,17 @@ class Catalog:
 
     def _instances(self, request):
         for (node, service_id), row in self.services.items():
-            wanted = self.gateways.get(request.service_name, ()) if request.ingress else {request.service_name.lower()}
-            if row.service.lower() not in wanted or request.connect:
+            service_names = (
+                self.gateways.get(request.service_name, ()) if request.ingress else {request.service_name.lower()}
+            )
+            if row.service.lower() not in service_names or request.connect:
                 continue
             tags = [tag.lower() for tag in row.tags or ()]
             if not all(tag.lower() in tags for tag in request.service_tags or ()):
                 continue
-            checks = [c for (at, _), c in self.checks.items() if at == node and c.service_id in ("", service_id)]
+            checks = [
+                c
+                for (check_node, _), c in self.checks.items()
+                if check_node == node and c.service_id in ("", service_id)
+            ]
             yield CheckServiceNode(node=self.nodes[node], service=row, checks=tuple(checks))

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import dnslib
 
-from conformance.dns.cases import CASES, Catalog, config_of, load, register
-from conformance.dns.replies import differences, intended, normalised, packet
+from conformance.dns.cases import CASES, Catalog, load, make_dns_config, register
+from conformance.dns.replies import diff_reply, normalise_reply, packet, with_intended_replies
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -54,7 +54,7 @@ class Net:
     async def datagrams(self, receive, host, port, *, connected=None):
         return Upstream(self.draw, receive, connected[0])
 
-    async def connect(self, factory, host, port, **more):
+    async def connect(self, factory, host, port, **options):
         raise DialRefused("dial tcp: connection refused")
 
     def close(self):
@@ -90,27 +90,27 @@ def _is_bare(reply: bytes) -> bool:
     return message.question is None and types in ([], [dns.OPT])
 
 
-def mutated(data: bytes, draw: random.Random, others) -> bytes:
+def mutated(data: bytes, draw: random.Random, corpus) -> bytes:
     """Return `data` with a few random mutations."""
     out = bytearray(data)
     for _ in range(draw.randint(1, MUTATIONS_MAX)):
-        at = draw.randrange(len(out)) if out else 0
+        position = draw.randrange(len(out)) if out else 0
         kind = draw.randrange(9)
         if kind == 0 and out:
-            out[at] ^= 1 << draw.randrange(8)
+            out[position] ^= 1 << draw.randrange(8)
         elif kind == 1 and out:
-            out[at] = draw.choice((0, 1, 0x3F, 0x40, 0xC0, 0xFF, draw.randrange(256)))
+            out[position] = draw.choice((0, 1, 0x3F, 0x40, 0xC0, 0xFF, draw.randrange(256)))
         elif kind == 2:
-            del out[at:]
+            del out[position:]
         elif kind == 3:
-            out[at:at] = draw.randbytes(draw.randrange(1, 9))
+            out[position:position] = draw.randbytes(draw.randrange(1, 9))
         elif kind == 4:
-            out[at : at + 2] = bytes((0xC0 | draw.randrange(2), draw.randrange(64)))  # a pointer
+            out[position : position + 2] = bytes((0xC0 | draw.randrange(2), draw.randrange(64)))  # a pointer
         elif kind == 5:
-            out += out[at:]
+            out += out[position:]
         elif kind == 6:
-            other = draw.choice(others)
-            out[at:] = other[draw.randrange(len(other) + 1) :]
+            other = draw.choice(corpus)
+            out[position:] = other[draw.randrange(len(other) + 1) :]
         elif kind == 7 and len(out) >= 12:
             out[draw.randrange(4, 12)] = draw.choice((0, 0, 1, 1, 2, 255))  # counts
         elif len(out) > 12:
@@ -127,7 +127,7 @@ def wrong(data: bytes, reply: bytes | None, *, tcp: bool, recursors: bool) -> st
     if len(reply) < 12 or reply[:2] != data[:2] or not reply[2] & 0x80:
         return "no reply to this query"
     opcode, rcode = data[2] & 0x78, reply[3] & 15
-    counts = [int.from_bytes(data[at : at + 2], "big") for at in (4, 6, 8, 10)]
+    counts = [int.from_bytes(data[offset : offset + 2], "big") for offset in (4, 6, 8, 10)]
     if opcode not in (0, 0x20):
         return None if rcode == dns.NOTIMP and _is_bare(reply) else "no bare NOTIMP"
     if counts[0] != 1 or counts[1] > 1 or counts[2] > 1 or counts[3] > 2:
@@ -182,7 +182,7 @@ class Run:
         replies: list[bytes] = []
         self.net.receive(data, PEER, replies.append)
         while self.server._in_flight:
-            await asyncio.wait([each.job for each in self.server._in_flight])
+            await asyncio.wait([in_flight.job for in_flight in self.server._in_flight])
         return replies[0] if replies else None
 
     async def one(self, number: int) -> None:
@@ -220,13 +220,13 @@ class Always:
 
 def recorded_queries() -> list[bytes]:
     """Return all messages in the recordings."""
-    found = {}
+    packets = {}
     for path in sorted(CASES.glob("*.json")):
         for step in load(path.stem)["steps"]:
             spec = step.get("dns") or step.get("spread")
             if spec and "$" not in str(spec):
-                found[packet(spec)] = None
-    return list(found)
+                packets[packet(spec)] = None
+    return list(packets)
 
 
 def filled() -> Catalog:
@@ -241,8 +241,8 @@ def filled() -> Catalog:
 
 async def replay(name: str) -> list[str]:
     """Send a recorded case's messages unchanged, and report where the reaction differs."""
-    case, catalog, lines = intended(name, load(name)), Catalog(), []
-    run_ = Run(1, catalog, config_of(case), ())
+    case, catalog, lines = with_intended_replies(name, load(name)), Catalog(), []
+    run_ = Run(1, catalog, make_dns_config(case), ())
     await run_.server._listen_udp("", 0)
     for number, step in enumerate(case["steps"]):
         if "http" in step:
@@ -250,12 +250,14 @@ async def replay(name: str) -> list[str]:
         elif "dns" in step and "query." not in step["dns"].get("name", "") and not step.get("match"):
             spec = step["dns"]
             reply = await run_.ask(packet(spec), tcp=spec.get("transport") == "tcp")
-            got = {"outcome": "timeout"} if reply is None else normalised(reply, spec, ports={8300: "${a.server}"})
+            actual = (
+                {"outcome": "timeout"} if reply is None else normalise_reply(reply, spec, ports={8300: "${a.server}"})
+            )
             for section in ("answer", "authority"):
-                for record in got.get(section, []):
+                for record in actual.get(section, []):
                     if record["type"] == "SOA":
                         record["data"]["serial"] = "$NOW"
-            lines += [f"{name} step {number}: {line}" for line in differences(step["expect"], got)]
+            lines += [f"{name} step {number}: {line}" for line in diff_reply(step["expect"], actual)]
     return lines
 
 

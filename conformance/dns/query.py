@@ -42,7 +42,7 @@ class Answer:
         return [record.data for record in self.answers]
 
 
-def ask(server: tuple[str, int], name: str, kind: str = "A", timeout_s: float = 10.0) -> Answer:
+def send_query(server: tuple[str, int], name: str, kind: str = "A", timeout_s: float = 10.0) -> Answer:
     """Send one question with RD set, read its answer. Raises OSError (TimeoutError) or ValueError."""
     number = secrets.randbelow(65536)
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.rstrip(".").split("."))
@@ -61,14 +61,14 @@ def decode(packet: bytes) -> Answer:
     """Decode a response. Raises ValueError."""
     try:
         _, bits, questions, *counts = struct.unpack_from(">6H", packet)
-        at = 12
+        offset = 12
         for _ in range(questions):
-            at = _name(packet, at)[1] + 4
+            offset = _name(packet, offset)[1] + 4
         sections: list[list[Record]] = []
         for count in counts:
             section = []
             for _ in range(count):
-                record, at = _record(packet, at)
+                record, offset = _record(packet, offset)
                 section.append(record)
             sections.append(section)
     except (struct.error, IndexError, UnicodeDecodeError) as error:

@@ -27,12 +27,12 @@ from conformance.dns.replies import (
     SECTIONS,
     TYPE_NAMES,
     Json,
-    differences,
-    normalised,
+    diff_reply,
+    make_opt_record,
+    make_record,
+    normalise_reply,
     opt_json,
-    opt_of,
     packet,
-    record_of,
     text,
 )
 from pyconsul_agent.wire import dns
@@ -84,14 +84,14 @@ def merged(base: Json, extra: Json) -> Json:
 def filled(value: Any, names: dict[str, Any]) -> Any:
     """Substitute every `${name}`. A placeholder that is the entire string keeps its value's type."""
     if isinstance(value, dict):
-        return {filled(key, names): filled(one, names) for key, one in value.items()}
+        return {filled(key, names): filled(child, names) for key, child in value.items()}
     if isinstance(value, list):
-        return [filled(one, names) for one in value]
+        return [filled(child, names) for child in value]
     if not isinstance(value, str):
         return value
-    whole = re.fullmatch(r"\$\{([^}]+)\}", value)
-    if whole:
-        return names.get(whole[1], value)
+    match = re.fullmatch(r"\$\{([^}]+)\}", value)
+    if match:
+        return names.get(match[1], value)
     return re.sub(r"\$\{([^}]+)\}", lambda found: str(names.get(found[1], found[0])), value)
 
 
@@ -105,7 +105,7 @@ class Upstream:
         self.spec = spec
         self.seen: list[Json] = []
         self.port = free_port()
-        self._ended = threading.Event()
+        self._stop_event = threading.Event()
         self._udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._udp.bind((HOST, self.port))
         self._tcp = socket.create_server((HOST, self.port))
@@ -113,7 +113,7 @@ class Upstream:
         self._thread.start()
 
     def _run(self) -> None:
-        while not self._ended.is_set():
+        while not self._stop_event.is_set():
             for ready in select.select([self._udp, self._tcp], [], [], 0.1)[0]:
                 with suppress(OSError):
                     self._serve_tcp() if ready is self._tcp else self._serve_udp()
@@ -142,30 +142,34 @@ class Upstream:
         name, type_ = query.question[0], TYPE_NAMES[query.question[1]]
         flags = [flag for flag, bit in (("rd", dns.RD), ("cd", dns.CD)) if query.flags & bit]
         entry: Json = {"name": name, "type": type_, "class": _class(query), "transport": transport, "flags": flags}
-        for at, record in enumerate(query.additional):
+        for index, record in enumerate(query.additional):
             if record.type == dns.OPT:
-                entry["edns"] = {**opt_json(record), "position": f"additional[{at}]"}
+                entry["edns"] = {**opt_json(record), "position": f"additional[{index}]"}
         self.seen.append(entry)
-        rule = next((one for one in self.spec.get("rules", []) if _applies(one, entry)), {})
+        rule = next((candidate for candidate in self.spec.get("rules", []) if _applies(candidate, entry)), {})
         if rule.get("drop"):
             return None, 0.0
         return dns.pack(self._message(query, entry, rule)), rule.get("delay", 0.0)
 
     def _message(self, query: dns.Message, entry: Json, rule: Json) -> dns.Message:
-        own = [one for one in self.spec.get("records", []) if one["name"].lower() == entry["name"].lower()]
-        default = [one for one in own if one["type"] in (entry["type"], "CNAME") or entry["type"] == "ANY"]
-        known = "NOERROR" if own or "answer" in rule else self.spec.get("default", "NXDOMAIN")
+        name_records = [
+            record for record in self.spec.get("records", []) if record["name"].lower() == entry["name"].lower()
+        ]
+        default = [
+            record for record in name_records if record["type"] in (entry["type"], "CNAME") or entry["type"] == "ANY"
+        ]
+        default_rcode = "NOERROR" if name_records or "answer" in rule else self.spec.get("default", "NXDOMAIN")
         rcode = {"NOERROR": 0, "FORMERR": 1, "SERVFAIL": 2, "NXDOMAIN": 3, "NOTIMP": 4, "REFUSED": 5}
-        flags = dns.QR | dns.RA | query.flags & (dns.RD | dns.CD) | rcode[rule.get("rcode", known)]
+        flags = dns.QR | dns.RA | query.flags & (dns.RD | dns.CD) | rcode[rule.get("rcode", default_rcode)]
         flags |= sum(bit for flag, bit in (("tc", dns.TC), ("aa", dns.AA), ("ad", dns.AD)) if rule.get(flag))
         records = {"answer": default, **rule}
-        sections = [[record_of(one) for one in records.get(section, [])] for section in SECTIONS]
+        sections = [[make_record(record) for record in records.get(section, [])] for section in SECTIONS]
         if "edns" in entry and rule.get("edns", True):
-            sections[2].append(opt_of({"udp_size": 1400}))
+            sections[2].append(make_opt_record({"udp_size": 1400}))
         return dns.Message(query.id, flags, query.question, *sections)
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stop_event.set()
         self._thread.join()
         self._udp.close()
         self._tcp.close()
@@ -192,8 +196,8 @@ class Agent(AgentProcess):
         self.home = home / name
         self.home.mkdir()
         names.update({f"{name}.{port}": number for port, number in self.ports.items()})
-        own = {"ports": self.ports, "data_dir": str(self.home / "data")}
-        self.config = merged(merged(BASE, own), spec.get("config", {}))
+        agent_config = {"ports": self.ports, "data_dir": str(self.home / "data")}
+        self.config = merged(merged(BASE, agent_config), spec.get("config", {}))
         super().__init__((), HOST, self.home / "log", http_port=self.ports["http"])
 
     def write(self, extra: Json) -> None:
@@ -212,21 +216,21 @@ class Agent(AgentProcess):
         end = time.monotonic() + READY_S
         while time.monotonic() < end and self.runs:
             with suppress(OSError, http.client.HTTPException):
-                _, who = self.http("GET", "/v1/status/leader")
+                _, leader_address = self.http("GET", "/v1/status/leader")
                 if not leader:
                     probe = packet({"name": "7f000001.addr.consul."})
                     wait_for(lambda p=probe: isinstance(exchange(self.ports["dns"], p, "udp", 1), bytes), what="DNS")
                     return
                 _, node = self.http("GET", f"/v1/catalog/node/{self.config['node_name']}{query}")
                 complete = isinstance(node, dict) and node["Node"]["Meta"]
-                if who and complete and ("consul" in node["Services"] or not self.config["server"]):
+                if leader_address and complete and ("consul" in node["Services"] or not self.config["server"]):
                     return
             time.sleep(0.1)
         raise SetupFailed("agent not ready: " + "\n".join(self.log().splitlines()[-10:]))
 
     def http(self, method: str, path: str, body: Any = None) -> tuple[int, Any]:
-        given = body if isinstance(body, str) or body is None else text(body)
-        reply = self.call(method, path, None if given is None else given.encode(), timeout_s=30)
+        body_text = body if isinstance(body, str) or body is None else text(body)
+        reply = self.call(method, path, None if body_text is None else body_text.encode(), timeout_s=30)
         try:
             return reply.status, reply.json()
         except ValueError:
@@ -251,13 +255,13 @@ def exchange(port: int, data: bytes, transport: str, wait_s: float) -> bytes | s
                 client.send(data)
                 return client.recv(65535)
             client.sendall(len(data).to_bytes(2, "big") + data)
-            received = b""
-            while len(received) < 2 or len(received) < 2 + int.from_bytes(received[:2], "big"):
+            buffer = b""
+            while len(buffer) < 2 or len(buffer) < 2 + int.from_bytes(buffer[:2], "big"):
                 chunk = client.recv(65535)
                 if not chunk:
                     return "closed"
-                received += chunk
-            return received[2:]
+                buffer += chunk
+            return buffer[2:]
         except TimeoutError:
             return "timeout"
         except ConnectionError:
@@ -270,8 +274,8 @@ def exchange(port: int, data: bytes, transport: str, wait_s: float) -> bytes | s
 class Case:
     """The replay of one recorded case."""
 
-    def __init__(self, recorded: Json, command: str) -> None:
-        self.recorded, self.command = recorded, command
+    def __init__(self, recording: Json, command: str) -> None:
+        self.recorded, self.command = recording, command
         self.names: dict[str, Any] = {}
         self.saved: dict[str, str] = {}
         self.pools: dict[str, list[Json]] = {}
@@ -301,8 +305,8 @@ class Case:
             self.error = f"{type(error).__name__}: {error}"
             self.problems.append(self.error)
         finally:
-            for owned in (*self.agents.values(), *self.upstreams.values()):
-                owned.stop()
+            for server in (*self.agents.values(), *self.upstreams.values()):
+                server.stop()
             shutil.rmtree(home, ignore_errors=True)
         return self.problems
 
@@ -334,9 +338,9 @@ class Case:
             time.sleep(RELOAD_S)
         elif "upstream_log" in live:
             upstream = self.upstreams[live["upstream_log"]]
-            seen, upstream.seen = upstream.seen, []
-            self._result = {"queries": seen}
-            return differences(want, self._result)
+            queries, upstream.seen = upstream.seen, []
+            self._result = {"queries": queries}
+            return diff_reply(want, self._result)
         elif "spread" in live:
             return self._spread(agent, live, want)
         elif "dns" in live:
@@ -350,11 +354,11 @@ class Case:
         spec = live["dns"]
         if want.get("outcome") != "timeout":  # a short wait is only used when no reply is expected
             spec = {**spec, "wait": WAIT_S}
-        got = self._result = self._ask(agent, spec)
+        actual = self._result = self._send_query(agent, spec)
         if "label" in live:
-            self.pools[live["label"]] = got.get("answer", [])
-            self.pools[f"{live['label']}.additional"] = got.get("additional", [])
-        return differences(want, got, live.get("match"), self.pools)
+            self.pools[live["label"]] = actual.get("answer", [])
+            self.pools[f"{live['label']}.additional"] = actual.get("additional", [])
+        return diff_reply(want, actual, live.get("match"), self.pools)
 
     def _http(self, agent: Agent, live: Json, want: Json) -> list[str]:
         status, body = 0, None
@@ -381,37 +385,39 @@ class Case:
             time.sleep(0.1)
         raise SetupFailed(f"{path} never had {entries} entries")
 
-    def _ask(self, agent: Agent, spec: Json) -> Json:
+    def _send_query(self, agent: Agent, spec: Json) -> Json:
         self.queries += 1
         id_ = 1 + self.queries % 65_000
         low, high = spec.get("elapsed", (0, math.inf))
         for _ in range(MEASUREMENTS_MAX):
-            began = time.monotonic()
+            started_at = time.monotonic()
             reply = exchange(agent.ports["dns"], packet(spec, id_), spec.get("transport", "udp"), spec.get("wait", 8))
-            if (took := time.monotonic() - began) <= high:
+            if (elapsed_s := time.monotonic() - started_at) <= high:
                 break
         if isinstance(reply, str):
-            got: Json = {"outcome": reply}
+            actual: Json = {"outcome": reply}
         else:
             ports = {
-                port: f"${{{one.name}.{name}}}" for one in self.agents.values() for name, port in one.ports.items()
+                port: f"${{{case_agent.name}.{name}}}"
+                for case_agent in self.agents.values()
+                for name, port in case_agent.ports.items()
             }
-            got = normalised(reply, spec, id_, ports=ports)
+            actual = normalise_reply(reply, spec, id_, ports=ports)
         if "elapsed" in spec:
-            got["elapsed"] = "as expected" if low <= took <= high else f"{took:.2f} s"
-        whole = json.dumps(got)
+            actual["elapsed"] = "as expected" if low <= elapsed_s <= high else f"{elapsed_s:.2f} s"
+        serialized = json.dumps(actual)
         for value, name in self.saved.items():
-            whole = whole.replace(value, name)
-        result: Json = json.loads(whole)
+            serialized = serialized.replace(value, name)
+        result: Json = json.loads(serialized)
         return result
 
     def _spread(self, agent: Agent, live: Json, want: Json) -> list[str]:
         """Repeat a query to see which records appear, how many are in each reply and whether their order varies."""
-        replies = [self._ask(agent, live["spread"]).get("answer", []) for _ in range(live.get("times", 60))]
+        replies = [self._send_query(agent, live["spread"]).get("answer", []) for _ in range(live.get("times", 60))]
         records = {text(record): record for reply in replies for record in reply}
         self._result = {
             "counts": sorted({len(reply) for reply in replies}),
             "order_varies": len({text(reply[:1]) for reply in replies}) > 1,
             "answer": list(records.values()),
         }
-        return differences(want, self._result)
+        return diff_reply(want, self._result)

@@ -27,7 +27,7 @@ FLAGS = {"qr": 15, "aa": 10, "tc": 9, "rd": 8, "ra": 7, "z": 6, "ad": 5, "cd": 4
 SECTIONS = ("answer", "authority", "additional")
 SERIAL_SLACK_S = 5
 OPT_BYTES, SUBNET_OPTION_BYTES = 11, 8
-INTENDED = Path(__file__).parents[1] / "golden/dns/intended.json"
+INTENDED_FILE = Path(__file__).parents[1] / "golden/dns/intended.json"
 """Overrides for `expect`, by case and step, where Consul 1.10.11's reply is wrong."""
 
 Json = dict[str, Any]
@@ -44,11 +44,11 @@ def packet(spec: Json, id_: int = 7) -> bytes:
     for flag in spec.get("flags", ["rd"]):
         bits |= 1 << FLAGS[flag]
     if "questions" in spec:
-        questions = [dns.pack(dns.Message(0, 0, _question(one)))[12:] for one in spec["questions"]]
+        questions = [dns.pack(dns.Message(0, 0, _question(entry)))[12:] for entry in spec["questions"]]
         return struct.pack("!6H", id_, bits, len(questions), 0, 0, 0) + b"".join(questions)
-    sections = [[record_of(one) for one in spec.get(section, [])] for section in SECTIONS]
+    sections = [[make_record(entry) for entry in spec.get(section, [])] for section in SECTIONS]
     if "edns" in spec:
-        sections[2].append(opt_of(spec["edns"]))
+        sections[2].append(make_opt_record(spec["edns"]))
     return dns.pack(dns.Message(id_, bits, _question(spec), *sections), compress=False)
 
 
@@ -60,7 +60,7 @@ def _question(spec: Json) -> tuple[str, int, int]:
     return spec["name"], _number(TYPES, spec.get("type", "A")), _number(CLASSES, spec.get("class", "IN"))
 
 
-def record_of(spec: Json) -> dns.Record:
+def make_record(spec: Json) -> dns.Record:
     """Build a record from its description in a case."""
     type_, data = _number(TYPES, spec["type"]), spec["data"]
     parts: tuple[bytes | str, ...]
@@ -83,7 +83,7 @@ def record_of(spec: Json) -> dns.Record:
     return dns.Record(spec["name"], type_, spec.get("ttl", 0), parts, _number(CLASSES, spec.get("class", "IN")))
 
 
-def opt_of(edns: Json) -> dns.Record:
+def make_opt_record(edns: Json) -> dns.Record:
     """Build an OPT record from its description in a case."""
     data = b""
     if "ecs" in edns:
@@ -102,7 +102,7 @@ def opt_of(edns: Json) -> dns.Record:
 # --- replies --------------------------------------------------------------------------------------------------------
 
 
-def normalised(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] | None = None) -> Json:
+def normalise_reply(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] | None = None) -> Json:
     """Convert a reply to the `expect` format. An invalid reply raises DecodeError or a dnslib error."""
     message = dns.parse_message(reply)
     if message.question is None or message.question[1:] != (0, 0):
@@ -118,12 +118,12 @@ def normalised(reply: bytes, spec: Json, id_: int = 7, *, ports: dict[int, str] 
         out["id"] = "not the id of the query"
     if bits & dns.OPCODE_MASK:
         out["opcode"] = (bits & dns.OPCODE_MASK) >> 11
-    asked = [{"name": spec.get("name"), "type": spec.get("type", "A"), "class": spec.get("class", "IN")}]
+    expected_question = [{"name": spec.get("name"), "type": spec.get("type", "A"), "class": spec.get("class", "IN")}]
     question = []
     if message.question is not None:
         name, type_, cls = message.question
         question = [{"name": name, "type": TYPE_NAMES.get(type_, type_), "class": CLASS_NAMES.get(cls, cls)}]
-    if question != asked:
+    if question != expected_question:
         out["question"] = question
     for section, records in zip(SECTIONS, (message.answers, message.authority, message.additional), strict=True):
         rows: list[Json] = []
@@ -146,11 +146,11 @@ def opt_json(record: dns.Record) -> Json:
         "do": bool(record.ttl & 0x8000),
     }
     raw = b"".join(part for part in record.data if isinstance(part, bytes))
-    at = 0
-    while at < len(raw):
-        code, size = struct.unpack_from("!HH", raw, at)
-        body = raw[at + 4 : at + 4 + size]
-        at += 4 + size
+    offset = 0
+    while offset < len(raw):
+        code, size = struct.unpack_from("!HH", raw, offset)
+        body = raw[offset + 4 : offset + 4 + size]
+        offset += 4 + size
         if code != dns.ECS_OPTION:
             out.setdefault("options", []).append({"code": code, "data": body.hex()})
             continue
@@ -172,10 +172,10 @@ def record_json(record: dns.Record, ports: dict[int, str]) -> Json:
         case "NS" | "CNAME" | "PTR":
             data = first
         case "TXT":
-            data, at = [], 0
-            while at < len(first):
-                data.append(first[at + 1 : at + 1 + first[at]].decode("utf-8", "backslashreplace"))
-                at += 1 + first[at]
+            data, offset = [], 0
+            while offset < len(first):
+                data.append(first[offset + 1 : offset + 1 + first[offset]].decode("utf-8", "backslashreplace"))
+                offset += 1 + first[offset]
         case "SRV":
             priority, weight, port = struct.unpack("!3H", first)
             data = {"priority": priority, "weight": weight, "port": ports.get(port, port), "target": record.data[1]}
@@ -199,9 +199,9 @@ def _soa(record: dns.Record) -> Json:
     return data
 
 
-def intended(name: str, case: Json) -> Json:
+def with_intended_replies(name: str, case: Json) -> Json:
     """Return a recorded case with Consul's incorrect replies replaced by the intended ones."""
-    steps = json.loads(INTENDED.read_text()).get(name, {})
+    steps = json.loads(INTENDED_FILE.read_text()).get(name, {})
     for number, parts in steps.items():
         step = case["steps"][int(number)]
         if "elapsed" in parts:  # the time limits are stored with the query
@@ -213,12 +213,12 @@ def intended(name: str, case: Json) -> Json:
     return case
 
 
-def _expect_opt(asked: Json, expect: Json) -> None:
+def _expect_opt(query_edns: Json, expect: Json) -> None:
     """Add the OPT record that Consul leaves out of refusals and of truncated replies."""
-    edns = {"udp_size": asked["udp_size"], "version": 0, "do": False, "ext_rcode": 0}
+    edns = {"udp_size": query_edns["udp_size"], "version": 0, "do": False, "ext_rcode": 0}
     edns["position"] = f"additional[{len(expect.get('additional', ()))}]"
     expect["size"] += OPT_BYTES
-    if subnet := asked.get("ecs"):
+    if subnet := query_edns.get("ecs"):
         octets = (subnet["source"] + 7) // 8
         edns["ecs"] = {**subnet, "family": 1, "octets": octets, "scope": 0}
         expect["size"] += SUBNET_OPTION_BYTES + octets
@@ -233,7 +233,7 @@ def text(value: object) -> str:
     return json.dumps(value, sort_keys=True, ensure_ascii=False)
 
 
-def differences(
+def diff_reply(
     want: Json, got: Json, match: Json | None = None, pools: dict[str, list[Json]] | None = None
 ) -> list[str]:
     """Describe how a reply differs from the expected one. `-` marks expected lines, and `+` marks actual ones."""
@@ -245,10 +245,10 @@ def differences(
         if isinstance(mode, dict):
             lines += _not_a_sample(key, want, got, (pools or {})[mode["sample"]])
         elif key in SECTIONS:
-            wanted = Counter(text(row) for row in want.get(key, []))
-            found = Counter(text(row) for row in got.get(key, []))
-            lines += [f"{key}: - {row}" for row in (wanted - found).elements()]
-            lines += [f"{key}: + {row}" for row in (found - wanted).elements()]
+            expected_rows = Counter(text(row) for row in want.get(key, []))
+            actual_rows = Counter(text(row) for row in got.get(key, []))
+            lines += [f"{key}: - {row}" for row in (expected_rows - actual_rows).elements()]
+            lines += [f"{key}: + {row}" for row in (actual_rows - expected_rows).elements()]
         elif want.get(key) != got.get(key):
             lines += [f"{key}: - {text(want.get(key))}", f"{key}: + {text(got.get(key))}"]
     if match.get("glue"):

@@ -7,7 +7,7 @@ from pyconsul_agent.interfaces.dns import server
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.reply_cache import BYTES_MAX
 from tests.support.memory_net import run
-from tests.support.tiers import fresh, in_full
+from tests.support.tiers import fresh_seeds, in_full
 
 CONFIGS = {
     "alone": DNSConfig(alt_domain="alt.consul."),
@@ -22,12 +22,12 @@ def test_message_handling_matches_recording(name):
 
 @pytest.mark.parametrize("config", CONFIGS)
 @pytest.mark.parametrize(
-    ("seed", "count"), [pytest.param(7, 40_000, marks=pytest.mark.heavy), in_full(fresh(1)[0], 500_000)]
+    ("seed", "count"), [pytest.param(7, 40_000, marks=pytest.mark.heavy), in_full(fresh_seeds(1)[0], 500_000)]
 )
 def test_mutated_messages_keep_invariants_and_leak_no_memory(seed, count, config, monkeypatch):
     monkeypatch.setattr(server, "QUERY_DEADLINE_S", 5.0)
     run_ = fuzz.Run(seed, fuzz.filled(), CONFIGS[config], fuzz.recorded_queries())
-    grown = run(fuzz.mutate(run_, count))
+    growth_bytes = run(fuzz.mutate(run_, count))
     assert run_.problems == []
     assert run_.server._prepared.kept_bytes <= BYTES_MAX
-    assert grown <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.kept_bytes
+    assert growth_bytes <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.kept_bytes

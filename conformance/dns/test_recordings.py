@@ -6,7 +6,7 @@ import shlex
 import pytest
 
 from conformance.dns.replay import CASES, LATER_CASES, LATER_VERSION, Case
-from conformance.dns.replies import intended
+from conformance.dns.replies import with_intended_replies
 from pyconsul_agent.env import shortcuts
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 from tests.support.processes import OURS
@@ -30,6 +30,8 @@ RECORDINGS = [
 def test_dns_responses_match_recording(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)
     monkeypatch.setenv(shortcuts.ENV_VAR, switch)
-    recorded = json.loads((FOLDERS[version] / f"{name}.json").read_text())
-    case = Case(intended(name if version == CONSUL_VERSION else f"{version}/{name}", recorded), shlex.join(OURS))
+    recording = json.loads((FOLDERS[version] / f"{name}.json").read_text())
+    case = Case(
+        with_intended_replies(name if version == CONSUL_VERSION else f"{version}/{name}", recording), shlex.join(OURS)
+    )
     assert case.run() == []

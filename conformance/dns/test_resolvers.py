@@ -38,9 +38,9 @@ FOLLOW_S = 30.0
 """A resolver that asks each half second and holds each answer for one follows well within this."""
 
 
-def node(agent: Agent, name: str, address: str, service: str = "", **more: Any) -> None:
+def node(agent: Agent, name: str, address: str, service: str = "", **fields: Any) -> None:
     """Put a node, and an instance of a service on it, into the catalog."""
-    row: dict[str, Any] = {"Node": name, "Address": address, **more}
+    row: dict[str, Any] = {"Node": name, "Address": address, **fields}
     if service:
         row["Service"] = {"ID": f"{service}-{name}", "Service": service, "Tags": ["v1"], "Port": 8080}
     answer = agent.request("PUT", "/v1/catalog/register", row)
@@ -54,11 +54,11 @@ def dig(*arguments: str, server: str = SERVER) -> tuple[str, list[str]]:
         capture_output=True, text=True, timeout=30, stdin=subprocess.DEVNULL,
     )  # fmt: skip
     status = re.search(r"status: (\w+)", done.stdout)
-    odd = [line for line in done.stdout.splitlines() if re.search("WARNING|Warning|bad|malformed|mismatch", line)]
-    odd = [line for line in odd if "recursion requested but not available" not in line]
+    warnings = [line for line in done.stdout.splitlines() if re.search("WARNING|Warning|bad|malformed|mismatch", line)]
+    warnings = [line for line in warnings if "recursion requested but not available" not in line]
     section = done.stdout.partition(";; ANSWER SECTION:\n")[2].partition("\n\n")[0]
     lines = sorted(" ".join(line.split()) for line in section.splitlines())
-    return " ".join([status[1] if status else done.stdout[-200:], *odd]), lines
+    return " ".join([status[1] if status else done.stdout[-200:], *warnings]), lines
 
 
 @pytest.fixture
@@ -125,8 +125,8 @@ def test_libc_resolves_names(agent: Agent, tmp_path: Path) -> None:
     assert getent("ahosts", "n1.node.consul") == ["10.1.0.1 DGRAM", "10.1.0.1 RAW", "10.1.0.1 STREAM n1.node.consul"], (
         "glibc: both address families are asked for, and IPv4 is there"
     )
-    found = {line.split()[0] for line in getent("ahostsv4", "web.service.consul")}
-    assert found == {"10.1.0.1", "10.1.0.2", "10.1.0.3"}, "glibc: a service"
+    addresses = {line.split()[0] for line in getent("ahostsv4", "web.service.consul")}
+    assert addresses == {"10.1.0.1", "10.1.0.2", "10.1.0.3"}, "glibc: a service"
     assert getent("hosts", "10.1.0.3") == ["10.1.0.3 n3.node.dc1.consul"], "glibc: the name of an address"
     assert getent("ahostsv6", "six.node.consul")[-1] == "2001:db8::6 STREAM six.node.consul", "glibc: an IPv6 node"
     assert getent("ahosts", "none.service.consul") == [], "glibc: a name that is not there"
@@ -276,19 +276,19 @@ backend web
 
 def served_by() -> set[str]:
     """Who answers behind haproxy, in a dozen requests; `503` when nobody does."""
-    found = set()
+    backends = set()
     for _ in range(12):
         connection = HTTPConnection(HAPROXY, HAPROXY_PORT, timeout=5)
         try:
             connection.request("GET", "/")
             reply = connection.getresponse()
             body = reply.read().decode()
-            found.add(body if reply.status == 200 else str(reply.status))
+            backends.add(body if reply.status == 200 else str(reply.status))
         except (OSError, HTTPException) as error:
-            found.add(type(error).__name__)
+            backends.add(type(error).__name__)
         finally:
             connection.close()
-    return found
+    return backends
 
 
 def register(agent: Agent, number: int) -> None:
@@ -305,8 +305,8 @@ def test_haproxy_backends_track_healthy_instances_via_srv(agent: Agent) -> None:
     """A server template of haproxy is filled from SRV answers."""
 
     def follows(step: str, *numbers: int) -> None:
-        wanted = {BACKENDS[number] for number in numbers} or {"503"}
-        wait_for(lambda: served_by() == wanted, f"haproxy: {step}", timeout_s=FOLLOW_S, detail=served_by)
+        expected = {BACKENDS[number] for number in numbers} or {"503"}
+        wait_for(lambda: served_by() == expected, f"haproxy: {step}", timeout_s=FOLLOW_S, detail=served_by)
 
     with tempfile.TemporaryDirectory(prefix="haproxy-") as folder, backends():
         conf = Path(folder) / "haproxy.cfg"
@@ -338,7 +338,7 @@ def test_catalog_change_appears_in_next_dns_response(agent: Agent) -> None:
             client.send(dns.pack(dns.Message(7, dns.RD, ("seen.service.consul.", type_, dns.IN))))
             return dns.parse_message(client.recv(65535))
 
-        late = []
+        stale_answers = []
         for number in range(CHANGES):
             for _ in range(3):  # the third reply comes from prepared pieces
                 ask(dns.A)
@@ -347,8 +347,8 @@ def test_catalog_change_appears_in_next_dns_response(agent: Agent) -> None:
             status = "critical" if number % 3 == 2 else "passing"
             node(agent, "seen", f"10.4.0.{last}", "seen", Check={"CheckID": "up", "Name": "up", "Status": status})
             a, srv = ask(dns.A), ask(dns.SRV)
-            wanted = [] if status == "critical" else [bytes((10, 4, 0, last))]
-            got = [record.data[0] for record in a.answers]
-            if got != wanted or len(srv.answers) != len(wanted):
-                late.append((number, got, wanted))
-        assert late == [], f"{CHANGES} changes are each in the next answers"
+            expected = [] if status == "critical" else [bytes((10, 4, 0, last))]
+            actual = [record.data[0] for record in a.answers]
+            if actual != expected or len(srv.answers) != len(expected):
+                stale_answers.append((number, actual, expected))
+        assert stale_answers == [], f"{CHANGES} changes are each in the next answers"

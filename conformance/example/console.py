@@ -16,22 +16,22 @@ Pattern = str | tuple[str, ...]
 
 def missing(lines: Sequence[str], patterns: Sequence[Pattern]) -> str:
     """Describe the first pattern that is not found in order, or return "". Other lines may appear between matches."""
-    at = 0
+    position = 0
     for pattern in patterns:
         group = (pattern,) if isinstance(pattern, str) else pattern
-        used: list[int] = []
-        for one in group:
-            found = next(
-                (i for i in range(at, len(lines)) if i not in used and re.search(one, lines[i])),
+        used_indexes: list[int] = []
+        for regex in group:
+            match_index = next(
+                (i for i in range(position, len(lines)) if i not in used_indexes and re.search(regex, lines[i])),
                 None,
             )
-            if found is None:
-                earlier = any(re.search(one, line) for line in lines)
-                where = "only earlier, out of order" if earlier else "nowhere"
-                after = lines[at - 1] if at else "the beginning"
-                return f"no line {one!r} after {after!r} ({where})"
-            used.append(found)
-        at = max(used) + 1
+            if match_index is None:
+                appears_earlier = any(re.search(regex, line) for line in lines)
+                location = "only earlier, out of order" if appears_earlier else "nowhere"
+                after = lines[position - 1] if position else "the beginning"
+                return f"no line {regex!r} after {after!r} ({location})"
+            used_indexes.append(match_index)
+        position = max(used_indexes) + 1
     return ""
 
 
@@ -67,7 +67,7 @@ def banner(name: str, *, server: bool, bootstrap: bool, ports: Ports, opening: S
 STARTING: list[Pattern] = [r"^==> Starting Consul agent\.\.\.$", r"^==> Starting Consul agent RPC\.\.\.$"]
 
 
-def one_server(name: str, ip: str, ports: Ports) -> list[Pattern]:
+def single_server_patterns(name: str, ip: str, ports: Ports) -> list[Pattern]:
     """Return the log patterns for a server started with -bootstrap (section 1)."""
     address = re.escape(f"{ip}:{ports.server}")
     return [
@@ -94,22 +94,24 @@ def election(name: str, ip: str, ports: Ports, *, tally: int) -> list[Pattern]:
     ]
 
 
-def leading(name: str, ip: str, ports: Ports, followers: Sequence[str]) -> list[list[Pattern]]:
+def leader_patterns(name: str, ip: str, ports: Ports, followers: Sequence[str]) -> list[list[Pattern]]:
     """Return the patterns for winning an election with two votes and starting replication.
 
     Replication can start before the election is announced, so each has its own ordered list.
     """
-    elected = election(name, ip, ports, tally=2)
-    piped = tuple(info(rf"raft: pipelining replication to peer {re.escape(each)}:{ports.server}") for each in followers)
-    return [elected, [*elected[:3], piped]]
+    election_patterns = election(name, ip, ports, tally=2)
+    pipeline_patterns = tuple(
+        info(rf"raft: pipelining replication to peer {re.escape(follower)}:{ports.server}") for follower in followers
+    )
+    return [election_patterns, [*election_patterns[:3], pipeline_patterns]]
 
 
-def joined(name: str) -> str:
+def joined_pattern(name: str) -> str:
     """Return the pattern for the leader adding a member to the catalog."""
     return info(rf"consul: member '{name}' joined, marking health alive")
 
 
-def removed(name: str, ip: str, ports: Ports) -> tuple[str, str]:
+def removed_patterns(name: str, ip: str, ports: Ports) -> tuple[str, str]:
     """Return the patterns for the two lines that every agent logs when a server has left."""
     address = re.escape(f"{ip}:{ports.server}")
     return (
@@ -118,23 +120,28 @@ def removed(name: str, ip: str, ports: Ports) -> tuple[str, str]:
     )
 
 
-def leaving_leader(name: str, ip: str, ports: Ports, others: Sequence[str]) -> list[list[Pattern]]:
+def leaving_leader_patterns(name: str, ip: str, ports: Ports, followers: Sequence[str]) -> list[list[Pattern]]:
     """Return the patterns for a leader that is stopped (section 4).
 
     It leaves both pools concurrently, so each pool has its own ordered list.
     """
     address = re.escape(f"{ip}:{ports.server}")
-    aborted = [info(rf"raft: aborting pipeline replication to peer {re.escape(o)}:{ports.server}") for o in others]
+    abort_patterns = [
+        info(rf"raft: aborting pipeline replication to peer {re.escape(o)}:{ports.server}") for o in followers
+    ]
     before: list[Pattern] = [
         r"^==> Caught signal: (terminated|interrupt)$",
         r"^==> Gracefully shutting down agent\.\.\.$",
         info(r"consul: server starting leave"),
         info(rf"raft: Node at {address} \[Follower\] entering Follower state"),
     ]
-    lost = (info(r"consul: cluster leadership lost"), *aborted)
+    loss_patterns = (info(r"consul: cluster leadership lost"), *abort_patterns)
     after = [
         info(r"agent: requesting shutdown"),
         info(r"consul: shutting down server"),
         info(r"agent: shutdown complete"),
     ]
-    return [[*before, *removed(rf"{name}\.dc1", ip, ports), *after], [*before, lost, *removed(name, ip, ports), *after]]
+    return [
+        [*before, *removed_patterns(rf"{name}\.dc1", ip, ports), *after],
+        [*before, loss_patterns, *removed_patterns(name, ip, ports), *after],
+    ]

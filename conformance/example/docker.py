@@ -13,7 +13,7 @@ from conformance.example.backend import CLASSIC, Missing, Ports, Row, Stopped
 LABEL = "pyconsul.example"
 IP = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"
 """The `docker inspect` template for a container's address. Docker Engine 29 reports it only in this field."""
-INSIDE = {"dns": "53/udp", "rpc": "8400", "http": "8500"}
+CONTAINER_PORTS = {"dns": "53/udp", "rpc": "8400", "http": "8500"}
 
 
 @dataclass(slots=True)
@@ -66,10 +66,14 @@ class Docker:
             == "1"
         ):
             self._run("rm", "-f", "-v", name)
-        maps = [word for what in publish for word in ("-p", f"{getattr(self.public, what)}:{INSIDE[what]}")]
+        maps = [
+            word
+            for port_name in publish
+            for word in ("-p", f"{getattr(self.public, port_name)}:{CONTAINER_PORTS[port_name]}")
+        ]
         self._containers[name] = _Container("")  # recorded first, so that a failed start is cleaned up too
-        named = ("--name", name, "--label", f"{LABEL}=1", "-h", name)
-        self._run("run", "-d", *named, *self._look, *maps, self._image, *flags)
+        name_args = ("--name", name, "--label", f"{LABEL}=1", "-h", name)
+        self._run("run", "-d", *name_args, *self._look, *maps, self._image, *flags)
         self._containers[name].ip = self._inspect(name, IP)
         self._follow(name)
 
@@ -110,15 +114,15 @@ class Docker:
 
     def stop(self, name: str, signal: str) -> Stopped:
         """Stop an agent. TERM uses `docker stop` with its default 10 s, and INT acts like Ctrl-C in a terminal."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         if signal == "TERM":
             self._run("stop", name)
         else:
             self._run("kill", "-s", signal, name)
             self._run("wait", name)
-        took = time.monotonic() - began
+        elapsed_s = time.monotonic() - started_at
         status, code = self._inspect(name, "{{.State.Status}} {{.State.ExitCode}}").split()
-        return Stopped(took, int(code) if status == "exited" else -1)
+        return Stopped(elapsed_s, int(code) if status == "exited" else -1)
 
     def kill(self, name: str) -> None:
         self._run("kill", "-s", "KILL", name)

@@ -144,18 +144,18 @@ class Loopback:
         return list(self._agents[name].lines)
 
     def stop(self, name: str, signal_name: str) -> Stopped:
-        process, began = self.process(name), time.monotonic()
+        process, started_at = self.process(name), time.monotonic()
         process.send_signal(getattr(signal, f"SIG{signal_name}"))
         try:
             code = process.wait(OVERTIME_S)
         except subprocess.TimeoutExpired:
             process.kill()
             code = process.wait()
-        took = time.monotonic() - began
+        elapsed_s = time.monotonic() - started_at
         reader = self._agents[name].reader
         if reader is not None:
             reader.join(OVERTIME_S)
-        return Stopped(took, code)
+        return Stopped(elapsed_s, code)
 
     def kill(self, name: str) -> None:
         self.process(name).kill()

@@ -14,7 +14,7 @@ CLIENT = "client1"
 SERVERS = ("server1", "server2", "server3")
 KEY, VALUE = "example/kept", b"written before the leader was stopped"
 
-EXPOSED = {"8300-8302/tcp", "8301-8302/udp"}
+EXPOSED_PORTS = {"8300-8302/tcp", "8301-8302/udp"}
 
 
 @dataclass(slots=True)
@@ -39,8 +39,8 @@ class Report:
         return True
 
     def _print(self, word: str, color: str, text: str) -> None:
-        shown = f"\x1b[{color}m{word:<8}\x1b[0m" if self.color else f"{word:<8}"
-        print(f"{shown}   {text}", flush=True)
+        label = f"\x1b[{color}m{word:<8}\x1b[0m" if self.color else f"{word:<8}"
+        print(f"{label}   {text}", flush=True)
 
     def summary(self) -> int:
         """Print the summary line and return the exit code."""
@@ -90,7 +90,7 @@ class Probe:
 
     def dig(self, name: str, question: str, kind: str = "A") -> dns_query.Answer:
         """Query a published node's DNS."""
-        return dns_query.ask((self.at.outside(name), self.at.public.dns), question, kind)
+        return dns_query.send_query((self.at.outside(name), self.at.public.dns), question, kind)
 
     def soon(self, step: str, check: Callable[[], None]) -> bool:
         """Run a step, retrying until it passes."""
@@ -102,8 +102,8 @@ class Probe:
         def check() -> None:
             lines = self.at.console(name)[skip:]
             for patterns in orders:
-                why = p.missing(lines, patterns)
-                assert not why, why
+                problem = p.missing(lines, patterns)
+                assert not problem, problem
 
         self.soon(step, check)
 
@@ -117,9 +117,11 @@ class Probe:
             assert row is not None
             assert row.command.startswith(command), f"COMMAND is {row.command}"
             assert row.status.startswith("Up "), f"STATUS is {row.status}"
-            wanted = EXPOSED | published
-            seen = {port for port in row.ports if not port.startswith(("[::]:", ":::"))}
-            assert seen == wanted, f"PORTS: missing {sorted(wanted - seen)}, too many {sorted(seen - wanted)}"
+            expected = EXPOSED_PORTS | published
+            actual = {port for port in row.ports if not port.startswith(("[::]:", ":::"))}
+            assert actual == expected, (
+                f"PORTS: missing {sorted(expected - actual)}, too many {sorted(actual - expected)}"
+            )
 
         self.soon(step, check)
 
@@ -130,5 +132,5 @@ class Probe:
 
     def kept(self) -> None:
         """Assert that the data written earlier still exists."""
-        seen = http(self.at.outside(CLIENT), self.at.public.http, f"/v1/kv/{KEY}?raw")
-        assert seen == VALUE.decode(), f"{KEY} is {seen!r}"
+        actual = http(self.at.outside(CLIENT), self.at.public.http, f"/v1/kv/{KEY}?raw")
+        assert actual == VALUE.decode(), f"{KEY} is {actual!r}"

@@ -38,32 +38,34 @@ class Walk(Probe):
 
     def one_server(self) -> None:
         """Check a single server (section 1)."""
-        at, name = self.at, "node1"
-        at.start(name, ["-server", "-bootstrap"], publish=["dns"])
+        backend, name = self.at, "node1"
+        backend.start(name, ["-server", "-bootstrap"], publish=["dns"])
         warning = r"^==> WARNING: Bootstrap mode enabled! Do not enable unless necessary$"
-        screen = p.banner(name, server=True, bootstrap=True, ports=at.ports, opening=p.STARTING)
+        screen = p.banner(name, server=True, bootstrap=True, ports=backend.ports, opening=p.STARTING)
         self.console("1 banner of one server", name, screen)
         self.console("1 bootstrap warning", name, [warning])
-        self.console("1 log of one server, in order", name, p.one_server(name, at.ip(name), at.ports))
-        late: list[p.Pattern] = [
-            (p.joined(name), p.info(r"agent: Synced (service 'consul'|node info)")),
+        self.console(
+            "1 log of one server, in order", name, p.single_server_patterns(name, backend.ip(name), backend.ports)
+        )
+        late_patterns: list[p.Pattern] = [
+            (p.joined_pattern(name), p.info(r"agent: Synced (service 'consul'|node info)")),
         ]
-        self.console("1 member alive, node synced", name, late)
-        published = {f"0.0.0.0:{at.public.dns}->53/udp", "53/tcp", "8400/tcp", "8500/tcp"}
-        self.row("1 docker ps", name, '"/bin/start -server', published)
+        self.console("1 member alive, node synced", name, late_patterns)
+        published_ports = {f"0.0.0.0:{backend.public.dns}->53/udp", "53/tcp", "8400/tcp", "8500/tcp"}
+        self.row("1 docker ps", name, '"/bin/start -server', published_ports)
 
         def node_answer() -> None:
             answer = self.dig(name, f"{name}.node.consul")
             assert answer.status == "NOERROR" and {"qr", "aa", "rd"} <= answer.flags, f"{answer}"
             assert [(r.name, r.type, r.ttl, r.data) for r in answer.answers] == [
-                (f"{name}.node.consul.", "A", 0, at.ip(name))
+                (f"{name}.node.consul.", "A", 0, backend.ip(name))
             ], f"{answer}"
 
         def service_answers() -> None:
-            assert self.dig(name, "consul.service.consul").data() == [at.ip(name)]
+            assert self.dig(name, "consul.service.consul").data() == [backend.ip(name)]
             answer = self.dig(name, "consul.service.consul", "SRV")
-            assert answer.data() == [f"1 1 {at.ports.server} {name}.node.dc1.consul."], f"{answer}"
-            assert (f"{name}.node.dc1.consul.", at.ip(name)) in [(r.name, r.data) for r in answer.additional], (
+            assert answer.data() == [f"1 1 {backend.ports.server} {name}.node.dc1.consul."], f"{answer}"
+            assert (f"{name}.node.dc1.consul.", backend.ip(name)) in [(r.name, r.data) for r in answer.additional], (
                 f"{answer}"
             )
 
@@ -75,24 +77,24 @@ class Walk(Probe):
             assert table == {name: ("alive", "server")}, f"{table}"
 
         self.soon("1 consul members", members)
-        stopped = at.stop(name, "INT")
+        stopped = backend.stop(name, "INT")
         self.report.step(f"1 Ctrl-C ends it in order ({stopped.seconds:.1f} s)", lambda: self.exited_cleanly(stopped))
-        at.remove(name)
+        backend.remove(name)
 
     def three_servers(self) -> None:
         """Check a three-server cluster (section 2)."""
-        at = self.at
-        at.start("server1", ["-server", "-bootstrap-expect", "3"])
-        first = p.banner("server1", server=True, bootstrap=False, ports=at.ports)
+        backend = self.at
+        backend.start("server1", ["-server", "-bootstrap-expect", "3"])
+        first = p.banner("server1", server=True, bootstrap=False, ports=backend.ports)
         self.console("2 banner of server1", "server1", first)
-        join = at.ip("server1")
+        join = backend.ip("server1")
         for name in SERVERS[1:]:
-            at.start(name, ["-server", "-join", join])
+            backend.start(name, ["-server", "-join", join])
         expect = r"^==> WARNING: Expect Mode enabled, expecting 3 servers$"
         self.console("2 expect warning", "server1", [expect])
-        ip = {name: re.escape(at.ip(name)) for name in SERVERS}
-        port = at.ports.server
-        listed = " ".join([rf"{p.IP}:{port}"] * 3)
+        ip = {name: re.escape(backend.ip(name)) for name in SERVERS}
+        port = backend.ports.server
+        peers_pattern = " ".join([rf"{p.IP}:{port}"] * 3)
         arrivals: list[p.Pattern] = [
             pattern
             for name in SERVERS[1:]
@@ -102,52 +104,54 @@ class Walk(Probe):
             )
         ]
         self.console("2 server1 sees server2 and server3", "server1", [tuple(map(str, arrivals))])
-        bootstrap: list[p.Pattern] = [p.info(rf"consul: Attempting bootstrap with nodes: \[{listed}\]")]
+        bootstrap: list[p.Pattern] = [p.info(rf"consul: Attempting bootstrap with nodes: \[{peers_pattern}\]")]
         self.console("2 server1 makes the cluster", "server1", bootstrap)
         for name in SERVERS[1:]:
             screen: list[p.Pattern] = [
                 r"^==> Joining cluster\.\.\.$",
                 r"^    Join completed\. Synced with 1 initial agents$",
-                *p.banner(name, server=True, bootstrap=False, ports=at.ports),
+                *p.banner(name, server=True, bootstrap=False, ports=backend.ports),
                 p.info(rf"agent: \(LAN\) joining: \[{ip['server1']}\]"),
                 p.info(r"agent: \(LAN\) joined: 1 Err: <nil>"),
                 p.info(r"consul: New leader elected: server\d"),
             ]
             self.console(f"2 console of {name}", name, screen)
-        leader = self._elected()
-        others = [name for name in SERVERS if name != leader]
-        lead = p.leading(leader, at.ip(leader), at.ports, [at.ip(name) for name in others])
+        leader = self._find_leader()
+        followers = [name for name in SERVERS if name != leader]
+        lead = p.leader_patterns(leader, backend.ip(leader), backend.ports, [backend.ip(name) for name in followers])
         self.console(f"2 {leader} is elected by two votes and replicates to both others", leader, *lead)
-        alive: list[p.Pattern] = [tuple(p.joined(name) for name in SERVERS)]
+        alive: list[p.Pattern] = [tuple(p.joined_pattern(name) for name in SERVERS)]
         self.console("2 all three are put into the catalog", leader, alive)
         for name in SERVERS:
             self.row(f"2 docker ps {name}", name, '"/bin/start -server', {"53/tcp", "53/udp", "8400/tcp", "8500/tcp"})
 
-    def _elected(self) -> str:
+    def _find_leader(self) -> str:
         """Return the server that reports itself as leader. If none does, return server1 and let the steps fail."""
         pattern = p.info(r"consul: cluster leadership acquired")
         return next((name for name in SERVERS if not p.missing(self.at.console(name), [pattern])), "server1")
 
     def client(self) -> None:
         """Add a client agent and check it (section 3)."""
-        at = self.at
-        at.start(CLIENT, ["-join", at.ip("server1")], publish=["rpc", "http", "dns"])
-        screen = p.banner(CLIENT, server=False, bootstrap=False, ports=at.ports)
+        backend = self.at
+        backend.start(CLIENT, ["-join", backend.ip("server1")], publish=["rpc", "http", "dns"])
+        screen = p.banner(CLIENT, server=False, bootstrap=False, ports=backend.ports)
         self.console("3 banner of the client", CLIENT, screen)
         names = (*SERVERS, CLIENT)
-        seen: list[p.Pattern] = [tuple(p.info(rf"serf: EventMemberJoin: {n} {re.escape(at.ip(n))}") for n in names)]
-        self.console("3 the client sees all four members", CLIENT, seen)
-        added: list[p.Pattern] = [
+        join_patterns: list[p.Pattern] = [
+            tuple(p.info(rf"serf: EventMemberJoin: {n} {re.escape(backend.ip(n))}") for n in names)
+        ]
+        self.console("3 the client sees all four members", CLIENT, join_patterns)
+        server_patterns: list[p.Pattern] = [
             tuple(
                 p.info(rf"consul: adding server {n} \(Addr: {re.escape(self.address(n))}\) \(DC: dc1\)")
                 for n in SERVERS
             )
         ]
-        self.console("3 the client finds the three servers", CLIENT, added)
-        public = at.public
-        published = {f"0.0.0.0:{public.rpc}->8400/tcp", f"0.0.0.0:{public.http}->8500/tcp",
+        self.console("3 the client finds the three servers", CLIENT, server_patterns)
+        public = backend.public
+        published_ports = {f"0.0.0.0:{public.rpc}->8400/tcp", f"0.0.0.0:{public.http}->8500/tcp",
                      f"0.0.0.0:{public.dns}->53/udp", "53/tcp"}  # fmt: skip
-        self.row("3 docker ps", CLIENT, '"/bin/start -join', published)
+        self.row("3 docker ps", CLIENT, '"/bin/start -join', published_ports)
 
         def status() -> None:
             peers = self.peers()
@@ -155,30 +159,30 @@ class Walk(Probe):
             self.leader()
 
         self.soon("3 three peers, one of them leads", status)
-        self.soon("3 catalog has the four nodes", lambda: self._same(self.nodes(), sorted(names)))
+        self.soon("3 catalog has the four nodes", lambda: self._assert_equal(self.nodes(), sorted(names)))
         table = dict.fromkeys(SERVERS, ("alive", "server")) | {CLIENT: ("alive", "client")}
-        self.soon("3 consul members", lambda: self._same(self.members(CLIENT), table))
+        self.soon("3 consul members", lambda: self._assert_equal(self.members(CLIENT), table))
         self.soon(
             "3 dig server1.node.consul",
-            lambda: self._same(self.dig(CLIENT, "server1.node.consul").data(), [at.ip("server1")]),
+            lambda: self._assert_equal(self.dig(CLIENT, "server1.node.consul").data(), [backend.ip("server1")]),
         )
         self.soon(
             "3 dig consul.service.consul gives three addresses",
-            lambda: self._same(
-                sorted(self.dig(CLIENT, "consul.service.consul").data()), sorted(at.ip(name) for name in SERVERS)
+            lambda: self._assert_equal(
+                sorted(self.dig(CLIENT, "consul.service.consul").data()), sorted(backend.ip(name) for name in SERVERS)
             ),
         )
         self.soon("3 the legacy RPC answers", self._handshake)
 
         def write() -> None:
-            host, port = at.outside(CLIENT), public.http
+            host, port = backend.outside(CLIENT), public.http
             assert http(host, port, f"/v1/kv/{KEY}", method="PUT", body=VALUE) is True, "PUT is not true"
 
         self.soon("3 a key is written through the client", write)
 
     @staticmethod
-    def _same(seen: object, wanted: object) -> None:
-        assert seen == wanted, f"it is {seen}, not {wanted}"
+    def _assert_equal(actual: object, expected: object) -> None:
+        assert actual == expected, f"it is {actual}, not {expected}"
 
     def _handshake(self) -> None:
         """Check the msgpack RPC handshake: {Command: handshake, Seq: 7} {Version: 1} -> {Seq: 7, Error: ""}."""
@@ -189,9 +193,11 @@ class Walk(Probe):
             answer = stream.recv(4096)
         assert b"Seq\x07" in answer and b"Error\xa0" in answer, f"answer is {answer!r}"
 
-    def _clean_up_dead_servers(self, wanted: bool) -> None:
-        ask = partial(http, self.at.outside(CLIENT), self.at.public.http, "/v1/operator/autopilot/configuration")
-        ask(method="PUT", body=json.dumps(ask() | {"CleanupDeadServers": wanted}).encode())
+    def _clean_up_dead_servers(self, enabled: bool) -> None:
+        call_autopilot = partial(
+            http, self.at.outside(CLIENT), self.at.public.http, "/v1/operator/autopilot/configuration"
+        )
+        call_autopilot(method="PUT", body=json.dumps(call_autopilot() | {"CleanupDeadServers": enabled}).encode())
 
     def kill_a_server(self) -> None:
         """Kill one of the three servers, and check how the cluster reacts."""
@@ -201,9 +207,9 @@ class Walk(Probe):
         self.at.kill(victim)
 
         def failed() -> None:
-            self._same(self.members(leader).get(victim), ("failed", "server"))
+            self._assert_equal(self.members(leader).get(victim), ("failed", "server"))
             checks = http(self.at.outside(CLIENT), self.at.public.http, f"/v1/health/node/{victim}")
-            self._same([check["Status"] for check in checks if check["CheckID"] == "serfHealth"], ["critical"])
+            self._assert_equal([check["Status"] for check in checks if check["CheckID"] == "serfHealth"], ["critical"])
 
         self.soon(f"4 {victim} is killed: member failed, serfHealth critical", failed)
         self._clean_up_dead_servers(True)

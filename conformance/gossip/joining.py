@@ -9,41 +9,48 @@ import re
 import time
 
 from conformance.gossip.lan import KEY, OTHER_KEY, Start
-from conformance.gossip.views import FAST, START_S, Program, all_see, statuses
+from conformance.gossip.views import FAST, START_S, Program, all_see, member_statuses
 from tests.support.agents import Agent, cluster, member_status
 from tests.support.processes import OURS
 from tests.support.waiting import wait_for
 
 SERVER = ("-server", "-bootstrap-expect=1")
-NOBODY = "nobody"
+UNREACHABLE_HOST = "nobody"
 """A placeholder for an address on which nothing is listening."""
 GIVE_UP = {
-    "retry-join with retry-max": ([f"-retry-join={NOBODY}", "-retry-interval=1s", "-retry-max=2"], "max join LAN", 3),
-    "retry-join-wan with retry-max-wan": (
-        [*SERVER, f"-retry-join-wan={NOBODY}", "-retry-interval-wan=1s", "-retry-max-wan=1"], "max join WAN", 2,
+    "retry-join with retry-max": (
+        [f"-retry-join={UNREACHABLE_HOST}", "-retry-interval=1s", "-retry-max=2"], "max join LAN", 3,
     ),
-    "join": ([f"-join={NOBODY}"], "", 0),
-    "join-wan": ([*SERVER, f"-join-wan={NOBODY}"], "", 0),
-    "join-wan of a client": ([f"-join-wan={NOBODY}"], "", 0),
+    "retry-join-wan with retry-max-wan": (
+        [*SERVER, f"-retry-join-wan={UNREACHABLE_HOST}", "-retry-interval-wan=1s", "-retry-max-wan=1"], "max join WAN",
+        2,
+    ),
+    "join": ([f"-join={UNREACHABLE_HOST}"], "", 0),
+    "join-wan": ([*SERVER, f"-join-wan={UNREACHABLE_HOST}"], "", 0),
+    "join-wan of a client": ([f"-join-wan={UNREACHABLE_HOST}"], "", 0),
 }  # fmt: skip
 """Maps each case to its options, the expected output and the number of join attempts."""
 SHORT = '-hcl=advertise_reconnect_timeout = "1s"'
 REAPED_S = 45.0
 
 
-def joining(real: Program, net: str) -> None:
+def run_join_scenarios(real: Program, net: str) -> None:
     """Run all the join scenarios."""
     with cluster() as start:
         lines = give_up_begin(start, real, net)
-        late = patient(start, real, net)
+        late_agents = patient(start, real, net)
         reaped_begin = reconnect_timeout(start, net)
         give_up_end(lines)
         wait_for(
-            lambda: sees(late[0], "late-real1"),
+            lambda: sees_alive(late_agents[0], "late-real1"),
             "ours joins by retry-join a real agent that came later",
             timeout_s=START_S,
         )
-        wait_for(lambda: sees(late[1], "late-ours1"), "a real agent joins ours that came later", timeout_s=START_S)
+        wait_for(
+            lambda: sees_alive(late_agents[1], "late-ours1"),
+            "a real agent joins ours that came later",
+            timeout_s=START_S,
+        )
         keyring_files(start, real, net)
         watcher, name = reaped_begin
         wait_for(
@@ -55,7 +62,7 @@ def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agen
     """Start pairs of agents that cannot join."""
     pairs = []
     for number, (step, (words, _, _)) in enumerate(GIVE_UP.items()):
-        options = [word.replace(NOBODY, f"{net}.254") for word in words]
+        options = [word.replace(UNREACHABLE_HOST, f"{net}.254") for word in words]
         ours = start(OURS, f"give-up-ours{number}", f"{net}.{100 + number}", *options)
         theirs = start(real, f"give-up-real{number}", f"{net}.{120 + number}", *options)
         pairs.append((step, ours, theirs))
@@ -70,11 +77,11 @@ def give_up_end(pairs: list[tuple[str, Agent, Agent]]) -> None:
         _, text, attempts = GIVE_UP[step]
         assert code == 1, f"{step}: the exit code is 1"
         for agent in (ours, theirs):
-            said = [line for line in agent.log_lines() if text and text in line]
+            matching_lines = [line for line in agent.log_lines() if text and text in line]
             if text:
-                tried = sum(") joining" in line for line in agent.log_lines())
-                assert tried == attempts, f"{step}: {agent.name} tries {attempts} times"
-                assert any(f"agent: {text} retry exhausted, exiting" in line for line in said), (
+                attempt_count = sum(") joining" in line for line in agent.log_lines())
+                assert attempt_count == attempts, f"{step}: {agent.name} tries {attempts} times"
+                assert any(f"agent: {text} retry exhausted, exiting" in line for line in matching_lines), (
                     f"{step}: {agent.name} says that its attempts are used up",
                     agent.log_lines()[-5:],
                 )
@@ -91,7 +98,7 @@ def patient(start: Start, real: Program, net: str) -> tuple[Agent, Agent]:
     return ours, theirs
 
 
-def sees(agent: Agent, name: str) -> bool:
+def sees_alive(agent: Agent, name: str) -> bool:
     """Return whether the agent sees the member as alive."""
     return member_status(agent, name) == "alive"
 
@@ -108,7 +115,7 @@ def reconnect_timeout(start: Start, net: str) -> tuple[Agent, str]:
 
 
 def _forgot(watcher: Agent, name: str) -> bool:
-    return bool(seen := statuses(watcher)) and name not in seen
+    return bool(members := member_statuses(watcher)) and name not in members
 
 
 def keyring_files(start: Start, real: Program, net: str) -> None:
@@ -130,15 +137,15 @@ def keyring_files(start: Start, real: Program, net: str) -> None:
             timeout_s=START_S,
         )
         wait_for(
-            lambda a=second: _keys(a) == {KEY},
+            lambda a=second: _installed_keys(a) == {KEY},
             f"{name} runs with the file's key",
             timeout_s=START_S,
-            detail=lambda a=second: _keys(a),
+            detail=lambda a=second: _installed_keys(a),
         )
         second.kill()
     assert texts[0] == texts[1], "keyring files of the first start are equal"
 
 
-def _keys(agent: Agent) -> set[str]:
+def _installed_keys(agent: Agent) -> set[str]:
     rows = agent.peek("/v1/operator/keyring") or ()
     return {key for row in rows for key in row["Keys"] if re.fullmatch(r"[A-Za-z0-9+/=]+", key)}

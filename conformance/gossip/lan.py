@@ -20,18 +20,18 @@ from conformance.gossip.views import (
     Program,
     Traffic,
     all_see,
+    assert_same_view,
+    count_keys,
     events_reach_all,
-    have_leader,
+    join_names,
     key_by_command,
     key_by_http,
-    keys_of,
-    names,
+    member_statuses,
     near_each_other,
     never_failed,
-    one_view,
     pool,
     rotate,
-    statuses,
+    wait_for_leader,
 )
 from tests.support.agents import Agent, cluster, member_status
 from tests.support.processes import OURS
@@ -53,34 +53,34 @@ def lan(real: Program, net: str, key: str = "") -> None:
     with cluster() as start:
         makes = {"ours": (OURS, 0), "real": (real, 10)}
 
-        def agent(name: str, *more: str) -> Agent:
+        def agent(name: str, *extra_flags: str) -> Agent:
             program, offset = makes[name[:4]]
-            return start(program, name, f"{net}.{offset + int(name[4:])}", *secret, *joins, *more)
+            return start(program, name, f"{net}.{offset + int(name[4:])}", *secret, *joins, *extra_flags)
 
         expect = ("-server", "-bootstrap-expect=2")
         ours = [agent("ours1", *expect), agent("ours2"), agent("ours3")]
         theirs = [agent("real1", *expect), agent("real2"), agent("real3")]
         everybody = [*ours, *theirs]
-        one_view(everybody, [a.name for a in everybody])
-        have_leader(everybody)
+        assert_same_view(everybody, [a.name for a in everybody])
+        wait_for_leader(everybody)
         events_reach_all(everybody)
-        strangers(start, real, net, everybody, [*secret, *joins])
+        check_name_conflict(start, real, net, everybody, [*secret, *joins])
         if key:
             change_keys(real, ours, theirs)
         never_failed(everybody, "while all were well")
-        distances(real, ours, theirs)
+        check_coordinates(real, ours, theirs)
         servers = [ours[0], theirs[0]]
         crash([*servers, ours[2], theirs[2]], [ours[1], theirs[1]])
-        again = come_back(start, real, [ours[1], theirs[1]], servers, bool(key))
-        crash([*servers, *again], [ours[2], theirs[2]])
+        restarted = come_back(start, real, [ours[1], theirs[1]], servers, bool(key))
+        crash([*servers, *restarted], [ours[2], theirs[2]])
         force_leave(real, *servers, ours[2], theirs[2])
-        leave(servers, again)
+        leave(servers, restarted)
 
 
-def strangers(start: Start, real: Program, net: str, everybody: Sequence[Agent], options: list[str]) -> None:
+def check_name_conflict(start: Start, real: Program, net: str, everybody: Sequence[Agent], options: list[str]) -> None:
     """Check that an agent of either implementation has no effect if it joins with a live member's name."""
     before = pool(everybody[0])
-    mine = start(OURS, "stranger-ours", f"{net}.21", *options, "-node=real3")
+    our_stranger = start(OURS, "stranger-ours", f"{net}.21", *options, "-node=real3")
     other = start(real, "stranger-real", f"{net}.22", *options, "-node=ours3")
 
     def told(agent: Agent, name: str) -> bool:
@@ -95,34 +95,34 @@ def strangers(start: Start, real: Program, net: str, everybody: Sequence[Agent],
     time.sleep(STRANGER_S)
     for agent in everybody:
         assert pool(agent) == before, f"a stranger with a taken name changes nothing for {agent.name}"
-    for stranger in (mine, other):
+    for stranger in (our_stranger, other):
         stranger.kill()
 
 
 def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """Rotate to a new key and back, once from each implementation, while events are being sent."""
-    everybody, us, them = [*ours, *theirs], ours[0], theirs[0]
+    everybody, us, real_agent = [*ours, *theirs], ours[0], theirs[0]
     with Traffic(everybody) as traffic:
         rotate(KEY, OTHER_KEY, {
-            "install": key_by_http(us), "use": key_by_command(them, real), "remove": key_by_command(us, OURS),
+            "install": key_by_http(us), "use": key_by_command(real_agent, real), "remove": key_by_command(us, OURS),
         })  # fmt: skip
-        for server in (us, them):
-            assert keys_of(server).get("LAN dc1") == {OTHER_KEY: 6, "members": 6}, (
+        for server in (us, real_agent):
+            assert count_keys(server).get("LAN dc1") == {OTHER_KEY: 6, "members": 6}, (
                 f"{server.name} lists the new key of all"
             )
         rotate(OTHER_KEY, KEY, {
-            "install": key_by_command(us, real), "use": key_by_http(us), "remove": key_by_http(them),
+            "install": key_by_command(us, real), "use": key_by_http(us), "remove": key_by_http(real_agent),
         })  # fmt: skip
-        for server in (us, them):
-            assert keys_of(server).get("LAN dc1") == {KEY: 6, "members": 6}, f"{server.name} lists the old key again"
+        for server in (us, real_agent):
+            assert count_keys(server).get("LAN dc1") == {KEY: 6, "members": 6}, f"{server.name} lists the old key again"
     traffic.arrived(everybody)
     never_failed(everybody, "while keys changed")
-    for server in (us, them):
-        good, detail = key_by_http(server)("remove", KEY)
-        assert not good, (f"{server.name} refuses to remove the key in use", detail)
+    for server in (us, real_agent):
+        succeeded, detail = key_by_http(server)("remove", KEY)
+        assert not succeeded, (f"{server.name} refuses to remove the key in use", detail)
 
 
-def distances(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
+def check_coordinates(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """Check that both implementations' network coordinates are comparable, using both agents and both CLIs."""
     for server in (ours[0], theirs[0]):
         near_each_other(server, real, "ours2", "real2")
@@ -133,78 +133,79 @@ def distances(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
 def leave(watchers: Sequence[Agent], leavers: Sequence[Agent]) -> None:
     """Make two agents leave simultaneously, and check that all watchers see them as left."""
     codes: dict[str, int | None] = {}
-    took: dict[str, float] = {}
+    durations: dict[str, float] = {}
 
     def one(agent: Agent) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         codes[agent.name] = agent.interrupt()
-        took[agent.name] = time.monotonic() - began
+        durations[agent.name] = time.monotonic() - started_at
 
     threads = [threading.Thread(target=one, args=(agent,)) for agent in leavers]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert set(codes.values()) == {0}, f"{names(leavers)} leave with exit code 0"
-    print("leave took " + ", ".join(f"{name} {seconds:.1f} s" for name, seconds in took.items()))
+    assert set(codes.values()) == {0}, f"{join_names(leavers)} leave with exit code 0"
+    print("leave took " + ", ".join(f"{name} {seconds:.1f} s" for name, seconds in durations.items()))
     for agent in leavers:
         all_see(watchers, agent.name, "left", EVENT_S)
 
 
 def crash(watchers: Sequence[Agent], victims: Sequence[Agent]) -> None:
     """Kill the victims with SIGKILL, and check that all watchers see them as failed."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     for agent in victims:
         agent.kill()
     for agent in victims:
         all_see(watchers, agent.name, "failed", FAILURE_S)
-    print(f"{names(victims)} were failed for {names(watchers)} after {time.monotonic() - began:.1f} s")
+    print(f"{join_names(victims)} were failed for {join_names(watchers)} after {time.monotonic() - started_at:.1f} s")
 
 
 def come_back(
     start: Start,
     real: Program,
-    gone: Sequence[Agent],
+    departed: Sequence[Agent],
     watchers: Sequence[Agent],
-    encrypted: bool,
+    is_encrypted: bool,
 ) -> list[Agent]:
     """Restart agents without a join address, and without the key, which is in their keyring files."""
-    mine, other = gone
-    again = []
+    our_agent, other = departed
+    restarted = []
     # Start Consul first. It contacts only one member, which must know that it had failed.
-    for program, old in ((real, other), (OURS, mine)):
+    for program, old in ((real, other), (OURS, our_agent)):
         agent = start(program, old.name, old.address, FAST)
-        again.append(agent)
+        restarted.append(agent)
         all_see([*watchers, agent], agent.name, "alive")
         wait_for(
             lambda a=agent: all(member_status(a, watcher.name) == "alive" for watcher in watchers),
-            f"{agent.name} found {names(watchers)} by its snapshot",
+            f"{agent.name} found {join_names(watchers)} by its snapshot",
             timeout_s=FAILURE_S,
         )
         wait_for(
-            lambda a=agent: _said(a, "Re-joined to previously known node"), f"{agent.name} re-joined by its snapshot"
+            lambda a=agent: _has_logged(a, "Re-joined to previously known node"),
+            f"{agent.name} re-joined by its snapshot",
         )
     # For this line, 1.8.7 checks only its configuration. Later versions check the pool.
-    banners = [line for line in again[1].log_lines() if " Encrypt: Gossip:" in line]
-    word = f"Gossip: {'true' if encrypted else 'false'},"
-    assert word in banners[-1], (f"the screen of {mine.name} says '{word}'", banners)
-    return again
+    banners = [line for line in restarted[1].log_lines() if " Encrypt: Gossip:" in line]
+    word = f"Gossip: {'true' if is_encrypted else 'false'},"
+    assert word in banners[-1], (f"the screen of {our_agent.name} says '{word}'", banners)
+    return restarted
 
 
-def force_leave(real: Program, us: Agent, them: Agent, mine: Agent, other: Agent) -> None:
+def force_leave(real: Program, us: Agent, real_agent: Agent, mine: Agent, other: Agent) -> None:
     """Force failed members of both implementations to leave, from both sides, with and without -prune."""
     code, output = us.command(OURS, "force-leave", other.name)
     assert code == 0, (f"our force-leave of {other.name}", output)
-    all_see([us, them], other.name, "left", EVENT_S)
-    prune(mine.name, {them: real, us: OURS})
-    prune(other.name, {us: OURS, them: real})
+    all_see([us, real_agent], other.name, "left", EVENT_S)
+    prune(mine.name, {real_agent: real, us: OURS})
+    prune(other.name, {us: OURS, real_agent: real})
 
 
 def prune(name: str, at: dict[Agent, Program]) -> None:
     """Prune a member on the first agent, then wherever it is still listed. A missed prune is never resent."""
 
     def listed() -> list[Agent]:
-        return [agent for agent in at if name in (statuses(agent) or (name,))]
+        return [agent for agent in at if name in (member_statuses(agent) or (name,))]
 
     for _ in range(KEY_ATTEMPTS):
         for agent in listed()[:1]:
@@ -215,5 +216,5 @@ def prune(name: str, at: dict[Agent, Program]) -> None:
     assert [agent.name for agent in listed()] == [], f"nobody lists {name} any more"
 
 
-def _said(agent: Agent, text: str) -> bool:
+def _has_logged(agent: Agent, text: str) -> bool:
     return any(text in line for line in agent.log_lines())

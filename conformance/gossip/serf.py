@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from conformance.gossip.views import ARRIVAL_S, EVENT_S, FAILURE_S, KEY_ATTEMPTS, START_S, few_missed
+from conformance.gossip.views import ARRIVAL_S, EVENT_S, FAILURE_S, KEY_ATTEMPTS, START_S, assert_few_missed
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool, Subscription
@@ -33,10 +33,10 @@ OTHER_KEY = bytes(range(50, 82))
 View = dict[str, tuple[str, str, tuple[tuple[str, str], ...]]]
 
 
-async def collect(subscription: Subscription, into: list[object], pool: GossipPool) -> None:
+async def collect(subscription: Subscription, events: list[object], pool: GossipPool) -> None:
     """Record events and respond to queries."""
     async for event in subscription:
-        into.append(event)
+        events.append(event)
         if isinstance(event, QueryReceived):
             pool.respond(event, b"0.42 " + event.payload)
 
@@ -61,13 +61,13 @@ class Serf:
         """The path of the agent's log file."""
         return self.folder / f"{self.name}-{self.host}.log"
 
-    async def start(self, *more: str) -> Serf:
+    async def start(self, *extra_flags: str) -> Serf:
         """Start a new process with the same snapshot."""
         with self.log.open("ab") as log:
             self.process = await asyncio.create_subprocess_exec(
                 self.binary, "agent", f"-node={self.name}", f"-bind={self.where}", f"-rpc-addr={self.host}:{RPC_PORT}",
                 "-log-level=debug", "-event-handler=query:echo=cat", f"-snapshot={self.folder / self.name}.snapshot",
-                *more, stdout=log, stderr=log, stdin=asyncio.subprocess.DEVNULL,
+                *extra_flags, stdout=log, stderr=log, stdin=asyncio.subprocess.DEVNULL,
             )  # fmt: skip
         await eventually(self._has_started, START_S)
         return self
@@ -111,7 +111,7 @@ class Serf:
 
 
 @dataclass
-class Ours:
+class OurMember:
     """An in-process pyconsul member, and the events that it has received."""
 
     env: Env
@@ -128,7 +128,7 @@ class Ours:
         """The member's gossip address."""
         return f"{self.host}:{PORT}"
 
-    async def start(self) -> Ours:
+    async def start(self) -> OurMember:
         """Start a new pool instance with the same snapshot."""
         options = GossipOptions(
             name=self.name, tags={"role": "web"}, bind_host=self.host, bind_port=PORT, swim=LAN,
@@ -162,28 +162,32 @@ class Ours:
 class Scene:
     """The six members of the scenario."""
 
-    ours: list[Ours]
+    ours: list[OurMember]
     theirs: list[Serf]
 
     @property
-    def everybody(self) -> list[Ours | Serf]:
+    def everybody(self) -> list[OurMember | Serf]:
         """All members, with the pyconsul members first."""
         return [*self.ours, *self.theirs]
 
-    async def agree(self, step: str, look: Callable[[View], bool], who: list[Ours | Serf], timeout_s: float) -> None:
+    async def agree(
+        self, step: str, look: Callable[[View], bool], members: list[OurMember | Serf], timeout_s: float
+    ) -> None:
         """Assert that a condition becomes true in every member's view."""
 
         async def holds() -> bool:
-            return all([look(await member.view()) for member in who])
+            return all([look(await member.view()) for member in members])
 
-        good = await eventually(holds, timeout_s)
-        assert good, (step, "" if good else [(m.name, await m.view()) for m in who])
+        agreed = await eventually(holds, timeout_s)
+        assert agreed, (step, "" if agreed else [(m.name, await m.view()) for m in members])
 
-    async def status(self, name: str, status: str, who: list[Ours | Serf], timeout_s: float = FAILURE_S) -> None:
-        """Assert that all members in `who` eventually report this status for a member."""
+    async def status(
+        self, name: str, status: str, members: list[OurMember | Serf], timeout_s: float = FAILURE_S
+    ) -> None:
+        """Assert that all members in `members` eventually report this status for a member."""
         await self.agree(
-            f"{name} is {status} for {', '.join(m.name for m in who)}",
-            lambda view: view.get(name, ("",))[0] == status, who, timeout_s,
+            f"{name} is {status} for {', '.join(m.name for m in members)}",
+            lambda view: view.get(name, ("",))[0] == status, members, timeout_s,
         )  # fmt: skip
 
 
@@ -193,11 +197,11 @@ async def serf(binary: str, net: str, key: bytes | None) -> None:
         async with AsyncExitStack() as stack:
             folder, env = Path(name), real_env()
             stack.push_async_callback(env.blocking.close)
-            ours = [Ours(env, f"ours{n}", f"{net}.{n}", folder, key) for n in (1, 2, 3)]
+            ours = [OurMember(env, f"ours{n}", f"{net}.{n}", folder, key) for n in (1, 2, 3)]
             theirs = [Serf(binary, f"serf{n}", f"{net}.{10 + n}", folder) for n in (1, 2, 3)]
             strangers = [Serf(binary, "ours3", f"{net}.21", folder)]
             for member in (*ours, *theirs, *strangers):
-                if isinstance(member, Ours):
+                if isinstance(member, OurMember):
                     await member.start()
                 stack.push_async_callback(member.kill)
             secret = [f"-encrypt={base64.b64encode(key).decode()}"] if key else []
@@ -219,8 +223,8 @@ async def live(scene: Scene, secret: list[str]) -> None:
     await ours[1].pool.join([theirs[1].where])
     await ours[2].pool.join([theirs[2].where])
     tags = {name: "web" if name.startswith("ours") else "db" for name in (m.name for m in scene.everybody)}
-    wanted = {m.name: ("alive", m.where, (("role", tags[m.name]),)) for m in scene.everybody}
-    await scene.agree("all agree on six members", lambda view: view == wanted, scene.everybody, FAILURE_S)
+    expected = {m.name: ("alive", m.where, (("role", tags[m.name]),)) for m in scene.everybody}
+    await scene.agree("all agree on six members", lambda view: view == expected, scene.everybody, FAILURE_S)
 
     await ours[1].pool.set_tags({"role": "web", "color": "blue"})
     await theirs[1].command("tags", "-set", "color=red")
@@ -233,16 +237,16 @@ async def live(scene: Scene, secret: list[str]) -> None:
         member.pool.user_event(f"from-{member.name}", b"v1")
     for member in theirs:
         await member.command("event", "-coalesce=false", f"from-{member.name}", "v1")
-    fired = [f"from-{member.name}" for member in scene.everybody]
+    event_names = [f"from-{member.name}" for member in scene.everybody]
     for member in scene.everybody:
-        hears: Callable[[str], bool] = member.has_heard if isinstance(member, Ours) else member.said
-        good = await eventually(lambda h=hears: all(h(name) for name in fired), EVENT_S)
-        assert good, (f"{member.name} hears the events of all", [name for name in fired if not hears(name)])
+        hears: Callable[[str], bool] = member.has_heard if isinstance(member, OurMember) else member.said
+        heard_all = await eventually(lambda h=hears: all(h(name) for name in event_names), EVENT_S)
+        assert heard_all, (f"{member.name} hears the events of all", [name for name in event_names if not hears(name)])
     await queries(scene)
-    await distances(ours[0], theirs[0])
+    await check_coordinates(ours[0], theirs[0])
 
 
-async def distances(mine: Ours, other: Serf) -> None:
+async def check_coordinates(mine: OurMember, other: Serf) -> None:
     """Check that each member learns the other's coordinate when it probes that member."""
 
     async def knows() -> bool:
@@ -250,8 +254,8 @@ async def distances(mine: Ours, other: Serf) -> None:
         return "rtt: " in rtt and " ms" in rtt
 
     assert await eventually(knows, EVENT_S), "serf knows the distance to ours"
-    near = await eventually(lambda: mine.pool.cached_coordinate(other.name) is not None, EVENT_S)
-    assert near, "we know serf's coordinate"
+    has_coordinate = await eventually(lambda: mine.pool.cached_coordinate(other.name) is not None, EVENT_S)
+    assert has_coordinate, "we know serf's coordinate"
 
 
 async def queries(scene: Scene) -> None:
@@ -262,8 +266,10 @@ async def queries(scene: Scene) -> None:
             output = await scene.theirs[0].command("query", "-timeout=2s", f"-relay-factor={relay}", "echo", "please")
             if "Total Responses: 6" in output and "Total Acks: 6" in output:
                 break
-        good = all(f"Response from '{m.name}': " in output for m in scene.everybody) and "Total Acks: 6" in output
-        assert good, (f"serf's query with {relay} relays is answered by all six", output)
+        all_answered = (
+            all(f"Response from '{m.name}': " in output for m in scene.everybody) and "Total Acks: 6" in output
+        )
+        assert all_answered, (f"serf's query with {relay} relays is answered by all six", output)
         answers: dict[str, bytes] = {}
         for _ in range(KEY_ATTEMPTS):
             answers |= {
@@ -271,63 +277,65 @@ async def queries(scene: Scene) -> None:
             }
             if len(answers) == 6:
                 break
-        wanted = {m.name: b"0.42 please" if isinstance(m, Ours) else b"please" for m in scene.everybody}
-        assert answers == wanted, f"our query with {relay} relays is answered by all six"
+        expected = {m.name: b"0.42 please" if isinstance(m, OurMember) else b"please" for m in scene.everybody}
+        assert answers == expected, f"our query with {relay} relays is answered by all six"
 
 
 async def change_keys(scene: Scene, key: bytes) -> None:
     """Rotate the key from pyconsul and back from serf, while events are being sent."""
-    us, them = scene.ours[0].pool, scene.theirs[0]
-    over, fired = asyncio.Event(), 0
+    us, serf_agent = scene.ours[0].pool, scene.theirs[0]
+    stop_event, fired_count = asyncio.Event(), 0
 
     async def traffic() -> None:
-        nonlocal fired
-        while not over.is_set():
-            us.user_event(f"traffic-{fired}", b"x")
-            fired += 1
+        nonlocal fired_count
+        while not stop_event.is_set():
+            us.user_event(f"traffic-{fired_count}", b"x")
+            fired_count += 1
             await asyncio.sleep(TRAFFIC_S)
 
     task = asyncio.create_task(traffic())
-    for operation, changed in (("install-key", OTHER_KEY), ("use-key", OTHER_KEY), ("remove-key", key)):
+    for operation, target_key in (("install-key", OTHER_KEY), ("use-key", OTHER_KEY), ("remove-key", key)):
         for _ in range(KEY_ATTEMPTS):
-            outcome = await us.key_operation(operation, changed)
+            outcome = await us.key_operation(operation, target_key)
             if not outcome.error:
                 break
         assert not outcome.error, (f"all six obey our {operation}", outcome)
     text = {k: base64.b64encode(k).decode() for k in (key, OTHER_KEY)}
     for _ in range(KEY_ATTEMPTS):
-        output = await them.command("keys", "-list")
+        output = await serf_agent.command("keys", "-list")
         if "nodes reported success" not in output:
             break
     assert f"{text[OTHER_KEY]} [6/6]" in " ".join(output.split()), ("serf lists the new key of all six", output)
-    for word, changed in (("install", key), ("use", key), ("remove", OTHER_KEY)):
+    for word, target_key in (("install", key), ("use", key), ("remove", OTHER_KEY)):
         for _ in range(KEY_ATTEMPTS):
-            output = await them.command("keys", f"-{word}={text[changed]}")
+            output = await serf_agent.command("keys", f"-{word}={text[target_key]}")
             if "uccessfully" in output:
                 break
         assert "uccessfully" in output, (f"all six obey serf's {word}", output)
-    over.set()
+    stop_event.set()
     await task
     rings = [member.pool.keyring for member in scene.ours]
     assert all(r is not None and r.keys == (key,) for r in rings), ("ours are back at the first key", rings)
-    all_fired = {f"traffic-{n}" for n in range(fired)}
+    all_fired = {f"traffic-{n}" for n in range(fired_count)}
     for member in (*scene.ours[1:], *scene.theirs):
-        hears: Callable[[str], bool] = member.has_heard if isinstance(member, Ours) else member.said
+        hears: Callable[[str], bool] = member.has_heard if isinstance(member, OurMember) else member.said
         await eventually(lambda h=hears: all(h(name) for name in all_fired), ARRIVAL_S)
-        few_missed(member.name, all_fired, {name for name in all_fired if hears(name)})
-    failed = [m.name for m in scene.theirs if m.said("EventMemberFailed")]
-    assert failed == [], "serf took nobody for failed while keys changed"
+        assert_few_missed(member.name, all_fired, {name for name in all_fired if hears(name)})
+    failure_reporters = [m.name for m in scene.theirs if m.said("EventMemberFailed")]
+    assert failure_reporters == [], "serf took nobody for failed while keys changed"
 
 
 async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
     """Check that a serf agent with a pyconsul member's name loses the name conflict query and exits."""
     await newcomer.start(*secret, f"-join={scene.theirs[0].where}")
-    gone = await eventually(lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S)
-    assert gone, "a serf with a taken name is outvoted and ends"
+    was_outvoted = await eventually(
+        lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S
+    )
+    assert was_outvoted, "a serf with a taken name is outvoted and ends"
     await newcomer.kill()
-    where = scene.ours[2].where
+    address = scene.ours[2].where
     await scene.agree(
-        "the name stays where it was", lambda view: view.get("ours3", ("", ""))[:2] == ("alive", where),
+        "the name stays where it was", lambda view: view.get("ours3", ("", ""))[:2] == ("alive", address),
         scene.everybody, FAILURE_S,
     )  # fmt: skip
 
@@ -335,9 +343,9 @@ async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
 async def part(scene: Scene, secret: list[str]) -> None:
     """Test crashes, rejoining from a snapshot, force-leave, prune and leave. Four members always remain to observe."""
     ours, theirs = scene.ours, scene.theirs
-    left: list[Ours | Serf] = [ours[0], theirs[0]]
+    left: list[OurMember | Serf] = [ours[0], theirs[0]]
     await crash(scene, [ours[1], theirs[1]], [*left, ours[2], theirs[2]])
-    back: list[Ours | Serf] = [*left, ours[1], theirs[1]]
+    back: list[OurMember | Serf] = [*left, ours[1], theirs[1]]
     await theirs[1].start(*secret)  # start serf first: it contacts only one member, which must know that it had failed
     await scene.status("serf2", "alive", [*left, theirs[1]])
     await ours[1].start()
@@ -355,7 +363,7 @@ async def part(scene: Scene, secret: list[str]) -> None:
         await scene.status(name, "left", left, EVENT_S)
 
 
-async def crash(scene: Scene, victims: list[Ours | Serf], watchers: list[Ours | Serf]) -> None:
+async def crash(scene: Scene, victims: list[OurMember | Serf], watchers: list[OurMember | Serf]) -> None:
     """Kill two members without letting them leave."""
     for member in victims:
         await member.kill()
@@ -363,20 +371,20 @@ async def crash(scene: Scene, victims: list[Ours | Serf], watchers: list[Ours | 
         await scene.status(member.name, "failed", watchers)
 
 
-async def prune(scene: Scene, name: str, watchers: list[Ours | Serf]) -> None:
+async def prune(scene: Scene, name: str, watchers: list[OurMember | Serf]) -> None:
     """Prune a member from pyconsul or serf, then wherever it is still listed. A missed prune is never resent."""
     order = watchers if name.startswith("serf") else watchers[::-1]
     for _ in range(KEY_ATTEMPTS):
-        asked = [member for member in order if name in await member.view()][:1]
-        for member in asked:
-            if isinstance(member, Ours):
+        pruners = [member for member in order if name in await member.view()][:1]
+        for member in pruners:
+            if isinstance(member, OurMember):
                 await member.pool.force_leave(name, prune=True)
             else:
                 await member.command("force-leave", "-prune", name)
-        if not asked or await eventually(lambda: _none_lists(name, watchers), PRUNED_S):
+        if not pruners or await eventually(lambda: _is_forgotten(name, watchers), PRUNED_S):
             break
     await scene.agree(f"all have forgotten {name}", lambda view: bool(view) and name not in view, watchers, FAILURE_S)
 
 
-async def _none_lists(name: str, watchers: list[Ours | Serf]) -> bool:
+async def _is_forgotten(name: str, watchers: list[OurMember | Serf]) -> bool:
     return not any([name in await member.view() for member in watchers])

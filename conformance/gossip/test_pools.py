@@ -2,7 +2,7 @@
 
 import pytest
 
-from conformance.gossip.joining import joining
+from conformance.gossip.joining import run_join_scenarios
 from conformance.gossip.lan import KEY, lan
 from conformance.gossip.serf import serf
 from conformance.gossip.upgrade import upgrade, verify_matrix
@@ -32,7 +32,7 @@ async def test_pyconsul_and_serf_share_gossip_pool(key, net):
 
 
 def test_join_behavior_matches_consul(real, net):
-    joining(real, net)
+    run_join_scenarios(real, net)
 
 
 def test_encryption_can_be_enabled_on_running_cluster(real, net):

@@ -26,7 +26,7 @@ from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.keyring import Keyring
 from tests.support.memory_net import Recorder
 from tests.support.programs import program
-from tests.support.waiting import PATIENCE_S, Calm, eventually
+from tests.support.waiting import PATIENCE_S, QuietPeriod, eventually
 
 pytestmark = pytest.mark.process
 
@@ -114,7 +114,7 @@ def new_pool(env: Env, key: bytes | None) -> GossipPool:
     return GossipPool(env, Recorder(), options)
 
 
-def status(pool: GossipPool) -> str:
+def serf_status(pool: GossipPool) -> str:
     """How we see the serf agent."""
     member = pool.member("real")
     return "unknown" if member is None else member.status.label
@@ -147,7 +147,7 @@ async def live_together(peer: Peer, pool: GossipPool, events: list[object]) -> N
     """Join, talk, hold."""
     count = await pool.join([f"{SERF_GOSSIP[0]}:{SERF_GOSSIP[1]}"])
     assert count == 1, "we join serf"
-    assert await eventually(lambda: status(pool) == "alive"), ("we see serf alive", status(pool))
+    assert await eventually(lambda: serf_status(pool) == "alive"), ("we see serf alive", serf_status(pool))
 
     async def sees_us() -> bool:
         return await peer.status_of("ours") == "alive"
@@ -183,11 +183,11 @@ async def hold(peer: Peer, pool: GossipPool, events: list[object]) -> None:
         return [line for line in peer.lines if "ours" in line and re.search("suspect|failed", line, re.IGNORECASE)]
 
     print(f"...  holding for {HOLD_S:.0f} s", flush=True)
-    calm = Calm(lambda: len(doubts()), HOLD_S)
-    assert await eventually(calm.has_lasted, PATIENCE_S), ("serf does not suspect us", doubts())
+    quiet_period = QuietPeriod(lambda: len(doubts()), HOLD_S)
+    assert await eventually(quiet_period.has_lasted, PATIENCE_S), ("serf does not suspect us", doubts())
     assert not peer.said("EventMemberFailed"), ("serf never lost us", doubts())
-    told = [e.kind.value for e in events if isinstance(e, MemberEvent) and e.member.name == "real"]
-    assert told == ["Join"], ("we never lost serf", told)
+    event_kinds = [e.kind.value for e in events if isinstance(e, MemberEvent) and e.member.name == "real"]
+    assert event_kinds == ["Join"], ("we never lost serf", event_kinds)
     assert await eventually(lambda: pool.stats()["health_score"] == "0"), ("our health score is 0", pool.stats())
     assert pool.cached_coordinate("real") is not None, "we have serf's coordinate"
 
@@ -210,22 +210,25 @@ async def rotate_keys(peer: Peer, pool: GossipPool) -> None:
 async def part(peer: Peer, pool: GossipPool, folder: str, key: bytes | None) -> None:
     """Leave, crash, come back, leave."""
     await peer.command("leave")
-    assert await eventually(lambda: status(pool) == "left"), ("serf's leave is seen as left", status(pool))
+    assert await eventually(lambda: serf_status(pool) == "left"), ("serf's leave is seen as left", serf_status(pool))
     await peer.stop()
 
-    peer.process = (again := await Peer.start(peer.binary, folder, key)).process
-    peer.lines, peer.reader = again.lines, again.reader
+    peer.process = (restarted := await Peer.start(peer.binary, folder, key)).process
+    peer.lines, peer.reader = restarted.lines, restarted.reader
     await peer.command("join", f"{OUR_HOST}:{OUR_PORT}")
-    assert await eventually(lambda: status(pool) == "alive"), ("serf comes back and joins us", status(pool))
+    assert await eventually(lambda: serf_status(pool) == "alive"), ("serf comes back and joins us", serf_status(pool))
     await peer.stop()
-    assert await eventually(lambda: status(pool) == "failed"), ("serf's crash is seen as failed", status(pool))
+    assert await eventually(lambda: serf_status(pool) == "failed"), (
+        "serf's crash is seen as failed",
+        serf_status(pool),
+    )
     await pool.force_leave("real")
-    assert await eventually(lambda: status(pool) == "left"), ("force-leave makes it left", status(pool))
+    assert await eventually(lambda: serf_status(pool) == "left"), ("force-leave makes it left", serf_status(pool))
 
-    peer.process = (again := await Peer.start(peer.binary, folder, key)).process
-    peer.lines, peer.reader = again.lines, again.reader
+    peer.process = (restarted := await Peer.start(peer.binary, folder, key)).process
+    peer.lines, peer.reader = restarted.lines, restarted.reader
     await peer.command("join", f"{OUR_HOST}:{OUR_PORT}")
-    await eventually(lambda: status(pool) == "alive")
+    await eventually(lambda: serf_status(pool) == "alive")
     await pool.leave()
 
     async def sees_left() -> bool:

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack
 from itertools import product
 
 from conformance.gossip.lan import KEY
-from conformance.gossip.views import FAST, START_S, Program, all_see, have_leader, never_failed, one_view
+from conformance.gossip.views import FAST, START_S, Program, all_see, assert_same_view, never_failed, wait_for_leader
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
@@ -32,7 +32,7 @@ QUICK_S = 3.0
 STEPS = ((False, False), (False, True), (True, True))
 
 
-def flags(incoming: bool, outgoing: bool) -> list[str]:
+def encryption_flags(incoming: bool, outgoing: bool) -> list[str]:
     """Return an agent's flags for a combination."""
     text = f"encrypt_verify_incoming = {incoming} encrypt_verify_outgoing = {outgoing}".lower()
     return [f"-encrypt={KEY}", f"-hcl={text}"]
@@ -50,17 +50,17 @@ def verify_matrix(real: Program, net: str) -> None:
     """Try all sixteen pairs of combinations, joining from each side."""
     with cluster() as start:
         agents = {
-            pair: start(real, f"real-{pair[0]:d}{pair[1]:d}", f"{net}.{30 + number}", *flags(*pair))
+            pair: start(real, f"real-{pair[0]:d}{pair[1]:d}", f"{net}.{30 + number}", *encryption_flags(*pair))
             for number, pair in enumerate(COMBINATIONS)
         }
         for pair, agent in agents.items():
             wait_for(
                 lambda a=agent: a.peek("/v1/agent/self"), f"the real agent with {word(*pair)} runs", timeout_s=START_S
             )
-        asyncio.run(_pairs(net, agents))
+        asyncio.run(_check_pairs(net, agents))
 
 
-async def _pairs(net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
+async def _check_pairs(net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
     env = real_env()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(env.blocking.close)
@@ -73,17 +73,17 @@ async def _pairs(net: str, agents: dict[tuple[bool, bool], Agent]) -> None:
             pool = GossipPool(env, Recorder(), options)
             await pool.start()
             stack.push_async_callback(pool.stop)
-            wanted = _understand(ours, theirs) and _understand(theirs, ours)
+            should_join = _understand(ours, theirs) and _understand(theirs, ours)
             agent = agents[theirs]
-            step = f"ours with {word(*ours)} and real with {word(*theirs)} {'join' if wanted else 'cannot join'}"
+            step = f"ours with {word(*ours)} and real with {word(*theirs)} {'join' if should_join else 'cannot join'}"
             try:
-                joined = await pool.join([f"{agent.address}:{LAN_PORT}"]) == 1
+                has_joined = await pool.join([f"{agent.address}:{LAN_PORT}"]) == 1
             except NetError:
-                joined = False
-            assert joined == wanted, f"{step}, asked by us"
+                has_joined = False
+            assert has_joined == should_join, f"{step}, asked by us"
             path = f"/v1/agent/join/{options.bind_host}"
             answer = await asyncio.to_thread(agent.request, "PUT", path)
-            assert (answer.status == 200) == wanted, f"{step}, asked by them"
+            assert (answer.status == 200) == should_join, f"{step}, asked by them"
 
 
 def _understand(listener: tuple[bool, bool], speaker: tuple[bool, bool]) -> bool:
@@ -103,25 +103,27 @@ def upgrade(real: Program, net: str) -> None:
     with cluster() as start:
         makes = {"ours": (OURS, 0), "real": (real, 10)}
 
-        def agent(name: str, *more: str) -> Agent:
+        def agent(name: str, *extra_flags: str) -> Agent:
             program, offset = makes[name[:4]]
             kind = ["-server", "-bootstrap-expect=1"] if name == "ours1" else [f"-retry-join={net}.1"]
             address = f"{net}.{offset + int(name[4:])}"
-            return start(program, name, address, *kind, "-retry-interval=1s", FAST, *more)
+            return start(program, name, address, *kind, "-retry-interval=1s", FAST, *extra_flags)
 
         slow: list[str] = []
         agents = {name: agent(name) for name in ("ours1", "ours2", "real1", "real2")}
-        one_view(list(agents.values()), list(agents))
+        assert_same_view(list(agents.values()), list(agents))
         for step in STEPS:
             for name in agents:
-                began = time.monotonic()
+                started_at = time.monotonic()
                 agents[name].kill()
-                agents[name] = agent(name, *flags(*step))
+                agents[name] = agent(name, *encryption_flags(*step))
                 until(lambda n=name: agents[n].peek("/v1/agent/self"), START_S)
-                if time.monotonic() - began > QUICK_S:  # after a slow restart, the others are right to see a failure
-                    print(f"the restart of {name} took {time.monotonic() - began:.1f} s")
+                if (
+                    time.monotonic() - started_at > QUICK_S
+                ):  # after a slow restart, the others are right to see a failure
+                    print(f"the restart of {name} took {time.monotonic() - started_at:.1f} s")
                     slow.append(name)
                 all_see(list(agents.values()), name, "alive")
-            one_view(list(agents.values()), list(agents))
-            have_leader(list(agents.values()))
+            assert_same_view(list(agents.values()), list(agents))
+            wait_for_leader(list(agents.values()))
             never_failed(list(agents.values()), f"on the way to {word(*step)}", slow)

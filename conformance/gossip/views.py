@@ -45,7 +45,7 @@ def pool(agent: Agent, *, wan: bool = False) -> dict[str, Member]:
     }
 
 
-def statuses(agent: Agent, *, wan: bool = False) -> dict[str, str]:
+def member_statuses(agent: Agent, *, wan: bool = False) -> dict[str, str]:
     """Map each member that the agent sees to its status."""
     return {name: member[0] for name, member in pool(agent, wan=wan).items()}
 
@@ -59,33 +59,35 @@ def all_see(agents: Sequence[Agent], name: str, status: str, timeout_s: float = 
     def seen() -> str:
         return ", ".join(f"{agent.name}: {member_status(agent, name)}" for agent in agents)
 
-    return bool(wait_for(look, f"{name} is {status} for {names(agents)}", timeout_s=timeout_s, detail=seen))
+    return bool(wait_for(look, f"{name} is {status} for {join_names(agents)}", timeout_s=timeout_s, detail=seen))
 
 
-def one_view(agents: Sequence[Agent], wanted: Sequence[str], *, wan: bool = False) -> None:
+def assert_same_view(agents: Sequence[Agent], expected_names: Sequence[str], *, wan: bool = False) -> None:
     """Assert that all agents see the same members as alive, with the same addresses and tags."""
 
     def look() -> bool:
         views = [pool(agent, wan=wan) for agent in agents]
-        return all(view == views[0] and sorted(view) == sorted(wanted) for view in views) and all(
+        return all(view == views[0] and sorted(view) == sorted(expected_names) for view in views) and all(
             member[0] == "alive" for member in views[0].values()
         )
 
-    where = "WAN" if wan else "LAN"
+    pool_name = "WAN" if wan else "LAN"
     wait_for(
         look,
-        f"{names(agents)} agree on {len(wanted)} {where} members, their addresses and tags",
+        f"{join_names(agents)} agree on {len(expected_names)} {pool_name} members, their addresses and tags",
         timeout_s=START_S,
         detail=lambda: "\n".join(f"{agent.name}: {pool(agent, wan=wan)}" for agent in agents),
     )
 
 
-def have_leader(agents: Sequence[Agent]) -> None:
+def wait_for_leader(agents: Sequence[Agent]) -> None:
     """Assert that all agents report a leader."""
-    wait_for(lambda: all(leader_known(agent) for agent in agents), f"{names(agents)} have a leader", timeout_s=START_S)
+    wait_for(
+        lambda: all(leader_known(agent) for agent in agents), f"{join_names(agents)} have a leader", timeout_s=START_S
+    )
 
 
-def names(agents: Sequence[Agent]) -> str:
+def join_names(agents: Sequence[Agent]) -> str:
     """Join the agents' names, for use in a step's title."""
     return ", ".join(agent.name for agent in agents)
 
@@ -100,17 +102,17 @@ def event_names(agent: Agent) -> set[str]:
 
 def events_reach_all(agents: Sequence[Agent]) -> None:
     """Fire an event with a payload from each agent, and assert that every agent receives all of them."""
-    fired = set()
+    fired_events = set()
     for agent in agents:
         answer = agent.request("PUT", f"/v1/event/fire/from-{agent.name}", b"payload of " + agent.name.encode())
         assert answer.status == 200, (f"{agent.name} fires an event", answer.body)
-        fired.add(f"from-{agent.name}")
+        fired_events.add(f"from-{agent.name}")
     for agent in agents:
         wait_for(
-            lambda a=agent: event_names(a) >= fired,
+            lambda a=agent: event_names(a) >= fired_events,
             f"{agent.name} hears the events of all",
             timeout_s=EVENT_S,
-            detail=lambda a=agent: fired - event_names(a),
+            detail=lambda a=agent: fired_events - event_names(a),
         )
 
 
@@ -121,14 +123,14 @@ class Traffic:
 
     def __init__(self, agents: Sequence[Agent]) -> None:
         self.agents = agents
-        self.fired: set[str] = set()
+        self.fired_events: set[str] = set()
         self.errors: list[object] = []
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._run)
 
     def _run(self) -> None:
         number = 0
-        while not self._over.wait(self.PERIOD_S):
+        while not self._stop_event.wait(self.PERIOD_S):
             name, agent = f"traffic-{number}", self.agents[number % len(self.agents)]
             number += 1
             try:
@@ -137,7 +139,7 @@ class Traffic:
                 self.errors.append(error)
                 continue
             if answer.status == 200:
-                self.fired.add(name)
+                self.fired_events.add(name)
             else:
                 self.errors.append(answer.body)
 
@@ -146,29 +148,32 @@ class Traffic:
         return self
 
     def __exit__(self, *error: object) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
 
     def arrived(self, agents: Sequence[Agent]) -> None:
         """Assert that every accepted event reached all agents. Agents keep the last 256 events."""
         assert self.errors == [], "every event was taken while keys changed"
-        recent = set(sorted(self.fired, key=lambda name: int(name.partition("-")[2]))[-200:])
+        recent = set(sorted(self.fired_events, key=lambda name: int(name.partition("-")[2]))[-200:])
         for agent in agents:
             until(lambda a=agent: event_names(a) >= recent, ARRIVAL_S)
-            few_missed(agent.name, recent, event_names(agent))
+            assert_few_missed(agent.name, recent, event_names(agent))
 
 
-def few_missed(name: str, fired: set[str], heard: set[str]) -> None:
+def assert_few_missed(name: str, fired_events: set[str], received_events: set[str]) -> None:
     """Assert that nearly all events arrived promptly. A member that lacks a key misses many in a row."""
-    missed = sorted(fired - heard)
-    assert len(missed) <= MISSED_MAX, (f"{name} has the {len(fired)} events fired meanwhile, or nearly", missed)
+    missed_events = sorted(fired_events - received_events)
+    assert len(missed_events) <= MISSED_MAX, (
+        f"{name} has the {len(fired_events)} events fired meanwhile, or nearly",
+        missed_events,
+    )
 
 
-def never_failed(agents: Sequence[Agent], when: str, besides: Sequence[str] = ()) -> None:
+def never_failed(agents: Sequence[Agent], phase: str, besides: Sequence[str] = ()) -> None:
     """Assert that no member other than `besides` has been marked as failed so far."""
     lines = [f"{a.name}: {line}" for a in agents for line in a.log_lines() if "EventMemberFailed" in line]
     lines = [line for line in lines if not any(f"EventMemberFailed: {name} " in line for name in besides)]
-    assert lines == [], f"nobody was taken for failed {when}"
+    assert lines == [], f"nobody was taken for failed {phase}"
 
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -178,7 +183,7 @@ KEY_ATTEMPTS = 3
 """Attempts per key operation. A query can miss a member (see EVENT_S), and an operator would retry on that error."""
 
 
-def keys_of(agent: Agent, local_only: bool = False) -> dict[str, dict[str, int]]:
+def count_keys(agent: Agent, local_only: bool = False) -> dict[str, dict[str, int]]:
     """Count the members that have each key, per pool ("LAN dc1", "WAN dc1"). Retry if a member was missed."""
     rows = None
     for _ in range(KEY_ATTEMPTS):
@@ -214,17 +219,17 @@ def key_by_command(agent: Agent, program: Program) -> KeyChange:
     return change
 
 
-def rotate(old: str, new: str, ways: dict[str, KeyChange]) -> None:
-    """Install the new key, use it and remove the old one, each with the corresponding function in `ways`."""
+def rotate(old: str, new: str, key_changes: dict[str, KeyChange]) -> None:
+    """Install the new key, use it and remove the old one, each with the corresponding function in `key_changes`."""
     for operation, key in (("install", new), ("use", new), ("remove", old)):
-        good, detail = False, None
+        succeeded, detail = False, None
         for _ in range(KEY_ATTEMPTS):
-            good, detail = ways[operation](operation, key)
-            if good or "nodes reported success" not in str(detail):
+            succeeded, detail = key_changes[operation](operation, key)
+            if succeeded or "nodes reported success" not in str(detail):
                 break
             print(f"{operation} is repeated: {detail}")
-        by = ways[operation].__qualname__.partition(".")[0].removeprefix("key_by_")
-        assert good, (f"{operation} of a key by {by}", detail)
+        method = key_changes[operation].__qualname__.partition(".")[0].removeprefix("key_by_")
+        assert succeeded, (f"{operation} of a key by {method}", detail)
 
 
 # --- distances --------------------------------------------------------------------------------------------------------
@@ -234,8 +239,8 @@ def near_each_other(agent: Agent, program: Program, a: str, b: str, *, wan: bool
     """Assert that `rtt` reports a small round-trip time between two nodes on this machine."""
     words = ["rtt", *(["-wan"] if wan else []), a, b]
     last = until(lambda: _RTT.search(agent.command(program, *words)[1]), START_S)
-    made = "ours" if program == OURS else "the real one's"
+    implementation = "ours" if program == OURS else "the real one's"
     assert last and 0 < float(last[1]) < 2000, (
-        f"rtt of {a} and {b} at {agent.name} by {made} command is under 2 s",
+        f"rtt of {a} and {b} at {agent.name} by {implementation} command is under 2 s",
         last or agent.command(program, *words),
     )

@@ -17,16 +17,16 @@ from conformance.gossip.views import (
     START_S,
     Program,
     Traffic,
-    have_leader,
+    assert_same_view,
+    count_keys,
+    join_names,
     key_by_command,
     key_by_http,
-    keys_of,
-    names,
+    member_statuses,
     never_failed,
-    one_view,
     pool,
     rotate,
-    statuses,
+    wait_for_leader,
 )
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
@@ -53,8 +53,10 @@ def wan(real: Program, net: str, key: str = "") -> None:
     options = [*([f"-encrypt={key}"] if key else []), "-retry-interval=1s", "-retry-interval-wan=1s", FAST, QUICK_WAN]
     with cluster() as start:
 
-        def server(program: Program, name: str, number: int, datacenter: str, *more: str) -> Agent:
-            return start(program, name, f"{net}.{number}", "-server", f"-datacenter={datacenter}", *options, *more)
+        def server(program: Program, name: str, number: int, datacenter: str, *extra_flags: str) -> Agent:
+            return start(
+                program, name, f"{net}.{number}", "-server", f"-datacenter={datacenter}", *options, *extra_flags
+            )
 
         three = ("-bootstrap-expect=3",)
         ours = [
@@ -68,13 +70,13 @@ def wan(real: Program, net: str, key: str = "") -> None:
             server(real, "real3", 13, "dc2", *three, f"-retry-join={net}.11"),
         ]
         everybody = [*ours, *theirs]
-        one_view(everybody, [wan_name(agent) for agent in everybody], wan=True)
-        have_leader(everybody)
-        tags(ours[1])
+        assert_same_view(everybody, [wan_name(agent) for agent in everybody], wan=True)
+        wait_for_leader(everybody)
+        check_wan_tags(ours[1])
         between_datacenters(real, ours, theirs)
         if key:
             change_keys(real, ours, theirs)
-        refused(start, real, net, everybody, options, key)
+        check_refused_joins(start, real, net, everybody, options, key)
         guests = [
             server(OURS, "ours4", 4, "dc3", "-bootstrap-expect=1", f"-join-wan={net}.12"),
             server(real, "real4", 14, "dc4", "-bootstrap-expect=1", f"-join-wan={net}.2"),
@@ -91,20 +93,20 @@ def wan_name(agent: Agent) -> str:
 def all_see(watchers: list[Agent], name: str, status: str, timeout_s: float = MISSED_S) -> None:
     """Assert that all watchers eventually report this status for a WAN member."""
     wait_for(
-        lambda: all(statuses(agent, wan=True).get(name) == status for agent in watchers),
-        f"{name} is {status} in the WAN of {names(watchers)}",
+        lambda: all(member_statuses(agent, wan=True).get(name) == status for agent in watchers),
+        f"{name} is {status} in the WAN of {join_names(watchers)}",
         timeout_s=timeout_s,
-        detail=lambda: [statuses(agent, wan=True) for agent in watchers],
+        detail=lambda: [member_statuses(agent, wan=True) for agent in watchers],
     )
 
 
-def tags(agent: Agent) -> None:
+def check_wan_tags(agent: Agent) -> None:
     """Check that pyconsul servers have the same tags in the WAN as in the LAN, except for the WAN port tag."""
-    _, address, found = pool(agent, wan=True)[wan_name(agent)]
+    _, address, wan_tags = pool(agent, wan=True)[wan_name(agent)]
     lan_tags = dict(pool(agent)[agent.name][2])
     assert address == f"{agent.address}:{WAN_PORT}", f"{agent.name} is in the WAN at its WAN port"
     assert lan_tags.pop("wan_join_port", "") == str(WAN_PORT), "its LAN tags name the WAN port"
-    assert dict(found) == lan_tags, "its WAN tags are the others"
+    assert dict(wan_tags) == lan_tags, "its WAN tags are the others"
 
 
 def between_datacenters(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
@@ -120,37 +122,40 @@ def between_datacenters(real: Program, ours: list[Agent], theirs: list[Agent]) -
     wait_for(lambda: ours[2].peek("/v1/kv/from/dc2"), "is read here")
     for agent, program in ((ours[0], real), (theirs[0], OURS)):
         code, output = agent.command(program, "members", "-wan")
-        found = all(wan_name(each) in output for each in (*ours, *theirs))
-        assert code == 0 and found, (f"members -wan at {agent.name} by the other make's command", output)
+        lists_all = all(wan_name(server) in output for server in (*ours, *theirs))
+        assert code == 0 and lists_all, (f"members -wan at {agent.name} by the other make's command", output)
 
 
 def change_keys(real: Program, ours: list[Agent], theirs: list[Agent]) -> None:
     """Check that a key operation in either datacenter changes the WAN pool and both LAN pools."""
-    us, them, everybody = ours[0], theirs[0], [*ours, *theirs]
+    us, real_agent, everybody = ours[0], theirs[0], [*ours, *theirs]
 
     def listed(agent: Agent, datacenter: str, key: str) -> None:
-        wanted = {
+        expected = {
             "LAN dc1": {key: 3, "members": 3}, "LAN dc2": {key: 3, "members": 3},
             f"WAN {datacenter}": {key: 6, "members": 6},
         }  # fmt: skip
-        assert keys_of(agent) == wanted, f"{agent.name} lists the key of every pool"
+        assert count_keys(agent) == expected, f"{agent.name} lists the key of every pool"
 
     with Traffic([*ours]):
         rotate(KEY, OTHER_KEY, {
-            "install": key_by_command(us, OURS), "use": key_by_command(them, real), "remove": key_by_http(us),
+            "install": key_by_command(us, OURS), "use": key_by_command(real_agent, real), "remove": key_by_http(us),
         })  # fmt: skip
         listed(us, "dc1", OTHER_KEY)
-        listed(them, "dc2", OTHER_KEY)
+        listed(real_agent, "dc2", OTHER_KEY)
         rotate(OTHER_KEY, KEY, {
-            "install": key_by_http(them), "use": key_by_command(us, real), "remove": key_by_command(them, OURS),
+            "install": key_by_http(real_agent), "use": key_by_command(us, real),
+            "remove": key_by_command(real_agent, OURS),
         })  # fmt: skip
         listed(us, "dc1", KEY)
-        listed(them, "dc2", KEY)
-    assert list(keys_of(us, local_only=True)) == ["LAN dc1"], "local-only lists one pool"
+        listed(real_agent, "dc2", KEY)
+    assert list(count_keys(us, local_only=True)) == ["LAN dc1"], "local-only lists one pool"
     never_failed(everybody, "while keys changed")
 
 
-def refused(start: Start, real: Program, net: str, everybody: list[Agent], options: list[str], key: str) -> None:
+def check_refused_joins(
+    start: Start, real: Program, net: str, everybody: list[Agent], options: list[str], key: str
+) -> None:
     """Check that both implementations keep other datacenters' servers out of the LAN, and clients out of the WAN."""
     before = [(pool(agent), pool(agent, wan=True)) for agent in everybody]
     lan_only = ("-server", "-bootstrap-expect=3", "-serf-wan-port=-1", *options, "-datacenter=dc9")
@@ -159,8 +164,8 @@ def refused(start: Start, real: Program, net: str, everybody: list[Agent], optio
         start(real, "intruder-real", f"{net}.22", *lan_only, f"-retry-join={net}.1"),
     ]
     secret = Keyring((base64.b64decode(key),)) if key else None
-    joined = asyncio.run(client_in_wan(f"{net}.23", [f"{net}.2:{WAN_PORT}", f"{net}.12:{WAN_PORT}"], secret))
-    assert joined == 2, "a client's exchange with the WAN pool looks successful, as in Consul"
+    joined_count = asyncio.run(client_in_wan(f"{net}.23", [f"{net}.2:{WAN_PORT}", f"{net}.12:{WAN_PORT}"], secret))
+    assert joined_count == 2, "a client's exchange with the WAN pool looks successful, as in Consul"
     for agent, text in (
         (everybody[0], "Member 'intruder-real' part of wrong datacenter 'dc9'"),
         (everybody[3], "Member 'intruder-ours' part of wrong datacenter 'dc9'"),
@@ -177,7 +182,7 @@ def refused(start: Start, real: Program, net: str, everybody: list[Agent], optio
         assert sorted(pool(agent)) == sorted(lan_before), f"nobody came into the LAN of {agent.name}"
         assert sorted(pool(agent, wan=True)) == sorted(wan_before), f"nobody came into the WAN of {agent.name}"
     for agent in intruders:
-        wait_for(lambda a=agent: list(statuses(a)) == [a.name], f"{agent.name} is alone", timeout_s=START_S)
+        wait_for(lambda a=agent: list(member_statuses(a)) == [a.name], f"{agent.name} is alone", timeout_s=START_S)
         agent.kill()
 
 
@@ -196,9 +201,9 @@ async def client_in_wan(host: str, addresses: list[str], keyring: Keyring | None
     stranger = GossipPool(env, quiet.logger(), options)
     await stranger.start()
     try:
-        joined = await stranger.join(addresses)
+        joined_count = await stranger.join(addresses)
         await asyncio.sleep(2)
-        return joined
+        return joined_count
     finally:
         await stranger.stop()
         await env.blocking.close()
@@ -208,11 +213,11 @@ def leave(leavers: list[Agent], watchers: list[Agent]) -> None:
     """Check that both implementations see departing servers as left in the WAN. Two of them joined with -join-wan."""
     for guest in leavers[:2]:
         all_see(watchers, wan_name(guest), "alive", START_S)
-        have_leader([guest])
+        wait_for_leader([guest])
 
     def one(agent: Agent) -> tuple[int, str, float]:
-        began = time.monotonic()
-        return *agent.command(OURS, "leave"), time.monotonic() - began
+        started_at = time.monotonic()
+        return *agent.command(OURS, "leave"), time.monotonic() - started_at
 
     with ThreadPoolExecutor(len(leavers)) as threads:
         done = {agent: threads.submit(one, agent) for agent in leavers}
@@ -229,16 +234,16 @@ def crash_and_return(
     real: Program,
     options: list[str],
     watchers: list[Agent],
-    mine: Agent,
+    our_agent: Agent,
     other: Agent,
 ) -> None:
     """Crash two WAN members. One rejoins using only its snapshots, and the other is forced to leave."""
-    for agent in (mine, other):
+    for agent in (our_agent, other):
         agent.kill()
-    for agent in (mine, other):
+    for agent in (our_agent, other):
         all_see(watchers, wan_name(agent), "failed")
-    again = start(OURS, mine.name, mine.address, "-server", "-datacenter=dc1", *options)
-    all_see([*watchers, again], wan_name(mine), "alive", START_S)
+    restarted = start(OURS, our_agent.name, our_agent.address, "-server", "-datacenter=dc1", *options)
+    all_see([*watchers, restarted], wan_name(our_agent), "alive", START_S)
     code, output = watchers[1].command(real, "force-leave", other.name)
     assert code == 0, (f"force-leave of {other.name}", output)
     all_see(watchers, wan_name(other), "left")

@@ -70,12 +70,12 @@ class Exchange:
     timeout_s: float = 35.0
 
 
-def combine(base: Mapping[str, Any], over: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge `over` into `base` recursively. A value of None removes the key."""
+def combine(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Merge `overrides` into `base` recursively. A value of None removes the key."""
     out = dict(base)
-    for key, value in over.items():
-        mine = out.get(key)
-        out[key] = combine(mine, value) if isinstance(value, dict) and isinstance(mine, dict) else value
+    for key, value in overrides.items():
+        base_value = out.get(key)
+        out[key] = combine(base_value, value) if isinstance(value, dict) and isinstance(base_value, dict) else value
     return {key: value for key, value in out.items() if value is not None}
 
 
@@ -91,41 +91,41 @@ def fill(text: str, values: Mapping[str, Any]) -> str:
     return re.sub(r"\$\{([\w.]+)([+-]\d+)?\}", one, text)
 
 
-def ports_of(place: int, port_base: int) -> dict[str, int]:
+def agent_ports(agent_index: int, port_base: int) -> dict[str, int]:
     """Return the ports of the scenario's agent with this number."""
-    return {port: port_base + place * PORTS_PER_AGENT + at for at, port in enumerate(PORTS)}
+    return {port: port_base + agent_index * PORTS_PER_AGENT + offset for offset, port in enumerate(PORTS)}
 
 
 def configuration(name: str, place: int, spec: Mapping[str, Any], directory: Path, port_base: int) -> dict[str, Any]:
     """Return an agent's configuration, with its placeholders still in place."""
-    own = {
+    agent_config = {
         "node_name": f"node-{name}",
         "node_id": f"{place + 1:08d}-1111-2222-3333-444444444444",
         "data_dir": str(directory / "data"),
-        "ports": {**ports_of(place, port_base), "grpc": -1, "https": -1},
+        "ports": {**agent_ports(place, port_base), "grpc": -1, "https": -1},
     }
-    return combine(combine(DEFAULTS, own), spec.get("config", {}))
+    return combine(combine(DEFAULTS, agent_config), spec.get("config", {}))
 
 
-def probes(spec: Mapping[str, Any], node: str) -> list[tuple[str, bytes]]:
+def readiness_probes(spec: Mapping[str, Any], node: str) -> list[tuple[str, bytes]]:
     """Return the readiness probes: paths, each with the text that its response contains once the agent is ready."""
-    wanted = spec.get(
+    probe_specs = spec.get(
         "ready", [[f"/v1/catalog/node/{node}", "consul-network-segment"], [f"/v1/health/node/{node}", "serfHealth"]]
     )
     leader = [] if spec.get("skip_leader") else [("/v1/status/leader", b":")]
-    return leader + [(path, text.encode()) for path, text in wanted]
+    return leader + [(path, text.encode()) for path, text in probe_specs]
 
 
 class ScenarioAgent(AgentProcess):
     """One agent of a scenario."""
 
-    def __init__(self, name: str, place: int, spec: Mapping[str, Any], root: Path, port_base: int) -> None:
+    def __init__(self, name: str, agent_index: int, spec: Mapping[str, Any], root: Path, port_base: int) -> None:
         self.name = name
         self.spec = spec
         self.directory = root / name
         (self.directory / "data").mkdir(parents=True)
-        self.ports = ports_of(place, port_base)
-        self._config = configuration(name, place, spec, self.directory, port_base)
+        self.ports = agent_ports(agent_index, port_base)
+        self._config = configuration(name, agent_index, spec, self.directory, port_base)
         super().__init__((), "127.0.0.1", self.directory / "log", http_port=self.ports["http"])
 
     @property
@@ -151,7 +151,7 @@ class ScenarioAgent(AgentProcess):
         """Wait until there is a leader and the agent has registered itself in the catalog. Raises NotReady."""
         headers = {"X-Consul-Token": token} if token else {}
         deadline = time.monotonic() + READY_TIMEOUT_S
-        for path, text in probes(self.spec, self._config["node_name"]):
+        for path, text in readiness_probes(self.spec, self._config["node_name"]):
             while not self._shows(path, text, headers):
                 if not self.runs:
                     raise NotReady(f"agent {self.name} ended with {self.wait()}: {self.log()[-1500:]}")
@@ -190,15 +190,15 @@ def send(address: tuple[str, int], exchange: Exchange) -> Answer:
         connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 0)
         response = connection.getresponse()
         data = _read_for(connection, response, exchange.stream_s) if exchange.stream_s else response.read()
-        return answer_of(response, data)
+        return make_answer(response, data)
 
 
-def answer_of(response: http.client.HTTPResponse, body: bytes) -> Answer:
+def make_answer(response: http.client.HTTPResponse, body: bytes) -> Answer:
     """Build an `Answer` from a response and its body, joining repeated headers."""
-    found: dict[str, str] = {}
+    headers: dict[str, str] = {}
     for name, value in response.getheaders():
-        found[name] = f"{found[name]}, {value}" if name in found else value
-    return Answer(response.status, found, body)
+        headers[name] = f"{headers[name]}, {value}" if name in headers else value
+    return Answer(response.status, headers, body)
 
 
 def _read_for(connection: http.client.HTTPConnection, response: http.client.HTTPResponse, span_s: float) -> bytes:
@@ -207,24 +207,24 @@ def _read_for(connection: http.client.HTTPConnection, response: http.client.HTTP
     if connection.sock is not None:
         connection.sock.settimeout(span_s)
     with contextlib.suppress(OSError):
-        while time.monotonic() < end and (piece := response.read1(65536)):
-            data += piece
+        while time.monotonic() < end and (chunk := response.read1(65536)):
+            data += chunk
     return data
 
 
 def _send_raw(address: tuple[str, int], data: bytes, timeout_s: float) -> Answer:
     """Send raw bytes, and read the response until the server closes the connection."""
-    received = b""
+    buffer = b""
     with socket.create_connection(address, timeout=timeout_s) as connection:
         connection.sendall(data)
         connection.shutdown(socket.SHUT_WR)
-        while piece := connection.recv(65536):
-            received += piece
-    return raw_answer(received)
+        while chunk := connection.recv(65536):
+            buffer += chunk
+    return raw_answer(buffer)
 
 
-def raw_answer(received: bytes) -> Answer:
+def raw_answer(data: bytes) -> Answer:
     """Build an `Answer` from the bytes received in a raw exchange."""
-    head, _, body = received.partition(b"\r\n\r\n")
+    head, _, body = data.partition(b"\r\n\r\n")
     first, *rest = head.decode("latin-1").split("\r\n")
     return Answer(first, dict(line.split(": ", 1) for line in rest if ": " in line), body)

@@ -92,12 +92,12 @@ class Observed:
         return value
 
 
-def observe(answer: Answer, renamed: Mapping[str, str], took: str) -> Observed:
+def observe(answer: Answer, renames: Mapping[str, str], timing: str) -> Observed:
     """Normalize a response by replacing this run's ports and directories with the recorded ones."""
 
     def canonical(text: str) -> str:
-        for mine, recorded in renamed.items():
-            text = re.sub(rf"(?<!\d){re.escape(mine)}(?!\d)", recorded, text)
+        for actual, recorded in renames.items():
+            text = re.sub(rf"(?<!\d){re.escape(actual)}(?!\d)", recorded, text)
         return text
 
     headers = {name: canonical(value) for name, value in answer.headers.items()}
@@ -105,7 +105,7 @@ def observe(answer: Answer, renamed: Mapping[str, str], took: str) -> Observed:
     if raw and headers.get("Content-Encoding") == "gzip":
         raw = gzip.decompress(raw)
     is_json = headers.get("Content-Type", "").startswith("application/json")
-    return Observed(answer.status, headers, _body(raw, is_json, canonical), raw, took)
+    return Observed(answer.status, headers, _body(raw, is_json, canonical), raw, timing)
 
 
 def _body(raw: bytes, is_json: bool, canonical: Any) -> dict[str, Any] | None:
@@ -168,39 +168,39 @@ def _go_text(text: str) -> str:
 
 
 class Comparison:
-    """Compares one scenario with its transcript. If `ordered` is true, the order of indexes is checked too."""
+    """Compares one scenario with its transcript. If `check_order` is true, the order of indexes is checked too."""
 
     def __init__(
-        self, scenario: dict[str, Any], transcript: dict[str, Any], watermark: int, *, ordered: bool = True
+        self, scenario: dict[str, Any], transcript: dict[str, Any], watermark: int, *, check_order: bool = True
     ) -> None:
-        self._ordered = ordered
+        self._check_order = check_order
         self._scenario = scenario
         self._transcript = transcript
         self._marks = transcript.get("watermark", 0), watermark
-        spelled = set(_UUID.findall(json.dumps(scenario)))
-        self._theirs = {text: text for text in spelled}
-        self._ours = {text: text for text in spelled}
+        literal_ids = set(_UUID.findall(json.dumps(scenario)))
+        self._actual_by_recorded = {text: text for text in literal_ids}
+        self._recorded_by_actual = {text: text for text in literal_ids}
         self._indexes: list[tuple[int, int, str]] = []
         self._problems: list[str] = []
-        self._where = ""
+        self._step_label = ""
         self._rules: list[tuple[re.Pattern[str], str]] = []
-        self._unordered: list[re.Pattern[str]] = []
+        self._unordered_patterns: list[re.Pattern[str]] = []
 
-    def problems(self, observed: Sequence[Observed | None]) -> list[str]:
+    def problems(self, observations: Sequence[Observed | None]) -> list[str]:
         """Describe every difference."""
-        steps = zip(self._scenario["steps"], self._transcript["steps"], observed, strict=True)
+        steps = zip(self._scenario["steps"], self._transcript["steps"], observations, strict=True)
         for number, (step, want, got) in enumerate(steps):
             if want is None or got is None:
                 continue
             request = step.get("do") or step.get("join") or step.get("raw", "")[:40]
-            self._where = f"step {number} ({request})"
+            self._step_label = f"step {number} ({request})"
             self._step(step, want, got)
-        if self._ordered:
+        if self._check_order:
             self._order()
         return self._problems
 
     def _differ(self, path: str, want: object, got: object) -> None:
-        self._problems.append(f"{self._where} {path}\n      recorded {_short(want)}\n      got      {_short(got)}")
+        self._problems.append(f"{self._step_label} {path}\n      recorded {_short(want)}\n      got      {_short(got)}")
 
     def _step(self, step: dict[str, Any], want: dict[str, Any], got: Observed) -> None:
         if want.get("failed") or got.failed:
@@ -210,7 +210,7 @@ class Comparison:
         if got.took:
             self._differ("duration", step.get("took") or step.get("until"), got.took)
         self._rules = [(_pattern(path), rule) for path, rule in step.get("match", {}).items()]
-        self._unordered = [_pattern(path) for path in step.get("unordered", ())]
+        self._unordered_patterns = [_pattern(path) for path in step.get("unordered", ())]
         if want["status"] != got.status:
             self._differ("status", want["status"], f"{got.status} {got.body}")
             return
@@ -221,7 +221,7 @@ class Comparison:
         return next((rule for pattern, rule in self._rules if pattern.match(path)), "")
 
     def _headers(self, want: dict[str, str], got: dict[str, str]) -> None:
-        want, got = ({name.title(): value for name, value in each.items()} for each in (want, got))
+        want, got = ({name.title(): value for name, value in headers.items()} for headers in (want, got))
         for name in sorted(want.keys() | got.keys()):
             rule = self._rule(f"@{name}") or HEADER_RULES.get(name, "exact")
             if name in FRAMING or rule == "ignore":
@@ -282,11 +282,11 @@ class Comparison:
         if len(want) != len(got):
             self._differ(f"{path} length", want, got)
             return
-        if any(pattern.match(path) for pattern in self._unordered):
-            want = sorted(want, key=lambda value: _sort_key(value, self._theirs))
-            got = sorted(got, key=lambda value: _sort_key(value, {ours: ours for ours in self._ours}))
-        for place, (theirs, ours) in enumerate(zip(want, got, strict=True)):
-            self._value(f"{path}.{place}" if path else str(place), theirs, ours)
+        if any(pattern.match(path) for pattern in self._unordered_patterns):
+            want = sorted(want, key=lambda value: _sort_key(value, self._actual_by_recorded))
+            got = sorted(got, key=lambda value: _sort_key(value, {ours: ours for ours in self._recorded_by_actual}))
+        for index, (theirs, ours) in enumerate(zip(want, got, strict=True)):
+            self._value(f"{path}.{index}" if path else str(index), theirs, ours)
 
     # --- rules ------------------------------------------------------------------------------------------------
 
@@ -302,7 +302,7 @@ class Comparison:
             if type(want) is not type(got) or (want in empty) != (got in empty):
                 self._differ(path, want, got)
             elif want not in empty:
-                self._same(path, want, got)
+                self._check_identity(path, want, got)
         elif not _holds(rule, want, got):
             self._differ(f"{path} ({rule})", want, got)
 
@@ -319,40 +319,42 @@ class Comparison:
             if a.isdigit() and b.isdigit():
                 self._index(path, a, b)
             elif _UUID.fullmatch(a) and _UUID.fullmatch(b):
-                self._same(path, a, b)
+                self._check_identity(path, a, b)
             elif not (_TIME.match(a) and _TIME.match(b)):
                 self._differ(path, want, got)
 
-    def _same(self, path: str, want: str, got: str) -> None:
+    def _check_identity(self, path: str, want: str, got: str) -> None:
         """Check that a recorded ID always corresponds to the same ID in this run."""
-        known = self._theirs.setdefault(want, got)
-        back = self._ours.setdefault(got, want)
-        if known != got or back != want or (str(want).startswith("00000000-0000-") and want != got):
-            self._differ(f"{path} identity", f"{want} (matched before with {known})", got)
+        matched_id = self._actual_by_recorded.setdefault(want, got)
+        back = self._recorded_by_actual.setdefault(got, want)
+        if matched_id != got or back != want or (str(want).startswith("00000000-0000-") and want != got):
+            self._differ(f"{path} identity", f"{want} (matched before with {matched_id})", got)
 
     def _index(self, path: str, want: Any, got: Any) -> None:
         if isinstance(want, str) != isinstance(got, str) or not str(got).isdigit():
             self._differ(path, f"an index such as {want}", got)
             return
-        self._indexes.append((int(want), int(got), f"{self._where} {path}"))
+        self._indexes.append((int(want), int(got), f"{self._step_label} {path}"))
 
     def _order(self) -> None:
         """Check that indexes have the same relative order as in the recording. Startup indexes form a single group."""
-        later = []
-        for want, got, where in self._indexes:
+        comparable = []
+        for want, got, location in self._indexes:
             if want <= 1 or got <= 1:
                 if want != got:
-                    self._problems.append(f"{where}\n      recorded index {want}\n      got      {got}")
+                    self._problems.append(f"{location}\n      recorded index {want}\n      got      {got}")
             elif want > self._marks[0]:
-                later.append((want, got, where))
+                comparable.append((want, got, location))
             elif self._marks[1] and got > self._marks[1]:
-                self._problems.append(f"{where}\n      recorded an index of the start-up phase\n      got      {got}")
-        later.sort()
-        for (want, got, where), (next_want, next_got, next_where) in pairwise(later):
+                self._problems.append(
+                    f"{location}\n      recorded an index of the start-up phase\n      got      {got}"
+                )
+        comparable.sort()
+        for (want, got, location), (next_want, next_got, next_where) in pairwise(comparable):
             if (want == next_want) != (got == next_got) or got > next_got:
                 self._problems.append(
                     f"order of indexes: recorded {want} and {next_want}, got {got} and {next_got}\n"
-                    f"      {where}\n      {next_where}"
+                    f"      {location}\n      {next_where}"
                 )
                 return
 

@@ -37,10 +37,13 @@ class Run:
         self._command = command
         self._port_base = port_base
         self._token = scenario.get("token", "")
-        alone = {key: scenario[key] for key in ("config", "flags", "files", "ready", "skip_leader") if key in scenario}
-        specs = scenario.get("agents") or {"a": alone}
+        single_spec = {
+            key: scenario[key] for key in ("config", "flags", "files", "ready", "skip_leader") if key in scenario
+        }
+        specs = scenario.get("agents") or {"a": single_spec}
         self._agents = {
-            name: self._stage.agent(name, place, spec, port_base) for place, (name, spec) in enumerate(specs.items())
+            name: self._stage.agent(name, agent_index, spec, port_base)
+            for agent_index, (name, spec) in enumerate(specs.items())
         }
         self._first = next(iter(self._agents))
         self._values: dict[str, Any] = {f"dir.{name}": str(agent.directory) for name, agent in self._agents.items()}
@@ -83,13 +86,13 @@ class Run:
         """Run the steps in order."""
         for step in self._scenario["steps"]:
             try:
-                observed = self._step(step)
+                observation = self._step(step)
             except (OSError, http.client.HTTPException, NotReady) as error:
-                observed = Observed(failed=f"{type(error).__name__}: {error}")
+                observation = Observed(failed=f"{type(error).__name__}: {error}")
             for name, path in step.get("capture", {}).items():
-                value = None if observed is None else observed.pick(path)
+                value = None if observation is None else observation.pick(path)
                 self._values[name] = f"UNCAPTURED-{name}" if value is None else value
-            yield observed
+            yield observation
 
     def _step(self, step: dict[str, Any]) -> Observed | None:
         if "sleep" in step:
@@ -113,30 +116,30 @@ class Run:
 
     def _request(self, step: dict[str, Any]) -> Observed:
         """Send a step's request, and repeat it until the step's `until` condition is met, if it has one."""
-        began = self._stage.now()
+        started_at = self._stage.now()
         limit_s = step.get("timeout", UNTIL_TIMEOUT_S)
         address, exchange = self._address(step), self._exchange(step)
         while True:
             answer = self._stage.send(address, exchange)
-            took_s = self._stage.now() - began
+            took_s = self._stage.now() - started_at
             if "keep_body" in step:
                 self._bodies[step["keep_body"]] = answer.body
             if satisfied(step.get("until"), answer):
                 return self._judged(step, answer, took_s)
             if took_s > limit_s:
-                return self._seen(answer, took=f"{limit_s} s without {step['until']}")
+                return self._seen(answer, timing=f"{limit_s} s without {step['until']}")
             self._stage.sleep(0.1)
 
     def _judged(self, step: dict[str, Any], answer: Answer, took_s: float) -> Observed:
         allowed = step.get("took", {})
-        late = not allowed.get("min", 0) <= took_s <= allowed.get("max", 1e9)
-        return self._seen(answer, took=f"{took_s:.2f} s" if late else "")
+        is_mistimed = not allowed.get("min", 0) <= took_s <= allowed.get("max", 1e9)
+        return self._seen(answer, timing=f"{took_s:.2f} s" if is_mistimed else "")
 
-    def _seen(self, answer: Answer, *, took: str) -> Observed:
-        renamed = {str(self._stage.root): "/GOLDEN"}
+    def _seen(self, answer: Answer, *, timing: str) -> Observed:
+        renames = {str(self._stage.root): "/GOLDEN"}
         for agent in self._agents.values():
-            renamed.update({str(n): str(n - self._port_base + RECORDED_PORTS) for n in agent.ports.values()})
-        return observe(answer, renamed, took)
+            renames.update({str(n): str(n - self._port_base + RECORDED_PORTS) for n in agent.ports.values()})
+        return observe(answer, renames, timing)
 
     def _address(self, step: dict[str, Any]) -> tuple[str, int]:
         return self._agents[step.get("agent", self._first)].endpoint
@@ -236,9 +239,9 @@ def differences(version: str, name: str, stage: Processes | Simulation) -> list[
     scenario = json.loads((FOLDERS[version] / "scenarios" / f"{name}.json").read_text())
     transcript = parse_json((FOLDERS[version] / "transcripts" / f"{name}.json").read_text())
     with Run(scenario, shlex.join(processes.OURS), PORT_BASE, stage) as run:
-        observed = list(run.steps())
-    problems = Comparison(scenario, transcript, run.watermark).problems(observed)
-    excused = OURS.get(name, ())
+        observations = list(run.steps())
+    problems = Comparison(scenario, transcript, run.watermark).problems(observations)
+    excused_texts = OURS.get(name, ())
     if version == LATER_VERSION:
-        excused = (" key order", " body formatting", *OURS_LATER.get(name, ()))
-    return [problem for problem in problems if not any(words in problem.partition("\n")[0] for words in excused)]
+        excused_texts = (" key order", " body formatting", *OURS_LATER.get(name, ()))
+    return [problem for problem in problems if not any(words in problem.partition("\n")[0] for words in excused_texts)]

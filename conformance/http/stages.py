@@ -23,12 +23,12 @@ from conformance.http.agent import (
     Exchange,
     NotReady,
     ScenarioAgent,
-    answer_of,
+    agent_ports,
     configuration,
     fill,
-    ports_of,
-    probes,
+    make_answer,
     raw_answer,
+    readiness_probes,
     send,
 )
 from pyconsul_agent.config.sources import Sources
@@ -127,11 +127,11 @@ class SimulatedRequest:
     def __init__(self, stage: Simulation, address: Address, exchange: Exchange) -> None:
         self._stage = stage
         self._exchange = exchange
-        self._received = b""
+        self._buffer = b""
         self._began = stage.now()
-        self._task = stage.world.loop.create_task(stage.user.call(lambda: self._ask(address)))
+        self._task = stage.world.loop.create_task(stage.user.call(lambda: self._send_request(address)))
 
-    async def _ask(self, address: Address) -> float:
+    async def _send_request(self, address: Address) -> float:
         try:
             reader, writer = await open_stream(self._stage.user.env.net, *address, timeout_s=self._exchange.timeout_s)
         except NetError as error:
@@ -141,27 +141,27 @@ class SimulatedRequest:
             if self._exchange.raw is not None:
                 writer.write_eof()
             async with asyncio.timeout(self._exchange.stream_s or self._exchange.timeout_s):
-                while piece := await reader.read(1 << 20):
-                    self._received += piece
+                while chunk := await reader.read(1 << 20):
+                    self._buffer += chunk
         return self._stage.now() - self._began
 
     def result(self, timeout_s: float) -> tuple[Answer, float]:
         """Return the response and its duration. Raises OSError or HTTPException."""
         took_s = self._stage.world.run(asyncio.wait_for(self._task, timeout_s))
         if self._exchange.raw is not None:
-            return raw_answer(self._received), took_s
+            return raw_answer(self._buffer), took_s
         response = http.client.HTTPResponse(self, method=self._exchange.method)  # type: ignore[arg-type]
         response.begin()
         try:
-            return answer_of(response, response.read()), took_s
+            return make_answer(response, response.read()), took_s
         except http.client.IncompleteRead as cut:
             if not self._exchange.stream_s:
                 raise
-            return answer_of(response, cut.partial), took_s
+            return make_answer(response, cut.partial), took_s
 
     def makefile(self, mode: str) -> io.BytesIO:
         """Return the received data as a file, so that `http.client` can use this object as a socket."""
-        return io.BytesIO(self._received)
+        return io.BytesIO(self._buffer)
 
 
 def _encoded(address: Address, exchange: Exchange) -> bytes:
@@ -193,13 +193,13 @@ class _Node(Node):
 class SimulatedAgent:
     """One agent of a scenario in the simulation."""
 
-    def __init__(self, stage: Simulation, name: str, place: int, spec: Mapping[str, Any], port_base: int) -> None:
+    def __init__(self, stage: Simulation, name: str, agent_index: int, spec: Mapping[str, Any], port_base: int) -> None:
         self.spec = spec
         self.directory = stage.root / name
-        self.ports = ports_of(place, port_base)
+        self.ports = agent_ports(agent_index, port_base)
         self.endpoint = "127.0.0.1", self.ports["http"]
         self._stage = stage
-        self._config = configuration(name, place, spec, self.directory, port_base)
+        self._config = configuration(name, agent_index, spec, self.directory, port_base)
         self._node = _Node(stage.cluster, name, "127.0.0.1", {"present_version": stage.version}, stage.host)
         self._node.environ |= stage.environ
         self._node.config_file = str(self.directory / "config.json")
@@ -219,9 +219,9 @@ class SimulatedAgent:
     def wait_ready(self, token: str) -> None:
         """Wait until the agent is ready. Raises NotReady."""
         deadline = self._stage.now() + READY_TIMEOUT_S
-        for path, text in probes(self.spec, self._config["node_name"]):
-            asked = Exchange(path=path, headers={"X-Consul-Token": token} if token else {})
-            while not (self._node.running and text in self._stage.send(self.endpoint, asked).body):
+        for path, text in readiness_probes(self.spec, self._config["node_name"]):
+            request = Exchange(path=path, headers={"X-Consul-Token": token} if token else {})
+            while not (self._node.running and text in self._stage.send(self.endpoint, request).body):
                 if self._stage.now() > deadline:
                     raise NotReady(f"agent {self._node.name}: {path} never showed {text.decode()!r}")
                 self._stage.sleep(POLL_S)

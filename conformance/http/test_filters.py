@@ -18,7 +18,7 @@ from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.support.agents import Agent
 from tests.support.processes import ROOT
-from tests.support.tiers import fresh
+from tests.support.tiers import fresh_seeds
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -87,7 +87,7 @@ OPERATORS = (
 )  # fmt: skip
 
 
-class Drawn:
+class ExpressionGenerator:
     """Expressions of a seed."""
 
     def __init__(self, seed: int) -> None:
@@ -97,14 +97,14 @@ class Drawn:
         """One more: mostly as drawn, else with a byte or two changed."""
         out = bytearray(self._expression(3).encode())
         for _ in range(self._draw.choice((0, 0, 0, 0, 0, 1, 1, 2))):
-            at, other = self._draw.randrange(len(out) + 1), self._draw.randrange(len(out) + 1)
+            position, other = self._draw.randrange(len(out) + 1), self._draw.randrange(len(out) + 1)
             change = self._draw.randrange(3)
             if change == 0:
-                del out[at : at + 1]
+                del out[position : position + 1]
             elif change == 1:
-                out.insert(at, self._draw.choice(b' ()"`.[]=!nota10x\n\t\\\xff\xc3'))
+                out.insert(position, self._draw.choice(b' ()"`.[]=!nota10x\n\t\\\xff\xc3'))
             else:
-                out[at:at] = out[min(at, other) : max(at, other)][:12]
+                out[position:position] = out[min(position, other) : max(position, other)][:12]
         return bytes(out)
 
     def _expression(self, depth: int) -> str:
@@ -131,7 +131,7 @@ class Drawn:
         return pick(SELECTORS)
 
 
-def ours(rows: list[ServiceNode], text: str) -> list[str] | str:
+def filter_locally(rows: list[ServiceNode], text: str) -> list[str] | str:
     """The IDs that pass our own parser, or its error."""
     try:
         return [row.service_id for row in compile_filter(text, ServiceNode).select(rows)]
@@ -139,7 +139,7 @@ def ours(rows: list[ServiceNode], text: str) -> list[str] | str:
         return str(error)
 
 
-def theirs(agent: Agent, text: bytes) -> list[str] | str:
+def filter_with_consul(agent: Agent, text: bytes) -> list[str] | str:
     """The IDs that pass, or the error."""
     status, body = agent.ask("GET", f"{SERVICE}?filter={quote(text)}")
     if status == 200:
@@ -147,15 +147,20 @@ def theirs(agent: Agent, text: bytes) -> list[str] | str:
     return body.decode("utf-8", "surrogateescape").removeprefix(PREFIX)
 
 
-@pytest.mark.parametrize("seed", fresh(1))
+@pytest.mark.parametrize("seed", fresh_seeds(1))
 def test_filter_results_and_errors_match_consul(seed, start, real, net):
     agent = start(real, "real", f"{net}.1", "-server", "-bootstrap")
-    wait_for(lambda: all(agent.send("/v1/catalog/register", each) is True for each in REGISTRATIONS), "a leader")
-    shown, drawn = agent.get(SERVICE), Drawn(seed)
-    texts = [raw for _ in range(COUNT) if (raw := drawn.text())]
-    said = {raw.decode("utf-8", "surrogateescape"): theirs(agent, raw) for raw in texts}
-    lines = ",\n".join(json.dumps({"filter": text, "is": answer}) for text, answer in said.items())
+    wait_for(
+        lambda: all(agent.send("/v1/catalog/register", registration) is True for registration in REGISTRATIONS),
+        "a leader",
+    )
+    service_rows, generator = agent.get(SERVICE), ExpressionGenerator(seed)
+    texts = [raw for _ in range(COUNT) if (raw := generator.text())]
+    consul_results = {raw.decode("utf-8", "surrogateescape"): filter_with_consul(agent, raw) for raw in texts}
+    lines = ",\n".join(json.dumps({"filter": text, "is": answer}) for text, answer in consul_results.items())
     (ROOT / "build").mkdir(exist_ok=True)
-    (ROOT / "build" / "filter-cases.json").write_text(f'{{"rows": {json.dumps(shown)},\n"cases": [\n{lines}\n]}}\n')
-    rows = [decode(ServiceNode, row) for row in shown]
-    assert {text: ours(rows, text) for text in said} == said
+    (ROOT / "build" / "filter-cases.json").write_text(
+        f'{{"rows": {json.dumps(service_rows)},\n"cases": [\n{lines}\n]}}\n'
+    )
+    rows = [decode(ServiceNode, row) for row in service_rows]
+    assert {text: filter_locally(rows, text) for text in consul_results} == consul_results

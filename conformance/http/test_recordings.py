@@ -9,7 +9,7 @@ from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 
 RECORDINGS = [(version, name) for version in FOLDERS for name in names(version)]
 RUN_PROGRAMS = ("agent/script-checks",)
-TIMED = (
+TIMED_SCENARIOS = (
     "acl/client-agent", "acl/down-policy", "acl/replication", "acl/token-expiry", "acl/legacy",
     "agent/service-blocking", "connect/leaf-blocking", "kv/blocking-key", "kv/blocking-prefix", "kv/locks",
     "session/ttl",
@@ -20,7 +20,7 @@ BOTH_PATHS = pytest.mark.parametrize("switch", ["1", "0"], ids=["shortcuts", "ge
 
 def with_processes(version, name, switch):
     """CI has each scenario of the default version that a busy machine cannot spoil, and all that need a machine."""
-    is_in_ci = name in RUN_PROGRAMS or (version == CONSUL_VERSION and switch == "1" and name not in TIMED)
+    is_in_ci = name in RUN_PROGRAMS or (version == CONSUL_VERSION and switch == "1" and name not in TIMED_SCENARIOS)
     path = "shortcuts" if switch == "1" else "general"
     mark = pytest.mark.process if is_in_ci else pytest.mark.long
     return pytest.param(version, name, switch, marks=mark, id=f"{version}-{name}-{path}")

@@ -15,6 +15,6 @@ def lab(start, net, tmp_path):
     """Provide addresses, agents and Envoys, and show the Envoys' logs after a failure."""
     envoy = os.environ.get("ENVOY") or str(Path(python_client("envoy")).with_name("envoy"))
     with ExitStack() as stack:
-        made = Lab(envoy, net, tmp_path, start, stack)
-        yield made
-        made.print_logs()
+        mesh_lab = Lab(envoy, net, tmp_path, start, stack)
+        yield mesh_lab
+        mesh_lab.print_logs()

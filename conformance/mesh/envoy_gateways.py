@@ -26,13 +26,13 @@ class Gateways:
 
     def gives(self, step: str, wanted: str, port: int, host: str = "any", path: str = "/", **headers: str) -> None:
         """Wait until the ingress gateway's response contains the wanted text."""
-        seen = [""]
+        last_response = [""]
 
         def look() -> bool:
-            seen[0] = self.mesh.ask("edge", port, path, Host=host, **headers)
-            return wanted in seen[0]
+            last_response[0] = self.mesh.ask("edge", port, path, Host=host, **headers)
+            return wanted in last_response[0]
 
-        wait_for(look, step, detail=lambda: seen[0])
+        wait_for(look, step, detail=lambda: last_response[0])
 
     def intend(self, name: str, **source: Any) -> None:
         """Replace a service's intentions with a single intention from `edge`."""
@@ -76,10 +76,13 @@ class Gateways:
             {"Port": SECURE, "Protocol": "http", "TLS": {"Enabled": True}, "Services": [{"Name": "shop"}]},
         ]
         mesh.entry("ingress-gateway", "edge", Listeners=listeners)
-        for name, kind, others in (("egress", "terminating", ["shop", "vault", "absent"]), ("edge", "ingress", [])):
-            place = f"{mesh.next_host()}:{PROXY_PORT}"
-            flags = (f"-gateway={kind}", "-register", f"-service={name}", f"-address={place}")
-            mesh.run_envoy(mesh.client, name, [name, *others], *flags)
+        for name, kind, linked_services in (
+            ("egress", "terminating", ["shop", "vault", "absent"]),
+            ("edge", "ingress", []),
+        ):
+            gateway_address = f"{mesh.next_host()}:{PROXY_PORT}"
+            flags = (f"-gateway={kind}", "-register", f"-service={name}", f"-address={gateway_address}")
+            mesh.run_envoy(mesh.client, name, [name, *linked_services], *flags)
 
     def ingress(self) -> None:
         """Check the ingress gateway's handling of hosts, wildcards and headers."""
@@ -89,10 +92,10 @@ class Gateways:
         self.gives("and no other host", "404", HTTP, "api.example")
         self.gives("a host may be a wildcard, and headers are set", "yes", HTTP + 100, "a.example", "/header/x-edge")
         self.gives("or removed", "None", HTTP + 100, "a.example", "/header/x-secret", **{"x-secret": "1"})
-        forged = {"x-forwarded-client-cert": "URI=forged"}
+        forged_headers = {"x-forwarded-client-cert": "URI=forged"}
         path = "/header/x-forwarded-client-cert"
-        self.gives("the application learns who calls", "/svc/edge", HTTP + 100, "a.example", path, **forged)
-        assert "forged" not in self.mesh.ask("edge", HTTP + 100, path, Host="a.example", **forged), "and no lie"
+        self.gives("the application learns who calls", "/svc/edge", HTTP + 100, "a.example", path, **forged_headers)
+        assert "forged" not in self.mesh.ask("edge", HTTP + 100, path, Host="a.example", **forged_headers), "and no lie"
         wait_for(lambda: "logged 200" in self.mesh.envoys["edge"].log(), "requests are logged")
 
     def terminating(self) -> None:
@@ -112,10 +115,10 @@ class Gateways:
         )
 
     def _over_tls(self) -> str:
-        roots = "\n".join(each["RootCert"] for each in self.mesh.api("GET /v1/connect/ca/roots")["Roots"])
+        roots = "\n".join(root["RootCert"] for root in self.mesh.api("GET /v1/connect/ca/roots")["Roots"])
         connection = http.client.HTTPConnection("shop.ingress.consul", SECURE)
-        plain = socket.create_connection((self.mesh.envoys["edge"].address, SECURE), PATIENCE_S)
-        with ssl.create_default_context(cadata=roots).wrap_socket(plain, server_hostname=connection.host) as secure:
+        sock = socket.create_connection((self.mesh.envoys["edge"].address, SECURE), PATIENCE_S)
+        with ssl.create_default_context(cadata=roots).wrap_socket(sock, server_hostname=connection.host) as secure:
             connection.sock = secure
             connection.request("GET", "/cart")
             return connection.getresponse().read().decode()

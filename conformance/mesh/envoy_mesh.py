@@ -45,11 +45,11 @@ class Mesh:
             "tls": {"grpc": {"ca_file": f"{certs}/ca.pem", "verify_incoming": True, **pair}},
         }
         (folder / "agent.json").write_text(json.dumps(config))
-        shared = f"-config-file={folder}/agent.json"
-        self.server = start(OURS, "server", f"{net}.1", shared, "-server", "-bootstrap", "-grpc-port=8502")
+        config_flag = f"-config-file={folder}/agent.json"
+        self.server = start(OURS, "server", f"{net}.1", config_flag, "-server", "-bootstrap", "-grpc-port=8502")
         wait_for(lambda: self.api("GET /v1/acl/token/self"), timeout_s=PATIENCE_S)
         joining = (f"-retry-join={net}.1", "-retry-interval=200ms")
-        self.client = start(OURS, "client", f"{net}.2", shared, *joining, "-grpc-tls-port=8503")
+        self.client = start(OURS, "client", f"{net}.2", config_flag, *joining, "-grpc-tls-port=8503")
         wait_for(lambda: self.api("GET /v1/connect/ca/roots", at=self.client)["Roots"], timeout_s=PATIENCE_S)
         self.api("PUT /v1/acl/policy", {"Name": "self", "Rules": 'agent_prefix "" { policy = "read" }'})
 
@@ -71,7 +71,7 @@ class Mesh:
         self.serve(host, APP_PORT, identity)
         proxy = {
             "LocalServiceAddress": host,
-            "Upstreams": [{**each, "LocalBindAddress": host} for each in upstreams],
+            "Upstreams": [{**upstream, "LocalBindAddress": host} for upstream in upstreams],
             "Config": {"envoy_prometheus_bind_addr": f"{host}:9102"},
         }
         sidecar = {"Port": PROXY_PORT, "Proxy": proxy, "Check": {"CheckID": identity, "TTL": "1h", "Status": "passing"}}

@@ -12,7 +12,7 @@ from pyconsul_agent import Consul, Limits
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
-from tests.support.mesh import ROTATION, echoes, eventually, log_into, serving
+from tests.support.mesh import ROTATION, can_echo, eventually, log_into, serve_application
 from tests.support.waiting import SLOWNESS
 
 CALLERS = 4
@@ -31,7 +31,12 @@ async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[
     Return the connection counts by outcome: `refused`, or the pair of leaf certificates that was used.
     """
     client = Consul(url, limits=Limits(watches=WATCHES * count))
-    async with timeout(LIMIT_S), client as consul, serving(host) as local, contextlib.AsyncExitStack() as stack:
+    async with (
+        timeout(LIMIT_S),
+        client as consul,
+        serve_application(host) as local,
+        contextlib.AsyncExitStack() as stack,
+    ):
         caller, proxies = Caller(consul), []
         for number in range(count):
             await caller.put("/v1/agent/service/register", _definition(number, count, local))
@@ -51,7 +56,7 @@ async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[
 
         async def call(number: int) -> None:
             met = f"{age(number)} to {age((number + 1) % count)}"
-            outcomes[met if await echoes((host, UPSTREAM_PORTS + number)) else "refused"] += 1
+            outcomes[met if await can_echo((host, UPSTREAM_PORTS + number)) else "refused"] += 1
 
         async def traffic() -> None:
             while "old" in map(age, range(count)):
@@ -74,5 +79,5 @@ def _definition(number: int, count: int, local: tuple[str, int]) -> dict[str, ob
         "Upstreams": [{"DestinationName": f"service-{(number + 1) % count}", **bind}],
         "Config": {"local_connect_timeout_ms": 10_000},  # the application shares its event loop with all proxies
     }  # fmt: skip
-    where = {"Address": host, "Port": PUBLIC_PORTS + number}
-    return {"Kind": "connect-proxy", "Name": f"proxy-{number}", "Proxy": proxy, **where}
+    address_fields = {"Address": host, "Port": PUBLIC_PORTS + number}
+    return {"Kind": "connect-proxy", "Name": f"proxy-{number}", "Proxy": proxy, **address_fields}

@@ -116,20 +116,20 @@ class Site:
         """Replace the exports."""
         consumers = [{"Peer": peer} for peer in peers]
         self.entry(
-            "exported-services", "default", Services=[{"Name": each, "Consumers": consumers} for each in services]
+            "exported-services", "default", Services=[{"Name": service, "Consumers": consumers} for service in services]
         )
 
     def peer_with(self, dialer: Site) -> None:
         """Create a peering in which each site is known by its name."""
         token = wait_for(lambda: self.api("POST /v1/peering/token", {"PeerName": dialer.name}), "a token")
-        asked = {"PeerName": self.name, "PeeringToken": token["PeeringToken"]}
+        body = {"PeerName": self.name, "PeeringToken": token["PeeringToken"]}
         # A gateway may not have its route yet, and a new Consul server may not have its certificate.
-        wait_for(lambda: dialer.api("POST /v1/peering/establish", asked) is not None, "a peering", timeout_s=PATIENCE_S)
+        wait_for(lambda: dialer.api("POST /v1/peering/establish", body) is not None, "a peering", timeout_s=PATIENCE_S)
 
     def add_gateway(self) -> None:
         """Run a mesh gateway that listens at one port for this site, and at another for the others."""
         host = self.hosts["gateway"] = self.lab.host()
-        tagged = {"lan": {"Address": host, "Port": LAN_PORT}, "wan": {"Address": host, "Port": WAN_PORT}}
+        tagged_addresses = {"lan": {"Address": host, "Port": LAN_PORT}, "wan": {"Address": host, "Port": WAN_PORT}}
         service = {
             "Kind": "mesh-gateway",
             "Name": "gateway",
@@ -138,7 +138,7 @@ class Site:
             "Check": {"CheckID": "gateway", **PASSING},
         }
         proxy = {"Config": {"envoy_gateway_bind_tagged_addresses": True, "envoy_gateway_no_default_bind": True}}
-        self.api("PUT /v1/agent/service/register", {**service, "TaggedAddresses": tagged, "Proxy": proxy})
+        self.api("PUT /v1/agent/service/register", {**service, "TaggedAddresses": tagged_addresses, "Proxy": proxy})
         self.api("PUT /v1/acl/policy", {"Name": f"gateway-{self.name}", "Rules": GATEWAY_RULES})
         self._run_envoy("gateway", {"Policies": [{"Name": f"gateway-{self.name}"}]}, "-gateway=mesh")
 
@@ -147,7 +147,10 @@ class Site:
         identity = identity or name
         host = self.hosts[identity] = self.lab.host()
         self._serve(host, f"{identity}@{self.name}")
-        bound = [{**each, "LocalBindAddress": host, "LocalBindPort": port} for port, each in (upstreams or {}).items()]
+        bound = [
+            {**upstream, "LocalBindAddress": host, "LocalBindPort": port}
+            for port, upstream in (upstreams or {}).items()
+        ]
         proxy = {"LocalServiceAddress": host, "Upstreams": bound}
         sidecar = {"Port": PROXY_PORT, "Proxy": proxy, "Check": {"CheckID": identity, **PASSING}}
         service = {"Name": name, "ID": identity, "Address": host, "Port": APP_PORT, "Meta": {"id": identity}}
@@ -162,7 +165,7 @@ class Site:
         gateway = {"Kind": "terminating-gateway", "Name": "egress", "Address": host, "Port": LAN_PORT}
         self.api("PUT /v1/agent/service/register", {**gateway, "Check": {"CheckID": "egress", **PASSING}})
         self.entry("terminating-gateway", "egress", Services=[{"Name": name}])
-        rights = {"ServiceIdentities": [{"ServiceName": each} for each in (name, "egress")]}
+        rights = {"ServiceIdentities": [{"ServiceName": service_name} for service_name in (name, "egress")]}
         self._run_envoy("egress", rights, "-gateway=terminating")
 
     def _run_envoy(self, identity: str, rights: dict[str, Any], *role: str) -> None:
@@ -243,8 +246,8 @@ def fetch(
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             context.load_cert_chain(tls[0])
-            with socket.create_connection((host, port), 10) as plain:
-                connection.sock = context.wrap_socket(plain, server_hostname=tls[1])
+            with socket.create_connection((host, port), 10) as sock:
+                connection.sock = context.wrap_socket(sock, server_hostname=tls[1])
         connection.request("GET", path, headers=headers or {})
         response = connection.getresponse()
         return response.read().decode() if response.status == 200 else str(response.status)
@@ -254,12 +257,12 @@ def fetch(
         connection.close()
 
 
-def settles(what: str, look: Callable[[], object], wanted: object) -> None:
+def wait_until_stable(description: str, look: Callable[[], object], expected: object) -> None:
     """Wait until `look` returns the wanted result three times in a row."""
-    seen: list[object] = []
+    results: list[object] = []
 
     def holds() -> bool:
-        seen[:] = [look() for _ in range(3)]
-        return seen == [wanted] * 3
+        results[:] = [look() for _ in range(3)]
+        return results == [expected] * 3
 
-    wait_for(holds, f"{what}: {wanted}", timeout_s=PATIENCE_S, detail=lambda: seen)
+    wait_for(holds, f"{description}: {expected}", timeout_s=PATIENCE_S, detail=lambda: results)

@@ -32,17 +32,17 @@ class Walk:
         self.mesh = mesh
 
     def gives(
-        self, step: str, *wanted: str, port: int = API, path: str = "/", method: str = "GET", **headers: str
+        self, step: str, *expected: str, port: int = API, path: str = "/", method: str = "GET", **headers: str
     ) -> None:
         """Soon, ten requests in a row have just these answers."""
-        seen: set[str] = set()
+        responses: set[str] = set()
 
         def look() -> bool:
-            nonlocal seen
-            seen = {self.mesh.ask("web", port, path, method, **headers) for _ in range(10)}
-            return seen == set(wanted)
+            nonlocal responses
+            responses = {self.mesh.ask("web", port, path, method, **headers) for _ in range(10)}
+            return responses == set(expected)
 
-        wait_for(look, step, detail=lambda: seen)
+        wait_for(look, step, detail=lambda: responses)
 
     def intend(self, **source: Any) -> None:
         """Replace the intention from `web` to `api`."""
@@ -77,8 +77,8 @@ class Walk:
             what="listeners",
         )
         words = [*OURS, "connect", "envoy", "-bootstrap", "-sidecar-for=web"]
-        printed = subprocess.run(words, env=os.environ | mesh.environs["web"], capture_output=True, text=True).stdout
-        assert "PRIVATE KEY" in printed, "a printed bootstrap has the certificate that the port asks for"
+        bootstrap = subprocess.run(words, env=os.environ | mesh.environs["web"], capture_output=True, text=True).stdout
+        assert "PRIVATE KEY" in bootstrap, "a printed bootstrap has the certificate that the port asks for"
         wait_for(
             lambda: 'consul_destination_service="api"' in mesh.ask("web", 9102, "/metrics"), "Prometheus can scrape"
         )
@@ -94,10 +94,10 @@ class Walk:
         bank = {"Service": "bank", "Port": PROXY_PORT, "Connect": {"Native": True}}
         mesh.api("PUT /v1/catalog/register", {"Node": "x", "Address": mesh.envoys["one"].address, "Service": bank})
         self.counts("an instance with another service's certificate is refused", "web", IMPOSTOR, "fail_verify_san")
-        others = [{"Name": "web", "Action": "deny"}, {"Name": "*", "Action": "allow"}]
-        mesh.entry("service-intentions", "api", Sources=others)
+        sources = [{"Name": "web", "Action": "deny"}, {"Name": "*", "Action": "allow"}]
+        mesh.entry("service-intentions", "api", Sources=sources)
         self.gives("a denial goes before a wildcard", REFUSED)
-        mesh.entry("service-intentions", "api", Sources=[{"Name": "eb", "Action": "deny"}, others[1]])
+        mesh.entry("service-intentions", "api", Sources=[{"Name": "eb", "Action": "deny"}, sources[1]])
         self.gives("the wildcard allows the others", "one", "two")
         mesh.api("PUT /v1/agent/check/fail/two", at=mesh.client)
         self.gives("a critical instance gets nothing", "one")
@@ -147,13 +147,13 @@ class Walk:
         assert 10 <= shares["one"] <= 75 and len(shares) == 2, ("by their weights", shares)  # 5 sigma
         match = {"PathPrefix": "/old/", "QueryParam": [{"Name": "q", "Present": True}], "Methods": ["GET"]}
         retries = {"NumRetries": 2, "RetryOnConnectFailure": True, "RetryOnStatusCodes": [503], "RequestTimeout": "50s"}
-        to = {"ServiceSubset": "one", "PrefixRewrite": "/new/", **retries}
-        mesh.entry("service-router", "api", Routes=[{"Match": {"HTTP": match}, "Destination": to}])
+        destination = {"ServiceSubset": "one", "PrefixRewrite": "/new/", **retries}
+        mesh.entry("service-router", "api", Routes=[{"Match": {"HTTP": match}, "Destination": destination}])
         self.gives("a router matches and rewrites", "one/new/x?q=1", path="/old/x?q=1")
         for kind in ("router", "splitter"):
             mesh.api(f"DELETE /v1/config/service-{kind}/api")
-        hashed = [{"Field": field, "FieldValue": "user"} for field in ("header", "cookie", "query_parameter")]
-        balancer = {"Policy": "ring_hash", "RingHashConfig": {"MinimumRingSize": 64}, "HashPolicies": hashed}
+        hash_policies = [{"Field": field, "FieldValue": "user"} for field in ("header", "cookie", "query_parameter")]
+        balancer = {"Policy": "ring_hash", "RingHashConfig": {"MinimumRingSize": 64}, "HashPolicies": hash_policies}
         mesh.entry("service-resolver", "api", LoadBalancer=balancer)
         wait_for(lambda: "two.api." not in mesh.ask("web", ADMIN_PORT, "/clusters"), "unused clusters go")
         wait_for(
@@ -187,7 +187,9 @@ class Walk:
         config = {"PrivateKeyType": "ec", "PrivateKeyBits": 384}
         mesh.api("PUT /v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
         if short:
-            (root,) = (each["RootCert"] for each in mesh.api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
+            (root,) = (
+                ca_root["RootCert"] for ca_root in mesh.api("GET /v1/connect/ca/roots")["Roots"] if ca_root["Active"]
+            )
             line = root.splitlines()[-3]
             wait_for(
                 lambda: all(line in mesh.ask(name, ADMIN_PORT, SECRETS) for name in mesh.envoys),

@@ -18,7 +18,7 @@ import pytest
 
 from conformance.clients.installs import python_client
 from conformance.mesh.envoy_mesh import ADMIN_PORT, PATIENCE_S, REFUSED, Mesh
-from tests.support.api_gateway import Json, certificate, gateway, http_route, listener, tcp_route, to
+from tests.support.api_gateway import Json, certificate, gateway, http_route, listener, route_rule, tcp_route
 from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
 
@@ -41,13 +41,13 @@ class Walk:
 
     def soon(self, step: str, look: Callable[[], object], wanted: object) -> None:
         """Wait until `look` returns this."""
-        seen: list[object] = [None]
+        last_result: list[object] = [None]
 
         def holds() -> bool:
-            seen[0] = look()
-            return seen[0] == wanted
+            last_result[0] = look()
+            return last_result[0] == wanted
 
-        wait_for(holds, step, timeout_s=PATIENCE_S, detail=lambda: seen[0])
+        wait_for(holds, step, timeout_s=PATIENCE_S, detail=lambda: last_result[0])
 
     def gives(self, step: str, wanted: str, path: str = "/", port: int = HTTP, **headers: str) -> None:
         """Wait until a request has this result."""
@@ -60,7 +60,7 @@ class Walk:
         mesh.api(f"PUT /v1/acl/policy/{policy['ID']}", policy | {"Rules": policy["Rules"] + '\nmesh = "read"'})
         mesh.entry("service-defaults", "api", Protocol="http")
         self.write(gateway(listener("web", HTTP), listener("sql", TCP, "tcp")))
-        self.write(http_route("api", to("api")), tcp_route("db", "db"))
+        self.write(http_route("api", route_rule("api")), tcp_route("db", "db"))
         mesh.add(mesh.server, "api", "one", [])
         mesh.add(mesh.server, "db", "db", [])
         flags = ("-gateway=api", "-register", "-service=edge", f"-address={mesh.next_host()}")
@@ -94,12 +94,15 @@ class Walk:
         exact = {"Path": {"Match": "exact", "Value": "/only"}, "Method": "GET"}
         exact |= {"Headers": [{"Match": "suffix", "Name": "a", "Value": "z"}]}
         exact |= {"Query": [{"Match": "regex", "Name": "q", "Value": "[0-9]+"}]}
-        rules = to("api", prefix="/show/", Filters=filters, ResponseFilters=responses), to("api", Matches=[exact])
+        rules = (
+            route_rule("api", prefix="/show/", Filters=filters, ResponseFilters=responses),
+            route_rule("api", Matches=[exact]),
+        )
         self.write(http_route("api", *rules))
         self.gives("a header is set", "100%", "/show/x-edge")
         self.gives("a header is removed", "None", "/show/x-secret", **{"x-secret": "1"})
-        held = self.mesh.ask("edge", ADMIN_PORT, "/config_dump?resource=dynamic_route_configs")
-        assert ('"timeout": "7s"' in held, '"idle_timeout": "8s"' in held) == (True, True)
+        config_dump = self.mesh.ask("edge", ADMIN_PORT, "/config_dump?resource=dynamic_route_configs")
+        assert ('"timeout": "7s"' in config_dump, '"idle_timeout": "8s"' in config_dump) == (True, True)
         self.gives("all conditions hold", "one/only?q=1", "/only?q=1", a="xyz")
         self.gives("a condition fails", "404", "/only?q=a", a="xyz")
         self.gives("dots do not lead out of a prefix", "404", "/show/../other")
@@ -133,7 +136,9 @@ class Walk:
         pattern = {"Match": {"HTTP": {"PathRegex": "/v[0-9]"}}, "Destination": {"ServiceSubset": "two"}}
         mesh.entry("service-router", "api", Routes=[route, pattern])
         rewrite = {"URLRewrite": {"Path": "/"}}
-        self.write(http_route("api", to("api", prefix="/shop/", Filters=rewrite), to("next", prefix="/next")))
+        self.write(
+            http_route("api", route_rule("api", prefix="/shop/", Filters=rewrite), route_rule("next", prefix="/next"))
+        )
         self.gives("the router sees the rewritten path", "two/admin/x", "/shop/admin/x")
         self.gives("also with an expression", "two/v2?a", "/shop/v2?a")
         self.gives("its default route", "one/x", "/shop/x")
@@ -141,18 +146,22 @@ class Walk:
         weights = [{"Name": "api", "Weight": 1}, {"Name": "next", "Weight": 3}, {"Name": "api", "Weight": 4}]
         self.write(http_route("api", {"Services": weights}))
         self.gives("the new rule has arrived", "one/x", "/x")
-        seen = Counter(mesh.ask("edge", HTTP, "/admin/x") for _ in range(400))
-        assert seen.keys() == {"two/admin/x", "next/admin/x"}
-        assert 90 < seen["next/admin/x"] < 210, "150 are expected, and this is six standard deviations"
+        response_counts = Counter(mesh.ask("edge", HTTP, "/admin/x") for _ in range(400))
+        assert response_counts.keys() == {"two/admin/x", "next/admin/x"}
+        assert 90 < response_counts["next/admin/x"] < 210, "150 are expected, and this is six standard deviations"
         mesh.api("DELETE /v1/config/service-router/api")
         self.soon(
             "weights", lambda: {mesh.ask("edge", HTTP, "/admin/") for _ in range(30)}, {"one/admin", "next/admin"}
         )
-        self.write(http_route("api", to("api")))
+        self.write(http_route("api", route_rule("api")))
 
     def certificates(self, directory: Path) -> None:
         """An inline certificate next to one from files, which is then renewed."""
-        shop, blog, renewed = certificate("shop"), certificate("blog", "blog.test"), certificate("blog", "blog.test")
+        shop, blog, renewed_blog = (
+            certificate("shop"),
+            certificate("blog", "blog.test"),
+            certificate("blog", "blog.test"),
+        )
         paths = {field: directory / f"{field}.pem" for field in ("Certificate", "PrivateKey")}
 
         def install(entry: Json) -> None:
@@ -172,8 +181,8 @@ class Walk:
         self.soon("the certificate from files", lambda: self._handshake("blog.test", blog), "TLSv1.3")
         assert self._handshake("shop.test", shop, ssl.TLSVersion.TLSv1_2) == REFUSED
         assert self.mesh.count("edge", "update_rejected|deprecated_feature_use") == 0
-        install(renewed)
-        self.soon("the renewed files", lambda: self._handshake("blog.test", renewed), "TLSv1.3")
+        install(renewed_blog)
+        self.soon("the renewed files", lambda: self._handshake("blog.test", renewed_blog), "TLSv1.3")
         self.mesh.client.kill()
         self.mesh.client.start()
         self.write(shop := certificate("shop"))
@@ -184,8 +193,8 @@ class Walk:
         context.maximum_version = highest
         try:
             with (
-                socket.create_connection((self.mesh.envoys["edge"].address, HTTPS), PATIENCE_S) as plain,
-                context.wrap_socket(plain, server_hostname=host) as secure,
+                socket.create_connection((self.mesh.envoys["edge"].address, HTTPS), PATIENCE_S) as sock,
+                context.wrap_socket(sock, server_hostname=host) as secure,
             ):
                 return secure.version()
         except OSError:

@@ -44,8 +44,8 @@ def encoded(data: bytes) -> str:
 
 def token(key: bytes = KEY, **claims: Any) -> str:
     claims = {"iss": ISSUER, "aud": "shop", "exp": int(time.time()) + 3600, **claims}
-    signed = ".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "HS256", "typ": "JWT"}, claims))
-    return f"{signed}.{encoded(hmac.digest(key, signed.encode(), 'sha256'))}"
+    signing_input = ".".join(encoded(json.dumps(part).encode()) for part in ({"alg": "HS256", "typ": "JWT"}, claims))
+    return f"{signing_input}.{encoded(hmac.digest(key, signing_input.encode(), 'sha256'))}"
 
 
 def bearer(key: bytes = KEY, **claims: Any) -> Headers:
@@ -88,13 +88,13 @@ class Walk:
 
     def expect(self, step: str, *rows: tuple[str, Headers, str], port: int = API) -> None:
         """Wait until all rows (path, headers, status) hold at once."""
-        seen: list[str] = []
+        statuses: list[str] = []
 
         def holds() -> bool:
-            seen[:] = [self.status(headers, path, port) for path, headers, _ in rows]
-            return seen == [status for _, _, status in rows]
+            statuses[:] = [self.status(headers, path, port) for path, headers, _ in rows]
+            return statuses == [status for _, _, status in rows]
 
-        wait_for(holds, step, detail=lambda: seen)
+        wait_for(holds, step, detail=lambda: statuses)
 
     def provide(self, keys: dict[str, Any], name: str = "login", **fields: Any) -> None:
         self.mesh.entry("jwt-provider", name, **{"Issuer": ISSUER, "JSONWebKeySet": keys, **fields})
@@ -103,8 +103,12 @@ class Walk:
         self.mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Permissions": permissions}], **fields)
 
     def findings(self) -> str:
-        found = self.mesh.api("GET /v1/status/diagnosis", at=self.mesh.client)["Findings"]
-        return "\n".join(f"{each['Kind']}: {each['Summary']}" for each in found if each["Kind"].startswith("proxy-"))
+        all_findings = self.mesh.api("GET /v1/status/diagnosis", at=self.mesh.client)["Findings"]
+        return "\n".join(
+            f"{finding['Kind']}: {finding['Summary']}"
+            for finding in all_findings
+            if finding["Kind"].startswith("proxy-")
+        )
 
     def table(self) -> None:
         """A valid token does not replace an intention, and an intention does not replace the token."""
@@ -119,20 +123,20 @@ class Walk:
         ):
             self.mesh.entry("service-intentions", "api", Sources=[source], JWT=LOGIN)
             invalid = ([], bearer(OTHER_KEY), bearer(iss="other"), bearer(aud="other"), bearer(exp=1))
-            self.expect(step, ("/", bearer(), status), *(("/", each, DENIED) for each in invalid))
+            self.expect(step, ("/", bearer(), status), *(("/", invalid_headers, DENIED) for invalid_headers in invalid))
 
     def open_connections(self) -> None:
         """The first requirement and a new key reach the connection that the sidecars keep open."""
         mesh = self.mesh
         mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}])
         self.expect("no requirement", ("/", [], PASSES))
-        opened = mesh.count("api", "http.public_listener.downstream_cx_total")
+        connection_count = mesh.count("api", "http.public_listener.downstream_cx_total")
         self.provide(local(OTHER_KEY))
         mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}], JWT=LOGIN)
         self.expect("the first requirement", ("/", [], DENIED), ("/", bearer(OTHER_KEY), PASSES))
         self.provide(local(KEY))
         self.expect("a revoked key", ("/", bearer(OTHER_KEY), DENIED), ("/", bearer(), PASSES))
-        assert mesh.count("api", "http.public_listener.downstream_cx_total") == opened
+        assert mesh.count("api", "http.public_listener.downstream_cx_total") == connection_count
 
     def permissions(self) -> None:
         """Two providers with one issuer, nested claims, and a later permission that allows everything."""
@@ -177,9 +181,9 @@ class Walk:
             (f"/?t={token(exp=now - 1200)}", [], DENIED),
         )
         valid = token()
-        sent = {"x-token": f"T {valid}", "x-payload": "forged"}
-        assert self.mesh.ask("web", API, "/header/x-payload", **sent) == valid.split(".")[1]
-        assert self.mesh.ask("web", API, "/header/x-token", **sent) == f"T {valid}"
+        headers = {"x-token": f"T {valid}", "x-payload": "forged"}
+        assert self.mesh.ask("web", API, "/header/x-payload", **headers) == valid.split(".")[1]
+        assert self.mesh.ask("web", API, "/header/x-token", **headers) == f"T {valid}"
         self.intend(
             {"Action": "allow", "HTTP": {"PathPrefix": "/a"}, "JWT": LOGIN},
             {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
@@ -245,8 +249,8 @@ class Walk:
     def headers(self) -> None:
         """CVE-2024-10006: a denied value is found in any case and among other values, also in the rewritten form."""
         denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "ad.min", "IgnoreCase": True}]}}
-        given, _ = mapstructure.decode(SourceIntention, {"Permissions": [denial]}, newer_fields=True)
-        (rewritten,) = for_earlier_agents(given).permissions or ()
+        source_intention, _ = mapstructure.decode(SourceIntention, {"Permissions": [denial]}, newer_fields=True)
+        (rewritten,) = for_earlier_agents(source_intention).permissions or ()
         assert rewritten.http is not None and rewritten.http.header is not None
         as_regex = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Regex": rewritten.http.header[0].regex}]}}
         evasions: list[Headers] = [
@@ -258,8 +262,11 @@ class Walk:
         ]
         for path, permission in (("/fields", denial), ("/regex", as_regex)):
             self.intend(permission, {"Action": "allow", "HTTP": {"PathExact": path}})
-            harmless = [(path, each, PASSES) for each in ([], [("x-role", "adxmin")], [("x-role", b"\xff")])]
-            self.expect(path, *harmless, *((path, each, DENIED) for each in evasions))
+            harmless = [
+                (path, request_headers, PASSES)
+                for request_headers in ([], [("x-role", "adxmin")], [("x-role", b"\xff")])
+            ]
+            self.expect(path, *harmless, *((path, request_headers, DENIED) for request_headers in evasions))
 
     def normalization(self) -> None:
         """The `mesh` entry decides what intentions and the application see."""
@@ -323,8 +330,8 @@ class Walk:
         mesh.entry("service-intentions", "api", Sources=[{"Name": "web", "Action": "allow"}], JWT=LOGIN)
         self.expect("TCP with a JWT", ("/", bearer(), REFUSED))
         wait_for(lambda: "require a JWT deny" in self.findings(), "the finding", detail=self.findings)
-        asked = {"Target": "api", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"}
-        assert not mesh.api("POST /v1/agent/connect/authorize", asked, at=mesh.client)["Authorized"]
+        body = {"Target": "api", "ClientCertURI": "spiffe://x.consul/ns/default/dc/dc1/svc/web"}
+        assert not mesh.api("POST /v1/agent/connect/authorize", body, at=mesh.client)["Authorized"]
 
 
 @pytest.fixture

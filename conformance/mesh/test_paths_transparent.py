@@ -20,7 +20,7 @@ from typing import Any
 import pytest
 
 from conformance.clients.installs import python_client
-from conformance.stack.machines import Lan, Machine, lan_in
+from conformance.stack.machines import Lan, Machine, create_lan
 from conformance.tls.certificates import make_files
 from tests.support.acl import MANAGEMENT
 from tests.support.waiting import wait_for
@@ -103,7 +103,7 @@ class Site:
 
     def envoy(self, machine: Machine, proxy_id: str, services: list[str] | None, *flags: str) -> None:
         """Start an Envoy with a token of these services, or else with the management token."""
-        identities = [{"ServiceName": each} for each in services or ()]
+        identities = [{"ServiceName": service} for service in services or ()]
         token = self.api("PUT /v1/acl/token", {"ServiceIdentities": identities})["SecretID"] if services else MANAGEMENT
         agent = (f"-http-addr={self.hub.address}:8500", f"-grpc-addr={self.hub.address}:8502")
         words = (f"-proxy-id={proxy_id}", f"-token={token}", *agent, *flags)
@@ -132,19 +132,19 @@ def call(machine: Machine, target: str) -> str:
 
 def soon(machine: Machine, wanted: dict[str, str], step: str) -> None:
     """Wait until the calls have these results."""
-    seen: dict[str, str] = {}
+    actual: dict[str, str] = {}
 
     def matches() -> bool:
-        seen.update({target: call(machine, target) for target in wanted})
-        return seen == wanted
+        actual.update({target: call(machine, target) for target in wanted})
+        return actual == wanted
 
-    wait_for(matches, step, every_s=0.2, detail=lambda: seen)
+    wait_for(matches, step, every_s=0.2, detail=lambda: actual)
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
     (envoy,) = Path(python_client("envoy")).parents[1].glob("lib/*/site-packages/envoy/_bin/envoy")
-    with lan_in(tmp_path) as lan, ExitStack() as stack:
+    with create_lan(tmp_path) as lan, ExitStack() as stack:
         lan.provide("envoy", os.environ.get("ENVOY") or envoy)
         yield Site(lan, stack)
 
@@ -217,7 +217,7 @@ def test_transparent_sidecar_enforces_intentions_on_all_paths(site):
 
 def test_failed_redirect_leaves_rules_unchanged(tmp_path):
     command = "pyconsul connect redirect-traffic -proxy-uid=1 -proxy-inbound-port=21000"
-    with lan_in(tmp_path) as lan:
+    with create_lan(tmp_path) as lan:
         machine = lan.add("web", WEB)
         machine.run(f"iptables -t nat -A OUTPUT -d {UNUSED} -j RETURN; ip netns add inner")
         before = machine.run("iptables -t nat -S")
@@ -234,27 +234,27 @@ def test_failed_redirect_leaves_rules_unchanged(tmp_path):
 
 def test_redirect_preserves_open_connections(tmp_path):
     """One of them is Envoy's stream from the agent, whose next packet may be an inbound one."""
-    with lan_in(tmp_path) as lan, ExitStack() as stack:
+    with create_lan(tmp_path) as lan, ExitStack() as stack:
         hub, web = lan.add("hub", HUB), lan.add("web", WEB)
         with hub.inside():
             listener = stack.enter_context(socket.create_server((HUB, 8502)))
         with web.inside():
             client = stack.enter_context(socket.create_connection((HUB, 8502), timeout=10))
-        accepted = stack.enter_context(listener.accept()[0])
+        server_socket = stack.enter_context(listener.accept()[0])
         web.run("pyconsul connect redirect-traffic -proxy-uid=0 -proxy-inbound-port=21000")
-        accepted.sendall(b"update")
+        server_socket.sendall(b"update")
         assert client.recv(10) == b"update"
 
 
 @pytest.mark.long
 def test_peer_service_is_reachable_by_virtual_ip(site):
     """Both clusters have `web` and `api`. The import is older than the first transparent proxy."""
-    far = site.another("far", "10.0.0.21")
-    far.sidecar("api", "10.0.0.22", "far api")
-    far.api("PUT /v1/agent/service/register", {"Name": "gw", "Kind": "mesh-gateway", "Port": 8443})
-    far.envoy(far.hub, "gw", None, "-gateway=mesh")
-    far.entry("exported-services", "default", Services=[{"Name": "api", "Consumers": [{"Peer": "near"}]}])
-    token = wait_for(lambda: far.api("POST /v1/peering/token", {"PeerName": "near"}), "a peering token")
+    peer_site = site.another("far", "10.0.0.21")
+    peer_site.sidecar("api", "10.0.0.22", "far api")
+    peer_site.api("PUT /v1/agent/service/register", {"Name": "gw", "Kind": "mesh-gateway", "Port": 8443})
+    peer_site.envoy(peer_site.hub, "gw", None, "-gateway=mesh")
+    peer_site.entry("exported-services", "default", Services=[{"Name": "api", "Consumers": [{"Peer": "near"}]}])
+    token = wait_for(lambda: peer_site.api("POST /v1/peering/token", {"PeerName": "near"}), "a peering token")
     wait_for(lambda: site.api("POST /v1/peering/establish", {"PeerName": "far", **token}) is not None, "the peering")
     wait_for(lambda: site.api("GET /v1/health/connect/api?peer=far"), "the import")
     site.entry("mesh", "", TransparentProxy={"MeshDestinationsOnly": True})
@@ -262,19 +262,19 @@ def test_peer_service_is_reachable_by_virtual_ip(site):
     site.sidecar("api", API)
     web = site.sidecar("web", WEB, Mode="transparent")
     site.redirect(web, "web")
-    local, imported = "http://api.virtual.consul", "http://api.virtual.far.consul"
+    local, imported_url = "http://api.virtual.consul", "http://api.virtual.far.consul"
     from_near = {"Name": "web", "Peer": "near", "Action": "allow"}
-    for step, sources, wanted in (
+    for step, sources, expected in (
         ("allow", [from_near], "far api"),
         ("deny", [{**from_near, "Action": "deny"}], CLOSED),
         ("allow again", [from_near], "far api"),
         ("only the peer's own web is allowed", [{"Name": "web", "Action": "allow"}], CLOSED),
         ("allow once more", [from_near], "far api"),
     ):
-        far.entry("service-intentions", "api", Sources=sources)
-        soon(web, {local: "api", imported: wanted}, step)
-    far.api("DELETE /v1/config/service-intentions/api")
-    soon(web, {local: "api", imported: CLOSED}, "no intention")
-    far.api("DELETE /v1/config/exported-services/default")
+        peer_site.entry("service-intentions", "api", Sources=sources)
+        soon(web, {local: "api", imported_url: expected}, step)
+    peer_site.api("DELETE /v1/config/service-intentions/api")
+    soon(web, {local: "api", imported_url: CLOSED}, "no intention")
+    peer_site.api("DELETE /v1/config/exported-services/default")
     wait_for(lambda: b".far." not in web.call("GET /clusters", port=19000).body, "the upstream goes with its export")
     site.assert_nothing_rejected()

@@ -12,7 +12,7 @@ from contextlib import closing
 
 import pytest
 
-from conformance.mesh.sites import ADMIN_PORT, LAN_PORT, EnrolledSite, settles
+from conformance.mesh.sites import ADMIN_PORT, LAN_PORT, EnrolledSite, wait_until_stable
 from pyconsul_agent.env import issuing
 from tests.support.waiting import wait_for
 
@@ -73,21 +73,21 @@ class Traffic:
             self.failures.append((time.strftime("%T"), what, status, body))
 
 
-def serials(sites):
+def leaf_serials(sites):
     """Return the serial number of the leaf that each Envoy uses for new connections."""
-    found = {}
+    serials_by_proxy = {}
     for site in sites:
         for identity in site.hosts:
             certificates = json.loads(site.call(ADMIN_PORT, "/certs", at=identity))["certificates"]
-            found[site.name, identity] = {
+            serials_by_proxy[site.name, identity] = {
                 leaf["serial_number"] for context in certificates for leaf in context["cert_chain"]
             }
-    return found
+    return serials_by_proxy
 
 
-def renewing(sites, event):
+def renew_leaves(sites, event):
     """Cause an event at each site, and wait until every Envoy has a new leaf."""
-    before = serials(sites)
+    before = leaf_serials(sites)
     for site in sites:
         event(site)
     wait_for_new_leaves(sites, before)
@@ -95,7 +95,7 @@ def renewing(sites, event):
 
 def wait_for_new_leaves(sites, before):
     wait_for(
-        lambda: all(now - before[key] for key, now in serials(sites).items()),
+        lambda: all(now - before[key] for key, now in leaf_serials(sites).items()),
         "new leaves",
         timeout_s=LEAF_TTL_S,
         every_s=1,
@@ -126,9 +126,9 @@ def seconds_until_calls_resume(office, shop):
     assert all(shop.call(DB) != "db@office" and shop.call(API) != "api@office" for _ in range(8))
     gateway.start()
     wait_for(lambda: socket.create_connection((office.hosts["gateway"], LAN_PORT)).close() is None, "its port")
-    began = time.monotonic()
+    started_at = time.monotonic()
     wait_for(lambda: (shop.call(DB), shop.call(API)) == ("db@office", "api@office"), "calls resume")
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 @pytest.mark.long
@@ -143,13 +143,15 @@ def test_traffic_survives_restarts_and_certificate_renewals(lab):
         office.add(name)
     for site, peer in ((office, {}), (shop, {"DestinationPeer": "office"})):
         site.add("web", {DB: {"DestinationName": "db", **peer}, API: {"DestinationName": "api", **peer}})
-        settles("the first calls", lambda site=site: (site.call(DB), site.call(API)), ("db@office", "api@office"))
+        wait_until_stable(
+            "the first calls", lambda site=site: (site.call(DB), site.call(API)), ("db@office", "api@office")
+        )
 
     updates = listener_updates(sites)
     with closing(Traffic(*sites)) as traffic:
         for event in (restart, rotate_root, restart):
-            renewing(sites, event)
-        wait_for_new_leaves(sites, serials(sites))  # the agents renew them before they expire
+            renew_leaves(sites, event)
+        wait_for_new_leaves(sites, leaf_serials(sites))  # the agents renew them before they expire
         time.sleep(QUIET_S)
     print(f"{traffic.calls} calls, failures: {traffic.failures}")
     assert traffic.failures == []

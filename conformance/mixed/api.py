@@ -43,7 +43,7 @@ LATE_FACTOR, LATE_EXTRA_S = 3.0, 5.0
 """Generous time limits, because the machine is shared with other tests. Only a hung agent should exceed them."""
 WAN_PORT = 8302
 USUAL_PORTS = (HTTP_PORT, SERVER_PORT, LAN_PORT, WAN_PORT, DNS_PORT)
-UNORDERED = {
+UNORDERED_PATHS = {
     "GET /v1/agent/members": ("",),
     "GET /v1/coordinate/nodes": ("",),
     "GET /v1/operator/autopilot/health": ("Servers",),
@@ -123,9 +123,9 @@ TAIL = {
     ]
 }
 """Extra steps for requests that the recorded scenarios do not send to a client with servers."""
-LASTING = {"event/fire-list": ("deploy", "nopayload", "another")}
+UNDELETABLE_NAMES = {"event/fire-list": ("deploy", "nopayload", "another")}
 """The names of objects in each scenario that cannot be deleted."""
-STRETCHED = {
+LONGER_TIMINGS = {
     "agent/service-validation": {'"TTL": "1s"': '"TTL": "1h"'},
     "kv/locks": {'"LockDelay": "1s"': '"LockDelay": "5s"', '"sleep": 1.3': '"sleep": 5.3'},
     "kv/blocking-prefix": {"&wait=1s": "&wait=20s"},
@@ -166,8 +166,10 @@ class Play(replay.Run):
         self._values.update({f"port.a.{port}": number for port, number in client.ports.items()})
         self._bodies = {}
         self._pending = {}
-        self._renamed = {client.agent.address: "127.0.0.1"}
-        self._renamed.update({server.address: f"127.0.0.{place}" for place, server in enumerate(client.servers, 2)})
+        self._renames = {client.agent.address: "127.0.0.1"}
+        self._renames.update(
+            {server.address: f"127.0.0.{last_octet}" for last_octet, server in enumerate(client.servers, 2)}
+        )
         self.watermark = 0
 
     def _request(self, step: dict[str, Any]) -> Observed:
@@ -181,75 +183,84 @@ class Play(replay.Run):
             allowed["max"] = allowed["max"] * LATE_FACTOR + LATE_EXTRA_S
         return super()._judged({**step, "took": allowed}, answer, took_s)
 
-    def _seen(self, answer: Answer, *, took: str) -> Observed:
-        return observe(answer, self._renamed, took)
+    def _seen(self, answer: Answer, *, timing: str) -> Observed:
+        return observe(answer, self._renames, timing)
 
 
 def names() -> list[str]:
     """List the scenarios that work on a client with default settings."""
-    return [*(name for name in replay.names(CONSUL_VERSION) if _plain(name)), "tail"]
+    return [*(name for name in replay.names(CONSUL_VERSION) if _uses_defaults(name)), "tail"]
 
 
-def _plain(name: str) -> bool:
-    scenario = steps_of(name)
+def _uses_defaults(name: str) -> bool:
+    scenario = load_scenario(name)
     return not any(scenario.get(key) for key in SPECIAL) and not any(
         key in step or "/v1/agent/leave" in step.get("do", "") for step in scenario["steps"] for key in ACTIONS
     )
 
 
-def compared(name: str, ours: Client, real: Client, turn: int = 1) -> tuple[int, list[str]]:
+def compare_scenario(name: str, ours: Client, real: Client, turn: int = 1) -> tuple[int, list[str]]:
     """Run round `turn` of a scenario on both clients. Return the number of responses compared and the differences.
 
     A step's status and body may also match the recording. Headers come from the client itself, and are always compared.
     """
-    scenario = steps_of(name, turn)
-    with ThreadPoolExecutor(2) as both:
-        got, want = both.map(lambda client: list(Play(scenario, client).steps()), (ours, real))
+    scenario = load_scenario(name, turn)
+    with ThreadPoolExecutor(2) as pool:
+        got, want = pool.map(lambda client: list(Play(scenario, client).steps()), (ours, real))
     for step in scenario["steps"]:
-        step["unordered"] = [*step.get("unordered", ()), *UNORDERED.get(step.get("do", ""), ())]
+        step["unordered"] = [*step.get("unordered", ()), *UNORDERED_PATHS.get(step.get("do", ""), ())]
         step["match"] = {**step.get("match", {}), **LOOSE.get(step.get("do", ""), {})}
-    beside = {"steps": [as_recorded(one and hops(one, 1)) for one in want]}
+    beside = {"steps": [as_recorded(observation and normalize_error(observation, 1)) for observation in want]}
     count = sum(None not in pair for pair in zip(got, beside["steps"], strict=True))
-    problems = Comparison(scenario, beside, 0, ordered=False).problems([one and hops(one, 1) for one in got])
+    problems = Comparison(scenario, beside, 0, check_order=False).problems(
+        [observation and normalize_error(observation, 1) for observation in got]
+    )
     problems = [text for text in problems if text.partition("\n")[0] != WOKEN.get(name)]
     if not problems or name == "tail":
         return count, problems
     transcript = parse_json((TRANSCRIPTS / f"{name}.json").read_text())
-    alone = Comparison(scenario, transcript, 0, ordered=False).problems([one and hops(one, 0) for one in got])
-    recorded = {_step(text) for text in alone if not _of_header(text)}
-    return count, [text for text in problems if _of_header(text) or _step(text) in recorded]
+    recording_problems = Comparison(scenario, transcript, 0, check_order=False).problems(
+        [observation and normalize_error(observation, 0) for observation in got]
+    )
+    mismatched_steps = {_step(text) for text in recording_problems if not _is_header_problem(text)}
+    return count, [text for text in problems if _is_header_problem(text) or _step(text) in mismatched_steps]
 
 
-def steps_of(name: str, turn: int = 1) -> dict[str, Any]:
+def load_scenario(name: str, turn: int = 1) -> dict[str, Any]:
     """Return a fresh copy of a scenario. Objects that cannot be deleted get a new name in each round."""
     text = json.dumps(TAIL) if name == "tail" else (SCENARIOS / f"{name}.json").read_text()
-    for word in LASTING.get(name, ()) if turn > 1 else ():
+    for word in UNDELETABLE_NAMES.get(name, ()) if turn > 1 else ():
         text = text.replace(word, f"{word}-{turn}")
-    for short, long in STRETCHED.get(name, {}).items():
+    for short, long in LONGER_TIMINGS.get(name, {}).items():
         text = text.replace(short, long)
     scenario: dict[str, Any] = json.loads(text)
     return scenario
 
 
-def hops(one: Observed, most: int) -> Observed:
+def normalize_error(observation: Observed, most: int) -> Observed:
     """Normalize the random parts of an error: keep at most `most` RPC hop prefixes, and sort error lists."""
-    text = (one.body or {}).get("text")
+    text = (observation.body or {}).get("text")
     if text is None:
-        return one
+        return observation
     text = HOP * most + text.replace(HOP, "") if HOP in text else text
     if " errors occurred:" in text:
         text = "\n".join(sorted(text.split("\n")))
-    return replace(one, body={"text": text})
+    return replace(observation, body={"text": text})
 
 
-def as_recorded(one: Observed | None) -> dict[str, Any] | None:
+def as_recorded(observation: Observed | None) -> dict[str, Any] | None:
     """Convert a response to transcript format. Return None, which is not compared, if the step timed out."""
-    if one is None or one.took:
+    if observation is None or observation.took:
         return None
-    return {"status": one.status, "headers": one.headers, "body": one.body, "failed": one.failed}
+    return {
+        "status": observation.status,
+        "headers": observation.headers,
+        "body": observation.body,
+        "failed": observation.failed,
+    }
 
 
-def _of_header(problem: str) -> bool:
+def _is_header_problem(problem: str) -> bool:
     return ") header " in problem or ") @" in problem
 
 

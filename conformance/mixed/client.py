@@ -67,17 +67,17 @@ def busy(real: Program, minutes: float, net: str) -> None:
         start = stack.enter_context(cluster())
         ours = stand(start, OURS, real, net, 2)
         theirs = stand(stack.enter_context(cluster()), real, real, net, 6)
-        began = time.monotonic()
-        end = began + minutes * 60
+        started_at = time.monotonic()
+        end = started_at + minutes * 60
         for turn in itertools.count(1):
-            one_turn(turn, ours, theirs)
+            run_round(turn, ours, theirs)
             left = end - time.monotonic()
             if left <= 0:
                 break
             time.sleep(min(left, REST_S))
-        calm(ours, theirs, time.monotonic() - began)
+        assert_calm(ours, theirs, time.monotonic() - started_at)
         assert serf_health(ours.servers[1], CLIENT) == "passing", "its serfHealth passes"
-        steps.crashes(start, real, ours.agent, list(ours.servers))
+        steps.check_crashes(start, real, ours.agent, list(ours.servers))
 
 
 def stand(start: Any, program: Program, real: Program, net: str, first: int) -> Client:
@@ -96,35 +96,35 @@ def stand(start: Any, program: Program, real: Program, net: str, first: int) -> 
     return Client(client, servers)
 
 
-def one_turn(turn: int, ours: Client, theirs: Client) -> None:
+def run_round(turn: int, ours: Client, theirs: Client) -> None:
     """Exercise the whole API once on both clusters."""
     for name in mixed_api.names():
-        count, problems = mixed_api.compared(name, ours, theirs, turn)
+        count, problems = mixed_api.compare_scenario(name, ours, theirs, turn)
         if problems and all(AT_STALE.search(problem) for problem in problems):
             print(f"...  {name} again, a server was behind\n", end="", flush=True)
             for side in (ours, theirs):
                 mixed_api.clear(side.agent)
-            count, problems = mixed_api.compared(name, ours, theirs, turn)
+            count, problems = mixed_api.compare_scenario(name, ours, theirs, turn)
         detail = "\n    ".join(["", *problems[:PROBLEMS_SHOWN]])
         assert count and not problems, (f"turn {turn}: {name}, {count} answers as of real servers", detail)
         for side in (ours, theirs):
             mixed_api.clear(side.agent)
-    resolves(turn, ours, theirs)
-    service_life.all_of(ours.agent, ours.servers[turn % len(ours.servers)])
+    compare_dns(turn, ours, theirs)
+    service_life.check_all(ours.agent, ours.servers[turn % len(ours.servers)])
     theirs.agent.send("/v1/event/fire/deploy", b"v2")  # keep both sides' event lists the same
-    watched(ours.agent, ours.servers[0])
+    check_health_watches(ours.agent, ours.servers[0])
 
 
-def resolves(turn: int, ours: Client, theirs: Client) -> None:
+def compare_dns(turn: int, ours: Client, theirs: Client) -> None:
     """Compare every DNS query over UDP and TCP."""
     for side in (ours, theirs):
         mixed_dns.fill(side.agent)
     different: list[str] = []
-    questions = mixed_dns.questions()
+    questions = mixed_dns.list_questions()
     for question in questions:
         # A stale read may come from a server that has not caught up yet.
-        same = until(lambda q=question: not differ(q, ours, theirs), 0 if len(different) > PROBLEMS_SHOWN else 30)
-        if not same:
+        is_same = until(lambda q=question: not differ(q, ours, theirs), 0 if len(different) > PROBLEMS_SHOWN else 30)
+        if not is_same:
             different.append(f"{question}: {differ(question, ours, theirs)}")
     detail = "\n    ".join(["", *different[:PROBLEMS_SHOWN]])
     assert not different, (f"turn {turn}: DNS, {len(questions)} answers as of real servers", detail)
@@ -143,7 +143,7 @@ def differ(question: tuple[str, str, bool], ours: Client, theirs: Client) -> str
     return "" if views[0] == views[1] else f"{views[0]} instead of {views[1]}"
 
 
-def watched(client: Agent, server: Agent) -> None:
+def check_health_watches(client: Agent, server: Agent) -> None:
     """Check cached and blocking health reads, which newer clients serve from subscriptions."""
     body = {"Node": "far", "Address": "10.0.0.9", "Service": {"ID": "w", "Service": "watched", "Port": 80}}
     server.send("/v1/catalog/register", body)
@@ -152,41 +152,48 @@ def watched(client: Agent, server: Agent) -> None:
     index = client.request("GET", "/v1/health/service/watched?index=1").index
     timer = threading.Timer(1.0, server.send, ("/v1/catalog/deregister", {"Node": "far", "ServiceID": "w"}))
     timer.start()
-    began = time.monotonic()
-    gone = client.request("GET", f"/v1/health/service/watched?index={index}&wait=60s")
+    started_at = time.monotonic()
+    response = client.request("GET", f"/v1/health/service/watched?index={index}&wait=60s")
     timer.join()
-    assert (gone.status, gone.body, time.monotonic() - began < 8 * SLOWNESS) == (200, [], True), "a blocking answer"
+    assert (response.status, response.body, time.monotonic() - started_at < 8 * SLOWNESS) == (200, [], True), (
+        "a blocking answer"
+    )
     server.send("/v1/catalog/deregister", {"Node": "far"})
 
 
 # --- logs -----------------------------------------------------------------------------------------------------
 
 
-def calm(ours: Client, theirs: Client, seconds: float) -> None:
+def assert_calm(ours: Client, theirs: Client, seconds: float) -> None:
     """Assert that no member was marked as failed, and that no warning appears only with pyconsul servers."""
     agents = [*ours.servers, ours.agent]
     flaps = [f"{agent.name}: {line}" for agent in agents for line in agent.log_lines() if FLAP.search(line)]
     assert flaps[:PROBLEMS_SHOWN] == [], "no membership flapped"
     for agent in agents:
-        doubts = [line for line in agent.log_lines() if LOUD.search(line) and re.search(BUSY, line)]
-        few = len(doubts) <= BUSY_LINES + BUSY_A_SECOND * seconds
-        assert few, (f"{agent.name} doubts others seldom", f"{len(doubts)} times: {doubts[-PROBLEMS_SHOWN:]}")
-    fine = complaints(theirs.agent)
+        suspicions = [line for line in agent.log_lines() if LOUD.search(line) and re.search(BUSY, line)]
+        is_rare = len(suspicions) <= BUSY_LINES + BUSY_A_SECOND * seconds
+        assert is_rare, (
+            f"{agent.name} doubts others seldom",
+            f"{len(suspicions)} times: {suspicions[-PROBLEMS_SHOWN:]}",
+        )
+    fine = group_warnings(theirs.agent)
     new = [
-        line for shape, line in complaints(ours.agent).items() if shape not in fine and not CLIENT_MAY_SAY.search(line)
+        line
+        for shape, line in group_warnings(ours.agent).items()
+        if shape not in fine and not CLIENT_MAY_SAY.search(line)
     ]
     assert new[:PROBLEMS_SHOWN] == [], "the client logs no error that it does not log with real servers"
     for server in ours.servers:
-        odd = [line for line in complaints(server).values() if not SERVERS_MAY_SAY.search(line)]
-        assert odd[:PROBLEMS_SHOWN] == [], f"{server.name} logs no errors"
+        unexpected = [line for line in group_warnings(server).values() if not SERVERS_MAY_SAY.search(line)]
+        assert unexpected[:PROBLEMS_SHOWN] == [], f"{server.name} logs no errors"
 
 
-def complaints(agent: Agent) -> dict[str, str]:
+def group_warnings(agent: Agent) -> dict[str, str]:
     """Group a log's warnings and errors, ignoring numbers and IDs, and return the first line of each group."""
-    found: dict[str, str] = {}
+    first_lines: dict[str, str] = {}
     for line in agent.log_lines():
         if LOUD.search(line):
             text = line.partition("[")[2].replace(mixed_api.HOP, "")
             shape = re.sub(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+(?:\.\d+)*(?:[mµn]?s)?|server\d", "*", text)
-            found.setdefault(shape, line)
-    return found
+            first_lines.setdefault(shape, line)
+    return first_lines

@@ -12,7 +12,7 @@ from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT
 
 TIMEOUT_S = 5.0
-MANY = 40
+MANY_INSTANCES = 40
 """A number of service instances that does not fit in a 512-byte datagram."""
 NODES: tuple[dict[str, Any], ...] = (
     {"Node": "ext", "Address": "10.1.1.1", "NodeMeta": {"rack": "r1", "rfc1035-note": "plain"},
@@ -28,7 +28,7 @@ NODES: tuple[dict[str, Any], ...] = (
     {"Node": "proxy", "Address": "10.1.1.5", "Service": {
         "Service": "db-proxy", "Kind": "connect-proxy", "Port": 3, "Proxy": {"DestinationServiceName": "db"}}},
     *({"Node": f"many{number}", "Address": f"10.3.0.{number}", "Service": {"Service": "many", "Port": 7000 + number}}
-      for number in range(MANY)),
+      for number in range(MANY_INSTANCES)),
 )  # fmt: skip
 QUERIES: tuple[dict[str, Any], ...] = (
     {"Name": "find-db", "Service": {"Service": "db", "OnlyPassing": True}, "DNS": {"TTL": "7s"}},
@@ -43,7 +43,7 @@ NAMES = (
     "none.query.consul", "0a020202.addr.consul", "consul", "ns.consul", "db.service.dc9.consul", "x.y.z.consul",
     "1.1.1.10.in-addr.arpa",
 )  # fmt: skip
-DRAWN = "many.service.consul"
+SAMPLED_NAME = "many.service.consul"
 """A name whose UDP answer is a random subset of its instances."""
 KINDS = ("A", "AAAA", "SRV", "ANY", "TXT", "NS", "SOA")
 
@@ -56,10 +56,10 @@ def fill(agent: Agent) -> None:
         agent.request("POST", "/v1/query", query)
 
 
-def questions() -> list[tuple[str, str, bool]]:
+def list_questions() -> list[tuple[str, str, bool]]:
     """List the queries as (name, type, whether to use TCP)."""
-    asked = [(name, kind, tcp) for name in NAMES for kind in KINDS for tcp in (False, True)]
-    return [*asked, ("1.1.1.10.in-addr.arpa", "PTR", False), ("9.9.9.9.in-addr.arpa", "PTR", False)]
+    queries = [(name, kind, tcp) for name in NAMES for kind in KINDS for tcp in (False, True)]
+    return [*queries, ("1.1.1.10.in-addr.arpa", "PTR", False), ("9.9.9.9.in-addr.arpa", "PTR", False)]
 
 
 def view(agent: Agent, question: tuple[str, str, bool], servers: Sequence[Agent]) -> Mapping[str, Any]:
@@ -70,12 +70,15 @@ def view(agent: Agent, question: tuple[str, str, bool], servers: Sequence[Agent]
     name, kind, tcp = question
     packet = DNSRecord.question(name, kind).send(agent.address, DNS_PORT, tcp=tcp, timeout=TIMEOUT_S)
     reply = DNSRecord.parse(packet)
-    own = {agent.address: "CLIENT", **{server.address: f"SERVER{n}" for n, server in enumerate(servers)}}
+    placeholders = {agent.address: "CLIENT", **{server.address: f"SERVER{n}" for n, server in enumerate(servers)}}
     sections = {"answer": reply.rr, "authority": reply.auth, "additional": reply.ar}
     flags = {name: getattr(reply.header, name) for name in ("rcode", "aa", "tc", "ra", "rd")}
-    if reply.header.tc or (name == DRAWN and not tcp):
-        return {**flags, **{place: len(rows) for place, rows in sections.items()}}
-    return {**flags, **{place: sorted(_record(row, own) for row in rows) for place, rows in sections.items()}}
+    if reply.header.tc or (name == SAMPLED_NAME and not tcp):
+        return {**flags, **{section: len(rows) for section, rows in sections.items()}}
+    return {
+        **flags,
+        **{section: sorted(_record(row, placeholders) for row in rows) for section, rows in sections.items()},
+    }
 
 
 def _record(row: Any, own: Mapping[str, str]) -> str:

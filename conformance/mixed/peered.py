@@ -9,7 +9,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns
 from tests.support.agents import Agent, Program, Start
 from tests.support.processes import DNS_PORT
-from tests.support.waiting import becomes, wait_for
+from tests.support.waiting import wait_for, wait_for_value
 
 SETTINGS = '-hcl=disable_update_check=true connect { enabled=true } autopilot { server_stabilization_time="1s" }'
 
@@ -51,18 +51,18 @@ def export(agent: Agent, service: str, *peers: str) -> None:
 
 def peer(acceptor: Agent, dialer: Agent, name: str, *addresses: str) -> None:
     """Create a peering that has the same name at both ends."""
-    asked = {"PeerName": name, "ServerExternalAddresses": addresses}
-    token = ok(acceptor, "POST", "/v1/peering/token", asked)["PeeringToken"]
+    body = {"PeerName": name, "ServerExternalAddresses": addresses}
+    token = ok(acceptor, "POST", "/v1/peering/token", body)["PeeringToken"]
     establish(dialer, name, token)
 
 
 def establish(dialer: Agent, name: str, token: str) -> None:
     """Establish a peering with the cluster that generated the token."""
-    asked = {"PeerName": name, "PeeringToken": token}
+    body = {"PeerName": name, "PeeringToken": token}
 
     def establishes() -> bool:
         """Try to establish the peering. A new Consul server issues tokens seconds before it has its certificate."""
-        response = dialer.request("POST", "/v1/peering/establish", asked)
+        response = dialer.request("POST", "/v1/peering/establish", body)
         if "unrecognized name" in str(response.body).replace("_", " ").lower():
             return False
         assert response.status == 200, response.body
@@ -77,15 +77,15 @@ def await_import(agent: Agent, service: str, name: str, *addresses: str) -> None
     def imported() -> list[str]:
         return [row["Node"]["Address"] for row in agent.get(f"/v1/health/service/{service}?peer={name}")]
 
-    becomes(imported, list(addresses), f"{service} of {name} at {agent.name}")
+    wait_for_value(imported, list(addresses), f"{service} of {name} at {agent.name}")
 
 
 def await_state(agent: Agent, name: str, state: str) -> None:
     """Wait until a peering has this state."""
-    becomes(lambda: agent.get(f"/v1/peering/{name}")["State"], state, f"the peering {name} at {agent.name}")
+    wait_for_value(lambda: agent.get(f"/v1/peering/{name}")["State"], state, f"the peering {name} at {agent.name}")
 
 
-def resolved(agent: Agent, name: str) -> list[str]:
+def resolve_name(agent: Agent, name: str) -> list[str]:
     """Return the addresses that the agent's DNS gives for a name."""
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.settimeout(5)

@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.support.agents import Agent, Program, leader_known, member_status, serf_health
 from tests.support.processes import SERVER_PORT
-from tests.support.waiting import PATIENCE_S, Calm, becomes, until, wait_for
+from tests.support.waiting import PATIENCE_S, QuietPeriod, until, wait_for, wait_for_value
 
 CALM_S = 10.0
 SUSPICION = "uspect.*failed|failed.*uspect"
@@ -18,14 +18,14 @@ PATIENT = '-hcl=autopilot { last_contact_threshold = "5s" }'
 """A relaxed autopilot threshold. By default, every 200 ms stall restarts a new server's wait to become a voter."""
 
 
-def servers(start: Any, program: Program, addresses: list[str], prefix: str, *more: str) -> list[Agent]:
+def start_servers(start: Any, program: Program, addresses: list[str], prefix: str, *flags: str) -> list[Agent]:
     """Start servers of one implementation that wait for each other to bootstrap."""
-    more = ("-retry-interval=1s", *more)
+    flags = ("-retry-interval=1s", *flags)
     agents = []
     for number, address in enumerate(addresses, 1):
         joins = [f"-retry-join={other}" for other in addresses[:1] if other != address]
         expect = f"-bootstrap-expect={len(addresses)}"
-        agents.append(start(program, f"{prefix}{number}", address, "-server", expect, *joins, *more))
+        agents.append(start(program, f"{prefix}{number}", address, "-server", expect, *joins, *flags))
     return agents
 
 
@@ -44,7 +44,7 @@ def client_joins(client: Agent, cluster_servers: list[Agent]) -> None:
             f"{server.name} has a passing serfHealth of {client.name}",
         )
     wait_for(lambda: leader_known(client), f"{client.name} knows the leader")
-    becomes(
+    wait_for_value(
         lambda: {row["Node"]: row["Address"] for row in client.peek("/v1/catalog/nodes") or ()},
         {a.name: a.address for a in [*cluster_servers, client]},
         f"{client.name} lists the nodes",
@@ -58,8 +58,8 @@ def stays_calm(agents: list[Agent]) -> None:
         return [f"{a.name}: {line}" for a in agents for line in a.log_lines() if re.search(pattern, line)]
 
     print(f"...  holding for {CALM_S:.0f} s", flush=True)
-    calm = Calm(lambda: len(said(SUSPICION)), CALM_S)
-    wait_for(calm.has_lasted, "nobody suspects anybody", detail=lambda: said(SUSPICION))
+    quiet_period = QuietPeriod(lambda: len(said(SUSPICION)), CALM_S)
+    wait_for(quiet_period.has_lasted, "nobody suspects anybody", detail=lambda: said(SUSPICION))
     assert said("EventMemberFailed") == [], "nobody was taken for failed"
 
 
@@ -76,12 +76,12 @@ def client_leaves(client: Agent, watchers: list[Agent]) -> None:
         )
 
 
-def crashes(start: Any, real: Program, client: Agent, ours: list[Agent]) -> None:
+def check_crashes(start: Any, real: Program, client: Agent, ours: list[Agent]) -> None:
     """Crash and restart the client, crash the leader, then make the client leave."""
-    again = comes_back(start, real, client, ours[0])
-    living = leader_change(again, ours)
+    restarted = comes_back(start, real, client, ours[0])
+    survivors = leader_change(restarted, ours)
     time.sleep(SYNC_S)
-    client_leaves(again, living)
+    client_leaves(restarted, survivors)
 
 
 def comes_back(start: Any, real: Program, client: Agent, server: Agent) -> Agent:
@@ -89,13 +89,13 @@ def comes_back(start: Any, real: Program, client: Agent, server: Agent) -> Agent
     client.kill()
     wait_for(lambda: member_status(server, client.name) == "failed", "its crash is seen as failed")
     wait_for(lambda: serf_health(server, client.name) == "critical", "its serfHealth is critical")
-    again: Agent = start(real, client.name, client.address, f"-retry-join={server.address}")
+    restarted: Agent = start(real, client.name, client.address, f"-retry-join={server.address}")
     wait_for(lambda: member_status(server, client.name) == "alive", "it comes back")
     wait_for(lambda: serf_health(server, client.name) == "passing", "its serfHealth passes again")
-    return again
+    return restarted
 
 
-def leader_of(agents: list[Agent]) -> Agent:
+def find_leader(agents: list[Agent]) -> Agent:
     """Return the agent that the first agent reports as the leader."""
     by_address = {f"{agent.address}:{SERVER_PORT}": agent for agent in agents}
     leader: Agent = wait_for(lambda: by_address[leader_known(agents[0])], timeout_s=PATIENCE_S, what="a leader")
@@ -104,7 +104,7 @@ def leader_of(agents: list[Agent]) -> Agent:
 
 def leader_change(client: Agent, cluster_servers: list[Agent]) -> list[Agent]:
     """Crash the leader, check that the client keeps working, and return the surviving servers."""
-    old = leader_of(cluster_servers)
+    old = find_leader(cluster_servers)
     old.kill()
     started = time.monotonic()
     wrote = until(lambda: client.send("/v1/kv/after", b"crash") is True, PATIENCE_S)
@@ -124,18 +124,18 @@ def is_voter(agent: Agent, name: str) -> bool:
     return bool(raft_ids(agent).get(name, {}).get("Voter"))
 
 
-def joins_raft(newcomer: Agent, others: list[Agent]) -> None:
+def joins_raft(newcomer: Agent, peers: list[Agent]) -> None:
     """Assert that a server of the other implementation becomes a voter and receives the data."""
-    asked = others[0]
-    wait_for(lambda: newcomer.name in raft_ids(asked), f"{newcomer.name} is a raft peer")
-    wait_for(lambda: is_voter(asked, newcomer.name), f"{newcomer.name} is promoted")
+    observer = peers[0]
+    wait_for(lambda: newcomer.name in raft_ids(observer), f"{newcomer.name} is a raft peer")
+    wait_for(lambda: is_voter(observer, newcomer.name), f"{newcomer.name} is promoted")
     wait_for(lambda: newcomer.peek("/v1/kv/before?stale"), f"{newcomer.name} has the data")
     wait_for(lambda: leader_known(newcomer), f"{newcomer.name} knows the leader")
     assert newcomer.send("/v1/kv/through", b"forwarded") is True, f"{newcomer.name} passes a write on"
-    wait_for(lambda: all(a.peek("/v1/kv/through?stale") for a in [newcomer, *others]), "all have it")
+    wait_for(lambda: all(a.peek("/v1/kv/through?stale") for a in [newcomer, *peers]), "all have it")
 
 
-def survives(left: list[Agent]) -> None:
+def assert_survives(left: list[Agent]) -> None:
     """Assert that the two remaining servers elect a leader and both accept writes."""
     for agent in left:
         wrote = until(lambda a=agent: leader_known(a) and a.send(f"/v1/kv/{a.name}", b"after") is True, PATIENCE_S)
@@ -144,7 +144,7 @@ def survives(left: list[Agent]) -> None:
     wait_for(lambda: all(a.peek(f"/v1/kv/{b.name}?stale") for a in left for b in left), "both have both")
 
 
-def of(path: str, datacenter: str) -> str:
+def with_datacenter(path: str, datacenter: str) -> str:
     """Return the path with `?dc=` added."""
     return f"{path}{'&' if '?' in path else '?'}dc={datacenter}"
 

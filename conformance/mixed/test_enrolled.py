@@ -19,7 +19,7 @@ pytestmark = pytest.mark.long
 SILENT_LEADER_S = 1.5
 
 
-def found(start, net, *flags):
+def found_cluster(start, net, *flags):
     """The first server, and the header with its management token."""
     server = start(OURS, "first", f"{net}.1", "-init", *flags)
     secret = wait_for(lambda: (server.data_dir / "admin.token").read_text().strip(), what="admin.token")
@@ -36,7 +36,7 @@ def write(agent, admin, value):
     wait_for(lambda: agent.request("PUT", "/v1/kv/a", value, **admin).body is True, what=f"a write at {agent.name}")
 
 
-def address_of(agent, name):
+def resolve_address(agent, name):
     """The answer of its DNS to a question for an A record."""
     labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
@@ -47,7 +47,7 @@ def address_of(agent, name):
 
 
 def test_consul_client_needs_renewed_credentials_after_rotation(start, net, real_116, tmp_path):
-    server, admin = found(start, net)
+    server, admin = found_cluster(start, net)
 
     def member(folder):
         real = start(real_116, "real", f"{net}.2", f"-config-dir={folder}", "-hcl=disable_update_check=true")
@@ -55,7 +55,7 @@ def test_consul_client_needs_renewed_credentials_after_rotation(start, net, real
         assert server.request("GET", "/v1/kv/a?raw", **admin).body == folder.name
         wait_for(lambda: serf_health(real, "real") == "passing", what="its check")
         wait_for(lambda: real.get("/v1/catalog/node/real")["Node"]["TaggedAddresses"], what="its own registration")
-        wait_for(lambda: address_of(real, "consul.service.consul") == server.ip, what="its DNS")
+        wait_for(lambda: resolve_address(real, "consul.service.consul") == server.ip, what="its DNS")
         assert real.request("PUT", "/v1/kv/a", b"1").status == 403
         return real
 
@@ -68,13 +68,13 @@ def test_consul_client_needs_renewed_credentials_after_rotation(start, net, real
     real = member(tmp_path / "second")
     cluster(server, "remove", "real")
     assert real.request("PUT", "/v1/kv/a", b"1", **admin).status == 500
-    assert "real" not in [each["Name"] for each in server.request("GET", "/v1/agent/members", **admin).body]
+    assert "real" not in [row["Name"] for row in server.request("GET", "/v1/agent/members", **admin).body]
     wait_for(lambda: member_status(real, "first") != "alive", what="the end of its gossip")
     server.assert_clean()
 
 
 def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, real_116, tmp_path):
-    server, admin = found(start, net)
+    server, admin = found_cluster(start, net)
     write(server, admin, b"kept")
     cluster(server, "token")
     cluster(server, "credentials", "ann", "-https", f"-out={tmp_path / 'ann'}")
@@ -84,16 +84,18 @@ def test_consul_restores_a_snapshot_of_an_enrolled_cluster(start, net, real_116,
     bootstrap = wait_for(
         lambda: (reply := real.request("PUT", "/v1/acl/bootstrap")).status == 200 and reply.body, what="its first token"
     )
-    own = {"X-Consul-Token": bootstrap["SecretID"]}
-    assert real.request("PUT", "/v1/snapshot", archive, **own).status == 200
+    real_headers = {"X-Consul-Token": bootstrap["SecretID"]}
+    assert real.request("PUT", "/v1/snapshot", archive, **real_headers).status == 200
     wait_for(lambda: real.request("GET", "/v1/kv/a?raw", **admin).body == "kept", what="the key, by admin.token")
-    saved = wait_for(lambda: (got := real.call("GET", "/v1/snapshot", None, admin)).status == 200 and got.body)
-    assert server.request("PUT", "/v1/snapshot", saved, **admin).status == 200
+    real_archive = wait_for(
+        lambda: (response := real.call("GET", "/v1/snapshot", None, admin)).status == 200 and response.body
+    )
+    assert server.request("PUT", "/v1/snapshot", real_archive, **admin).status == 200
     assert "ann" in cluster(server, "credentials", "-list")
 
 
 def test_user_credentials_grant_https_until_removed(start, net, tmp_path):
-    server, _ = found(start, net, "-https-port=8501", "-hcl=tls { https { verify_incoming = true } }")
+    server, _ = found_cluster(start, net, "-https-port=8501", "-hcl=tls { https { verify_incoming = true } }")
     cluster(server, "credentials", "ann", "-https", f"-out={tmp_path / 'ann'}")
 
     def put():
@@ -108,7 +110,7 @@ def test_user_credentials_grant_https_until_removed(start, net, tmp_path):
 
 
 def test_unresponsive_leader_is_replaced_in_time(start, net):
-    first, admin = found(start, net)
+    first, admin = found_cluster(start, net)
     joining = f"-join-token={cluster(first, 'token', '-server').strip()}", f"-retry-join={first.ip}"
     servers = [first, *(start(OURS, f"s{number}", f"{net}.{number}", *joining) for number in (2, 3))]
 
@@ -117,12 +119,12 @@ def test_unresponsive_leader_is_replaced_in_time(start, net):
 
     for _ in range(5):
         wait_for(tolerates, what="three healthy voters")
-        silent = next(each for each in servers if leader_known(first) == f"{each.ip}:8300")
-        others, began = [each for each in servers if each is not silent], time.monotonic()
+        silent = next(server for server in servers if leader_known(first) == f"{server.ip}:8300")
+        survivors, started_at = [server for server in servers if server is not silent], time.monotonic()
         silent.signal(signal.SIGSTOP)
-        while not any(leader_known(each) == f"{each.ip}:8300" for each in others):
-            assert time.monotonic() - began < SILENT_LEADER_S * SLOWNESS
+        while not any(leader_known(server) == f"{server.ip}:8300" for server in survivors):
+            assert time.monotonic() - started_at < SILENT_LEADER_S * SLOWNESS
             time.sleep(0.01)
-        print(f"replaced after {time.monotonic() - began:.2f} s at a load of {os.getloadavg()[0]:.1f}")
+        print(f"replaced after {time.monotonic() - started_at:.2f} s at a load of {os.getloadavg()[0]:.1f}")
         silent.signal(signal.SIGCONT)
         write(silent, admin, b"1")

@@ -21,17 +21,17 @@ from conformance.mixed.steps import (
     PATIENT,
     SYNC_S,
     alive,
+    assert_survives,
     client_joins,
     client_leaves,
+    find_leader,
     is_voter,
     joins_raft,
-    leader_of,
-    of,
     raft_ids,
-    servers,
     settle,
+    start_servers,
     stays_calm,
-    survives,
+    with_datacenter,
 )
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
@@ -39,7 +39,7 @@ from tests.support.processes import OURS
 from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import PATIENCE_S, until, wait_for
 
-QUICK = (
+FAST_TIMING_FLAG = (
     "-hcl=performance { raft_multiplier = 1 } "
     'autopilot { server_stabilization_time = "2s" last_contact_threshold = "5s" }'
 )
@@ -65,74 +65,74 @@ def test_consul_client_gets_same_responses_as_from_consul_servers(real: Program,
 @pytest.mark.process
 def test_consul_client_joins_with_gossip_encryption(start: Start, real: Program, net: str) -> None:
     """One of our servers, a real client."""
-    ours = servers(start, OURS, [f"{net}.2"], "ours", f"-encrypt={KEY}")
-    settle(ours)
+    our_servers = start_servers(start, OURS, [f"{net}.2"], "ours", f"-encrypt={KEY}")
+    settle(our_servers)
     client = start(real, "real", f"{net}.5", f"-retry-join={net}.2", f"-encrypt={KEY}")
-    client_joins(client, ours)
+    client_joins(client, our_servers)
     time.sleep(SYNC_S)
-    client_leaves(client, ours)
+    client_leaves(client, our_servers)
 
 
 @pytest.mark.process
 def test_pyconsul_client_works_with_consul_servers(start: Start, real: Program, net: str) -> None:
     """Two real servers, our client."""
-    theirs = servers(start, real, [f"{net}.10", f"{net}.11"], "real")
-    settle(theirs)
+    real_servers = start_servers(start, real, [f"{net}.10", f"{net}.11"], "real")
+    settle(real_servers)
     client = start(OURS, "ours", f"{net}.12", f"-retry-join={net}.10")
-    client_joins(client, theirs)
-    service_life.all_of(client, theirs[1])
-    stays_calm(theirs)
-    client_leaves(client, theirs)
+    client_joins(client, real_servers)
+    service_life.check_all(client, real_servers[1])
+    stays_calm(real_servers)
+    client_leaves(client, real_servers)
 
 
 @pytest.mark.process
 def test_pyconsul_server_survives_loss_of_consul_leader(start: Start, real: Program, net: str) -> None:
     """Two real servers, one of ours joins them as raft peer; then a real leader crashes."""
-    theirs = servers(start, real, [f"{net}.20", f"{net}.21"], "real", PATIENT)
-    settle(theirs)
-    theirs[0].send("/v1/kv/before", b"ours came")
-    mine = start(OURS, "ours", f"{net}.22", "-server", f"-retry-join={net}.20")
-    joins_raft(mine, theirs)
-    leader = leader_of(theirs)
-    other = next(a for a in theirs if a is not leader)
+    real_servers = start_servers(start, real, [f"{net}.20", f"{net}.21"], "real", PATIENT)
+    settle(real_servers)
+    real_servers[0].send("/v1/kv/before", b"ours came")
+    our_server = start(OURS, "ours", f"{net}.22", "-server", f"-retry-join={net}.20")
+    joins_raft(our_server, real_servers)
+    leader = find_leader(real_servers)
+    other = next(a for a in real_servers if a is not leader)
     leader.kill()
-    survives([other, mine])
+    assert_survives([other, our_server])
 
 
 @pytest.mark.process
 def test_consul_server_survives_loss_of_pyconsul_leader(start: Start, real: Program, net: str) -> None:
     """Two of our servers, a real one joins them as raft peer; then our leader crashes."""
-    ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", PATIENT)
-    settle(ours)
-    ours[0].send("/v1/kv/before", b"theirs came")
-    theirs = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
-    joins_raft(theirs, ours)
-    leader = leader_of(ours)
-    other = next(a for a in ours if a is not leader)
+    our_servers = start_servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", PATIENT)
+    settle(our_servers)
+    our_servers[0].send("/v1/kv/before", b"theirs came")
+    real_server = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
+    joins_raft(real_server, our_servers)
+    leader = find_leader(our_servers)
+    other = next(a for a in our_servers if a is not leader)
     leader.kill()
-    survives([other, theirs])
+    assert_survives([other, real_server])
 
 
 @pytest.mark.process
 def test_consul_server_survives_leader_tracking_missing_services(start: Start, real: Program, net: str) -> None:
     """Consul before 1.9 crashes on system metadata, whether it was written before or after it joined."""
-    ours = servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", QUICK)
-    settle(ours)
+    our_servers = start_servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", FAST_TIMING_FLAG)
+    settle(our_servers)
 
     def lose(name: str) -> None:
         check = {"Name": "up", "ServiceID": name, "Status": "critical"}
         node = {"Node": "external", "Address": "192.0.2.1"}
-        ours[0].send(
+        our_servers[0].send(
             "/v1/catalog/register", json.dumps({**node, "Service": {"Service": name}, "Check": check}).encode()
         )
-        ours[0].send("/v1/catalog/deregister", json.dumps(node).encode())
+        our_servers[0].send("/v1/catalog/deregister", json.dumps(node).encode())
         time.sleep(3)  # the leader stores losses once a second
 
     lose("db")
-    theirs = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
-    wait_for(lambda: is_voter(ours[0], "real"), "the real server votes")
+    real_server = start(real, "real", f"{net}.22", "-server", f"-retry-join={net}.20")
+    wait_for(lambda: is_voter(our_servers[0], "real"), "the real server votes")
     lose("web")
-    theirs.send("/v1/kv/after", b"still here")
+    real_server.send("/v1/kv/after", b"still here")
 
 
 # --- each as leader -----------------------------------------------------------------------------------------------
@@ -148,8 +148,8 @@ def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program,
 
     def begin(start: Any, place: tuple[Program, str, str]) -> Agent:
         joins = [f"-retry-join={address}" for _, _, address in places if address != place[2]]
-        more = ("-server", "-bootstrap-expect=3", "-retry-interval=1s", QUICK, *joins)
-        agent: Agent = start(*place, *more)
+        flags = ("-server", "-bootstrap-expect=3", "-retry-interval=1s", FAST_TIMING_FLAG, *joins)
+        agent: Agent = start(*place, *flags)
         return agent
 
     agents = {place[1]: begin(start, place) for place in places}
@@ -160,7 +160,7 @@ def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program,
         for agent in agents.values():
             keys += 1
             wait_for(partial(put, agent, f"k{keys}"), f"{agent.name} writes under {target[1]}")
-        wait_for(lambda: same_state(list(agents.values())), "all have the same")
+        wait_for(lambda: has_same_state(list(agents.values())), "all have the same")
         wait_for(
             lambda leader=agents[target[1]]: all(serf_health(leader, name) == "passing" for name in agents),
             f"{target[1]} has every serfHealth passing",
@@ -170,23 +170,23 @@ def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program,
 def lead(start: Any, begin: Any, places: Any, agents: dict[str, Agent], target: str) -> None:
     """Make `target` the leader: both others start anew, and it stands for election first."""
     for _ in range(TURNS_MAX):
-        if until(lambda: led_by(agents, target), 3):
+        if until(lambda: is_led_by(agents, target), 3):
             return
-        for place in places:
-            if place[1] != target:
-                agents[place[1]].kill()
+        for spec in places:
+            if spec[1] != target:
+                agents[spec[1]].kill()
         time.sleep(1.5)
-        for place in places:
-            if place[1] != target:
-                agents[place[1]] = begin(start, place)
+        for spec in places:
+            if spec[1] != target:
+                agents[spec[1]] = begin(start, spec)
         until(lambda: all(leader_known(agent) for agent in agents.values()), PATIENCE_S)
-    wait_for(lambda: led_by(agents, target), f"{target} leads")
+    wait_for(lambda: is_led_by(agents, target), f"{target} leads")
 
 
-def led_by(agents: dict[str, Agent], name: str) -> bool:
+def is_led_by(agents: dict[str, Agent], name: str) -> bool:
     """Whether all say that `name` leads."""
-    said = {str(leader_known(agent)) for agent in agents.values()}
-    return said == {f"{agents[name].address}:8300"}
+    leaders = {str(leader_known(agent)) for agent in agents.values()}
+    return leaders == {f"{agents[name].address}:8300"}
 
 
 def put(agent: Agent, key: str) -> bool:
@@ -197,18 +197,18 @@ def put(agent: Agent, key: str) -> bool:
         return False
 
 
-def same_state(agents: list[Agent]) -> bool:
+def has_same_state(agents: list[Agent]) -> bool:
     """Whether all hold the same keys and nodes, indexes included."""
     paths = ("/v1/kv/?recurse&stale", "/v1/catalog/nodes?stale", "/v1/health/state/any?stale")
-    held = [[shared(agent.peek(path)) for path in paths] for agent in agents]
-    return all(each[0] and each == held[0] for each in held)
+    states = [[without_newer_fields(agent.peek(path)) for path in paths] for agent in agents]
+    return all(state[0] and state == states[0] for state in states)
 
 
-def shared(value: Any) -> Any:
+def without_newer_fields(value: Any) -> Any:
     """An answer without what only versions from 1.9 on show of it."""
     if isinstance(value, dict):
-        return {key: shared(each) for key, each in value.items() if key not in NEWER_FIELDS}
-    return [shared(each) for each in value] if isinstance(value, list) else value
+        return {key: without_newer_fields(child) for key, child in value.items() if key not in NEWER_FIELDS}
+    return [without_newer_fields(child) for child in value] if isinstance(value, list) else value
 
 
 # --- rolling replacement ------------------------------------------------------------------------------------------
@@ -219,7 +219,7 @@ class Writer:
 
     def __init__(self, agents: Callable[[], list[Agent]]) -> None:
         self._agents = agents
-        self._told = threading.Event()
+        self._stop_event = threading.Event()
         self.acknowledged: list[str] = []
         self.refused = 0
         self.longest_s = 0.0
@@ -229,7 +229,7 @@ class Writer:
     def _run(self) -> None:
         last = time.monotonic()
         for number in itertools.count():
-            if self._told.wait(WRITE_PAUSE_S):
+            if self._stop_event.wait(WRITE_PAUSE_S):
                 return
             agents = self._agents()
             if put(agents[number % len(agents)], f"load/{number}"):
@@ -241,36 +241,36 @@ class Writer:
 
     def stop(self) -> None:
         """End the load. Idempotent."""
-        self._told.set()
+        self._stop_event.set()
         self._thread.join()
 
 
 @pytest.mark.process
 def test_rolling_replacement_loses_no_write(start: Start, real: Program, net: str) -> None:
     """Three real servers become ours and real ones again, one by one, while somebody writes."""
-    live = servers(start, real, [f"{net}.{number}" for number in (30, 31, 32)], "real", QUICK)
+    live = start_servers(start, real, [f"{net}.{number}" for number in (30, 31, 32)], "real", FAST_TIMING_FLAG)
     settle(live)
     writer = Writer(lambda: list(live))
     try:
         for number, program in enumerate((OURS, OURS, OURS, real, real, real), 33):
-            replaced(start, live, program, f"{net}.{number}", writer)
+            replace_server(start, live, program, f"{net}.{number}", writer)
     finally:
         writer.stop()
-    have = set(until(lambda: live[0].peek("/v1/kv/load?keys&consistent"), PATIENCE_S) or ())
-    lost = [key for key in writer.acknowledged if key not in have]
-    assert lost[:5] == [], "no acknowledged write is lost"
+    stored_keys = set(until(lambda: live[0].peek("/v1/kv/load?keys&consistent"), PATIENCE_S) or ())
+    lost_keys = [key for key in writer.acknowledged if key not in stored_keys]
+    assert lost_keys[:5] == [], "no acknowledged write is lost"
     assert len(writer.acknowledged) > 200, ("there was a load", len(writer.acknowledged))
-    wait_for(lambda: same_state(live), "all have the same")
-    told = f"{len(writer.acknowledged)} acknowledged, {writer.refused} refused"
-    print(f"...  {told}, longest pause {writer.longest_s:.1f} s", flush=True)
+    wait_for(lambda: has_same_state(live), "all have the same")
+    summary = f"{len(writer.acknowledged)} acknowledged, {writer.refused} refused"
+    print(f"...  {summary}, longest pause {writer.longest_s:.1f} s", flush=True)
 
 
-def replaced(start: Any, live: list[Agent], program: Program, place: str, writer: Writer) -> None:
+def replace_server(start: Any, live: list[Agent], program: Program, place: str, writer: Writer) -> None:
     """A new server joins and votes; then the oldest one leaves."""
     make = "ours" if program == OURS else "real"
     number = place.rpartition(".")[2]
     new = start(program, f"{make}{number}", place, "-server", f"-retry-join={live[-1].address}",
-                "-retry-interval=1s", QUICK)  # fmt: skip
+                "-retry-interval=1s", FAST_TIMING_FLAG)  # fmt: skip
     wait_for(lambda: is_voter(live[-1], new.name), f"{new.name} votes")
     wait_for(lambda: new.peek("/v1/kv/load?keys&stale"), f"{new.name} serves")
     old = live.pop(0)
@@ -280,7 +280,7 @@ def replaced(start: Any, live: list[Agent], program: Program, place: str, writer
     wait_for(lambda: set(raft_ids(new)) == {agent.name for agent in live}, f"{old.name} is no peer")
     before = len(writer.acknowledged)
     wait_for(lambda: len(writer.acknowledged) > before + 5, "writes go on")
-    print(f"...  the leader is {leader_of(live).name}", flush=True)
+    print(f"...  the leader is {find_leader(live).name}", flush=True)
 
 
 # --- federation ---------------------------------------------------------------------------------------------------
@@ -291,34 +291,41 @@ def test_consul_and_pyconsul_datacenters_federate(real: Program, net: str) -> No
     """Our datacenter and a real one: calls, and members, both ways; each is the primary once."""
     for primary in ("dc1", "dc2"):
         with cluster() as start:
-            shared_flags = ("-server", "-bootstrap-expect=1", QUICK, f'-hcl=primary_datacenter = "{primary}"')
-            mine = start(OURS, "ours", f"{net}.40", "-datacenter=dc1", *shared_flags)
-            theirs = start(real, "real", f"{net}.41", "-datacenter=dc2", f"-retry-join-wan={net}.40",
+            shared_flags = (
+                "-server",
+                "-bootstrap-expect=1",
+                FAST_TIMING_FLAG,
+                f'-hcl=primary_datacenter = "{primary}"',
+            )
+            our_server = start(OURS, "ours", f"{net}.40", "-datacenter=dc1", *shared_flags)
+            real_server = start(real, "real", f"{net}.41", "-datacenter=dc2", f"-retry-join-wan={net}.40",
                            "-retry-interval-wan=1s", *shared_flags)  # fmt: skip
-            federated(mine, theirs)
+            check_federation(our_server, real_server)
 
 
-def federated(mine: Agent, theirs: Agent) -> None:
+def check_federation(mine: Agent, theirs: Agent) -> None:
     """What crosses between two servers, which are datacenters of their own."""
     settle([mine, theirs])
     for agent in (mine, theirs):
         wait_for(lambda a=agent: alive(a) == {"ours.dc1", "real.dc2"}, f"{agent.name} sees both")
-    for near, far, name in ((mine, theirs, "dc2"), (theirs, mine, "dc1")):
-        wait_for(partial(put, near, of("across", name)), f"{near.name} writes to {name}")
+    for local, remote, name in ((mine, theirs, "dc2"), (theirs, mine, "dc1")):
+        wait_for(partial(put, local, with_datacenter("across", name)), f"{local.name} writes to {name}")
         for path in ("/v1/kv/across", "/v1/catalog/nodes", "/v1/health/state/any", "/v1/status/leader"):
-            wait_for(partial(reads_alike, near, far, path, name), f"{near.name} reads {path} of {name}")
-        both = near.peek("/v1/catalog/datacenters")
-        assert sorted(both or ()) == ["dc1", "dc2"], f"{near.name} lists datacenters"
-        wait_for(partial(knows_states, near), f"{near.name} has the federation states of both")
+            wait_for(partial(is_same_read, local, remote, path, name), f"{local.name} reads {path} of {name}")
+        datacenters = local.peek("/v1/catalog/datacenters")
+        assert sorted(datacenters or ()) == ["dc1", "dc2"], f"{local.name} lists datacenters"
+        wait_for(partial(has_federation_states, local), f"{local.name} has the federation states of both")
 
 
-def knows_states(agent: Agent) -> bool:
+def has_federation_states(agent: Agent) -> bool:
     """Whether both leaders' federation states have come to this datacenter."""
     rows = agent.peek("/v1/internal/federation-states") or ()
     return sorted(row["Datacenter"] for row in rows) == ["dc1", "dc2"]
 
 
-def reads_alike(near: Agent, far: Agent, path: str, name: str) -> bool:
+def is_same_read(near: Agent, remote: Agent, path: str, name: str) -> bool:
     """Whether a question across has the answer that is given there."""
-    there = far.peek(path)
-    return bool(there) and shared(near.peek(of(path, name))) == shared(there)
+    remote_response = remote.peek(path)
+    return bool(remote_response) and without_newer_fields(
+        near.peek(with_datacenter(path, name))
+    ) == without_newer_fields(remote_response)

@@ -16,10 +16,10 @@ from conformance.mixed.peered import (
     ok,
     peer,
     register,
-    resolved,
+    resolve_name,
 )
 from tests.support.processes import OURS
-from tests.support.waiting import becomes, wait_for
+from tests.support.waiting import wait_for, wait_for_value
 
 pytestmark = pytest.mark.long
 KINDS = ("ours", "consul")
@@ -38,9 +38,9 @@ def await_equal(one, other, path):
 
 def hand_over(leader, follower):
     servers = leader.get("/v1/operator/raft/configuration")["Servers"]
-    [identity] = [each["ID"] for each in servers if each["Node"] == follower.name]
+    [identity] = [server["ID"] for server in servers if server["Node"] == follower.name]
     ok(leader, "POST", f"/v1/operator/raft/transfer-leader?id={identity}")
-    becomes(lambda: leader.get("/v1/status/leader"), f"{follower.ip}:8300", "the new leader")
+    wait_for_value(lambda: leader.get("/v1/status/leader"), f"{follower.ip}:8300", "the new leader")
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -48,14 +48,21 @@ def test_peerings_work_under_consul_and_pyconsul_leaders(kind, start, net, progr
     """The mixed cluster accepts, and dials, a cluster of each kind. Its follower gets the requests and the dialers."""
     leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
     follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *PRESENTING[OTHER[kind]])
-    outside = {each: founder(start, programs[each], each, f"{net}.{host}") for host, each in enumerate(KINDS, 11)}
-    becomes(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
-    peers = {f"{way}-{each}": outside[each] for way in ("from", "to") for each in KINDS}
+    peer_servers = {
+        implementation: founder(start, programs[implementation], implementation, f"{net}.{host}")
+        for host, implementation in enumerate(KINDS, 11)
+    }
+    wait_for_value(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
+    peers = {
+        f"{direction}-{implementation}": peer_servers[implementation]
+        for direction in ("from", "to")
+        for implementation in KINDS
+    }
     export(leader, "db", *peers)
-    for each, server in outside.items():
-        export(server, "api", f"from-{each}", f"to-{each}")
-        peer(follower, server, f"from-{each}", f"{follower.ip}:8503", f"{leader.ip}:8503")
-        peer(server, follower, f"to-{each}")
+    for implementation, server in peer_servers.items():
+        export(server, "api", f"from-{implementation}", f"to-{implementation}")
+        peer(follower, server, f"from-{implementation}", f"{follower.ip}:8503", f"{leader.ip}:8503")
+        peer(server, follower, f"to-{implementation}")
 
     for turn in (1, 2, 3):
         if turn > 1:
@@ -72,8 +79,8 @@ def test_peerings_work_under_consul_and_pyconsul_leaders(kind, start, net, progr
     for name, server in peers.items():
         ok(follower, "DELETE", f"/v1/peering/{name}")
         await_state(server, name, "TERMINATED")
-    becomes(lambda: follower.get("/v1/peerings"), [], "the deletions")
-    for agent in (leader, follower, outside["ours"]):
+    wait_for_value(lambda: follower.get("/v1/peerings"), [], "the deletions")
+    for agent in (leader, follower, peer_servers["ours"]):
         agent.assert_clean()
 
 
@@ -86,7 +93,7 @@ def test_dialer_learns_server_addresses_in_mixed_cluster(kind, sets_port, start,
     peer(leader, dialer, "p")
     flags = *PRESENTING[OTHER[kind]], *(["-hcl=ports { grpc_tls=8503 }"] if sets_port else [])
     follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *flags)
-    becomes(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
+    wait_for_value(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
     if kind == "consul" and not sets_port:
         member(start, programs[kind], "third", f"{net}.3", leader, "-server")
     wait_for(lambda: f"{follower.ip}:8503" in dialer.get("/v1/peering/p")["PeerServerAddresses"], what="its address")
@@ -100,23 +107,23 @@ def test_dialer_learns_server_addresses_in_mixed_cluster(kind, sets_port, start,
 def test_client_agent_peers_through_other_implementation(kind, start, net, programs):
     server = founder(start, programs[OTHER[kind]], "server", f"{net}.1")
     client = member(start, programs[kind], "client", f"{net}.2", server)
-    far = founder(start, OURS, "far", f"{net}.11")
+    peer_server = founder(start, OURS, "far", f"{net}.11")
 
     def run(*words):
         code, output = client.command(programs[kind], *words)
         assert code == 0, output
         return output
 
-    register(far, "db", "192.0.2.1")
+    register(peer_server, "db", "192.0.2.1")
     register(server, "db", "198.51.100.1")
-    export(far, "db", "in", "out")
+    export(peer_server, "db", "in", "out")
     token = run("peering", "generate-token", "-name=in").split()[0]
-    establish(far, "in", token)
-    token = ok(far, "POST", "/v1/peering/token", {"PeerName": "out"})["PeeringToken"]
-    established = run("peering", "establish", "-name=out", f"-peering-token={token}")
-    assert "Successfully established" in established
+    establish(peer_server, "in", token)
+    token = ok(peer_server, "POST", "/v1/peering/token", {"PeerName": "out"})["PeeringToken"]
+    establish_output = run("peering", "establish", "-name=out", f"-peering-token={token}")
+    assert "Successfully established" in establish_output
     run("services", "export", "-name=db", "-consumer-peers=out")
-    await_import(far, "db", "out", "198.51.100.1")
+    await_import(peer_server, "db", "out", "198.51.100.1")
     for name in ("in", "out"):
         await_import(client, "db", name, "192.0.2.1")
     assert [line.split()[:4] for line in run("peering", "list").splitlines()[1:3]] == [
@@ -124,55 +131,55 @@ def test_client_agent_peers_through_other_implementation(kind, start, net, progr
         ["out", "ACTIVE", "1", "1"],
     ]
     assert "State:        ACTIVE" in run("peering", "read", "-name=out")
-    assert resolved(client, "db.service.out.peer.consul.") == ["192.0.2.1"]
-    assert resolved(client, "db-host.node.out.peer.consul.") == ["192.0.2.1"]
-    assert resolved(client, "db.service.consul.") == ["198.51.100.1"]
+    assert resolve_name(client, "db.service.out.peer.consul.") == ["192.0.2.1"]
+    assert resolve_name(client, "db-host.node.out.peer.consul.") == ["192.0.2.1"]
+    assert resolve_name(client, "db.service.consul.") == ["198.51.100.1"]
 
     # `near` keeps a client agent from streaming.
     for host, (option, backend) in enumerate((("", "streaming"), ("&near=_agent", "blocking-query")), 2):
         path = f"/v1/health/service/db?peer=out{option}"
         index = client.request("GET", f"{path}&index=1").index
         with ThreadPoolExecutor() as pool:
-            waiting = pool.submit(client.request, "GET", f"{path}&index={index}&wait=60s")
-            register(far, "db", f"192.0.2.{host}")
-            response = waiting.result()
+            future = pool.submit(client.request, "GET", f"{path}&index={index}&wait=60s")
+            register(peer_server, "db", f"192.0.2.{host}")
+            response = future.result()
         assert [row["Node"]["Address"] for row in response.body] == [f"192.0.2.{host}"]
         assert kind == "ours" or response.headers["x-consul-query-backend"] == backend
 
-    cached = "/v1/health/service/db?peer=out&cached"
-    wait_for(lambda: client.get(cached), what="the cached instance")
+    cached_path = "/v1/health/service/db?peer=out&cached"
+    wait_for(lambda: client.get(cached_path), what="the cached instance")
     run("peering", "delete", "-name=out")
-    becomes(lambda: client.get(cached), [], "the end of the cached instance")
-    becomes(lambda: client.request("GET", "/v1/peering/out").status, 404, "the deletion")
-    for agent in (server, client, far):
+    wait_for_value(lambda: client.get(cached_path), [], "the end of the cached instance")
+    wait_for_value(lambda: client.request("GET", "/v1/peering/out").status, 404, "the deletion")
+    for agent in (server, client, peer_server):
         agent.assert_clean()
 
 
 def test_peerings_resume_from_consul_snapshot(start, net, real_116):
     """It replaces Consul at the same address, as acceptor and as dialer."""
-    old, far = founder(start, real_116, "old", f"{net}.1"), founder(start, real_116, "far", f"{net}.11")
-    for server, service in ((old, "db"), (far, "api")):
+    old, peer_server = founder(start, real_116, "old", f"{net}.1"), founder(start, real_116, "far", f"{net}.11")
+    for server, service in ((old, "db"), (peer_server, "api")):
         register(server, service, "192.0.2.1")
         export(server, service, "in", "out")
-    peer(old, far, "in")
-    peer(far, old, "out")
+    peer(old, peer_server, "in")
+    peer(peer_server, old, "out")
     for name in ("in", "out"):
         await_import(old, "api", name, "192.0.2.1")
-        await_import(far, "db", name, "192.0.2.1")
+        await_import(peer_server, "db", name, "192.0.2.1")
     paths = [f"/v1/health/service/api?peer={name}" for name in ("in", "out")]
     rows, archive = [old.get(path) for path in paths], old.call("GET", "/v1/snapshot").body
     old.kill()
-    far.kill()
+    peer_server.kill()
 
     new = founder(start, OURS, "new", old.ip)
     ok(new, "PUT", "/v1/snapshot", archive)
     assert [new.get(path) for path in paths] == rows
     assert "not applied" not in new.out + str(new.get("/v1/status/diagnosis"))
-    far.start().wait_leader()
+    peer_server.start().wait_leader()
     register(new, "db", "192.0.2.2")
-    register(far, "api", "192.0.2.3")
+    register(peer_server, "api", "192.0.2.3")
     for name in ("in", "out"):
-        await_import(far, "db", name, "192.0.2.2")
+        await_import(peer_server, "db", name, "192.0.2.2")
         await_import(new, "api", name, "192.0.2.3")
         await_state(new, name, "ACTIVE")
     new.assert_clean()

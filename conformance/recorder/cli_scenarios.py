@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from conformance.cli.compare import MORE_LOG_LINES, USAGE, Result, differences, without_hostname
+from conformance.cli.compare import MORE_LOG_LINES, USAGE, Result, find_differences, without_hostname
 from conformance.cli.replay import NO_RUNS, SETUPS, execute, load
 from conformance.cli.setups import NotReady
 from conformance.recorder.recording import CLOUD_LOOKUP, CLOUD_LOOKUP_REASON, CannotRecord, Recording, read_json
@@ -30,62 +30,62 @@ def record(directory: Path, name: str, consul: str) -> Recording:
     path = directory / f"{name}.json"
     if path.name in NO_RUNS:
         raise CannotRecord("it is a table of the flags in Consul's help texts, not a list of runs; edit it by hand")
-    stored = read_json(path)
-    by_name = {run["name"]: run for run in stored}
-    if len(by_name) != len(stored):
+    stored_runs = read_json(path)
+    by_name = {run["name"]: run for run in stored_runs}
+    if len(by_name) != len(stored_runs):
         raise CannotRecord(f"two runs in {path} have the same name; rename one")
-    if unknown := {_setup_of(run) for run in stored} - SETUPS.keys():
+    if unknown := {_setup_name(run) for run in stored_runs} - SETUPS.keys():
         raise CannotRecord(f"unknown setup {', '.join(sorted(unknown))}; the setups are {', '.join(SETUPS)}")
 
-    found = []
-    skipped = [f"run {run['name']}: {CLOUD_LOOKUP_REASON}" for run in stored if _queries_cloud(run)]
+    all_problems = []
+    skipped = [f"run {run['name']}: {CLOUD_LOOKUP_REASON}" for run in stored_runs if _queries_cloud(run)]
     hostname = socket.gethostname()
-    for run, result in _results(directory, name, consul):
-        if not (problems := differences(run, result, hostname)):
+    for run, result in _execute_runs(directory, name, consul):
+        if not (problems := find_differences(run, result, hostname)):
             continue
-        renewed = {
+        new_fields = {
             "exit": result.code,
-            "stdout": _shortened(without_hostname(result.out, hostname), run["stdout"]),
-            "stderr": _shortened(without_hostname(result.err, hostname), run["stderr"]),
+            "stdout": _shorten_output(without_hostname(result.out, hostname), run["stdout"]),
+            "stderr": _shorten_output(without_hostname(result.err, hostname), run["stderr"]),
         }
         # The lists of written files (`files`, `tree` and `archive`) are compared, but maintained by hand.
-        if remaining := differences({**run, **renewed}, result, hostname):
+        if remaining := find_differences({**run, **new_fields}, result, hostname):
             raise CannotRecord(f"run {run['name']} must be edited by hand: {'; '.join(remaining)}")
-        by_name[run["name"]].update(renewed)
-        found += [f"run {run['name']}: {problem}" for problem in problems]
-    return Recording(path, json.dumps(stored, indent=1, ensure_ascii=False), found, skipped)
+        by_name[run["name"]].update(new_fields)
+        all_problems += [f"run {run['name']}: {problem}" for problem in problems]
+    return Recording(path, json.dumps(stored_runs, indent=1, ensure_ascii=False), all_problems, skipped)
 
 
-def _results(directory: Path, name: str, consul: str) -> Iterator[tuple[Mapping[str, Any], Result]]:
+def _execute_runs(directory: Path, name: str, consul: str) -> Iterator[tuple[Mapping[str, Any], Result]]:
     """Yield each run of a file with its result, while the files that it wrote still exist."""
     all_runs = [{**NO_RESULT, **run} for run in load(directory) if not _queries_cloud(run)]
     for setup_name, setup_class in SETUPS.items():
-        runs = _needed([run for run in all_runs if _setup_of(run) == setup_name], name)
+        runs = _select_runs([run for run in all_runs if _setup_name(run) == setup_name], name)
         if not runs:
             continue
         setup = setup_class([consul])
         try:
             setup.start()
             for run in runs:
-                prepared = setup.before(run)
-                result = execute(prepared, setup)
+                prepared_run = setup.before(run)
+                result = execute(prepared_run, setup)
                 if run["file"] == name:
-                    yield prepared, result
+                    yield prepared_run, result
         except NotReady as error:
             raise CannotRecord(f"the setup {setup_name} failed: {error}") from error
         finally:
             setup.stop()
 
 
-def _needed(runs: list[Json], name: str) -> list[Json]:
+def _select_runs(runs: list[Json], name: str) -> list[Json]:
     """Select a file's runs from those of one setup, together with the earlier runs that shape the agents' state."""
-    own = [run for run in runs if run["file"] == name]
-    if not own or _setup_of(own[0]) == "none":
-        return own
-    return runs[: runs.index(own[-1]) + 1]
+    file_runs = [run for run in runs if run["file"] == name]
+    if not file_runs or _setup_name(file_runs[0]) == "none":
+        return file_runs
+    return runs[: runs.index(file_runs[-1]) + 1]
 
 
-def _setup_of(run: Json) -> str:
+def _setup_name(run: Json) -> str:
     return str(run["setup"]).partition(":")[0].removesuffix("-denied")
 
 
@@ -93,14 +93,14 @@ def _queries_cloud(run: Json) -> bool:
     return any(CLOUD_LOOKUP in word for word in run["argv"])
 
 
-def _shortened(output: str, stored: str) -> str:
+def _shorten_output(output: str, stored_output: str) -> str:
     """Cut Consul's help text from an output, and cut a log to the length of the stored one."""
     if usage := USAGE_LINE.search(output):
         return f"{output[: usage.end()]}{USAGE}\n"
-    if USAGE in stored:
-        head = stored.partition(USAGE)[0]
+    if USAGE in stored_output:
+        head = stored_output.partition(USAGE)[0]
         return "".join(output.splitlines(keepends=True)[: head.count("\n")]) + f"{USAGE}\n"
-    if MORE_LOG_LINES in stored:
-        head = stored.partition(MORE_LOG_LINES)[0]
+    if MORE_LOG_LINES in stored_output:
+        head = stored_output.partition(MORE_LOG_LINES)[0]
         return "".join(output.splitlines(keepends=True)[: head.count("\n")]) + f"{MORE_LOG_LINES}\n"
     return output

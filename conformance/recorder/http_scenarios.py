@@ -27,37 +27,37 @@ def record(directory: Path, name: str, consul: str) -> Recording:
     scenario = read_scenario(directory / "scenarios" / f"{name}.json")
     try:
         with Run(scenario, shlex.quote(consul), PORT_BASE) as run:
-            observed = list(run.steps())
+            observations = list(run.steps())
     except NotReady as error:
         raise CannotRecord(f"Consul did not start: {error}") from error
-    steps = [_entry(number, step, observed[number]) for number, step in enumerate(scenario["steps"])]
+    steps = [_entry(number, step, observations[number]) for number, step in enumerate(scenario["steps"])]
     transcript = {"scenario": name, "watermark": run.watermark, "steps": steps}
 
     path = directory / "transcripts" / f"{name}.json"
-    stored = read_json(path) if path.exists() else None
-    if stored is None:
+    stored_transcript = read_json(path) if path.exists() else None
+    if stored_transcript is None:
         differences = ["the scenario has no transcript yet"]
-    elif _requests(stored["steps"]) != _requests(steps):
+    elif _request_lines(stored_transcript["steps"]) != _request_lines(steps):
         differences = ["the scenario's requests are not those of its transcript"]
     else:
-        differences = Comparison(scenario, stored, run.watermark).problems(observed)
+        differences = Comparison(scenario, stored_transcript, run.watermark).problems(observations)
     return Recording(path, format_json(transcript, WIDTH) + "\n", differences)
 
 
-def _requests(entries: Sequence[Json | None]) -> list[str | None]:
+def _request_lines(entries: Sequence[Json | None]) -> list[str | None]:
     return [entry["request"] if entry else None for entry in entries]
 
 
-def _entry(number: int, step: Json, observed: Observed | None) -> Json | None:
+def _entry(number: int, step: Json, observation: Observed | None) -> Json | None:
     """Return a step's entry in the transcript, or None for a step without a response."""
-    if observed is None:
+    if observation is None:
         return None
     request = step.get("do") or step.get("join") or "raw"
-    if observed.failed:
-        raise CannotRecord(f"step {number} ({request}) failed: {observed.failed}")
-    if observed.took:
-        raise CannotRecord(f"step {number} ({request}) took {observed.took}, which the scenario does not allow")
-    body = observed.body
+    if observation.failed:
+        raise CannotRecord(f"step {number} ({request}) failed: {observation.failed}")
+    if observation.took:
+        raise CannotRecord(f"step {number} ({request}) took {observation.took}, which the scenario does not allow")
+    body = observation.body
     if body is not None and step.get("match", {}).get("body") in ("any", "ignore"):
-        body = {"length": len(observed.raw)}  # The replay does not compare this body, which may be a whole snapshot.
-    return {"request": request, "status": observed.status, "headers": observed.headers, "body": body}
+        body = {"length": len(observation.raw)}  # The replay does not compare this body, which may be a whole snapshot.
+    return {"request": request, "status": observation.status, "headers": observation.headers, "body": body}

@@ -29,7 +29,7 @@ UNCHANGED, DIFFERENT, WRITTEN, NOT_RECORDED = "unchanged", "different", "written
 MANUAL = "docs/internals/testing.md#recordings"
 
 
-class Refused(Exception):
+class UsageError(Exception):
     """The command cannot start. The message says why, and what to do."""
 
 
@@ -55,7 +55,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
 def isolate() -> None:
     """Cut this process and its children off from the network, and from the user's Consul settings. Raises Refused."""
     if not go_offline():
-        raise Refused(
+        raise UsageError(
             "cannot create a network namespace. On Linux, run this command as root, "
             "or put `unshare --user --map-root-user` before it."
         )
@@ -66,44 +66,54 @@ def isolate() -> None:
 
 def find_consul(path: str) -> tuple[str, str]:
     """Return the absolute path and the version of a Consul binary. Raises Refused."""
-    if not (found := shutil.which(path)):
-        raise Refused(f"{path} is not an executable file. Give the path of a Consul binary.")
+    if not (binary := shutil.which(path)):
+        raise UsageError(f"{path} is not an executable file. Give the path of a Consul binary.")
     # pyconsul prints the same version text as Consul, and a recording of pyconsul would prove nothing.
-    with open(found, "rb") as file:
+    with open(binary, "rb") as file:
         if file.read(len(ELF_MAGIC)) != ELF_MAGIC:
-            raise Refused(f"{path} is not a Linux binary. Give the path of Consul itself, not of pyconsul or a script.")
+            raise UsageError(
+                f"{path} is not a Linux binary. Give the path of Consul itself, not of pyconsul or a script."
+            )
     try:
         done = subprocess.run(
-            [found, "version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_TIMEOUT_S
+            [binary, "version"], stdin=subprocess.DEVNULL, capture_output=True, timeout=VERSION_TIMEOUT_S
         )
     except (OSError, subprocess.TimeoutExpired) as error:
-        raise Refused(f"cannot run `{path} version`: {error}") from error
+        raise UsageError(f"cannot run `{path} version`: {error}") from error
     output = done.stdout.decode(errors="replace")
     if not (version := re.match(r"Consul v(\S+)", output)):
-        raise Refused(f"`{path} version` does not print a Consul version. Give the path of a Consul binary.")
-    return os.path.abspath(found), version[1]
+        raise UsageError(f"`{path} version` does not print a Consul version. Give the path of a Consul binary.")
+    return os.path.abspath(binary), version[1]
 
 
 def select(options: argparse.Namespace, version: str) -> tuple[Path, list[str]]:
     """Return the directory with a version's recordings, and the names of the requested scenarios. Raises Refused."""
     kind = options.kind
-    directories = {each: options.golden / name / kind for each, name in VERSION_DIRECTORIES.items()}
-    available = {each: found for each, path in directories.items() if (found := KINDS[kind].names(path))}
+    directories = {release: options.golden / name / kind for release, name in VERSION_DIRECTORIES.items()}
+    available = {
+        release: found_names for release, path in directories.items() if (found_names := KINDS[kind].names(path))
+    }
     if not available:
-        raise Refused(f"{options.golden} has no {kind} scenarios.")
+        raise UsageError(f"{options.golden} has no {kind} scenarios.")
     wrong_version = f"{options.consul} is Consul {version}, but"
     if version not in available:
-        raise Refused(f"{wrong_version} the {kind} recordings need Consul {' or '.join(available)}. See {MANUAL}.")
+        raise UsageError(f"{wrong_version} the {kind} recordings need Consul {' or '.join(available)}. See {MANUAL}.")
 
-    selected: list[str] = []
+    selected_names: list[str] = []
     for pattern in options.scenarios or ["*"]:
-        matches = {each: found for each, names in available.items() if (found := fnmatch.filter(names, pattern))}
+        matches = {
+            release: found_names
+            for release, names in available.items()
+            if (found_names := fnmatch.filter(names, pattern))
+        }
         if not matches:
-            raise Refused(f"no {kind} scenario matches {pattern}. The scenarios are: {', '.join(available[version])}.")
+            raise UsageError(
+                f"no {kind} scenario matches {pattern}. The scenarios are: {', '.join(available[version])}."
+            )
         if version not in matches:
-            raise Refused(f"{wrong_version} {kind} {pattern} needs Consul {' or '.join(matches)}. See {MANUAL}.")
-        selected += [name for name in matches[version] if name not in selected]
-    return directories[version], selected
+            raise UsageError(f"{wrong_version} {kind} {pattern} needs Consul {' or '.join(matches)}. See {MANUAL}.")
+        selected_names += [name for name in matches[version] if name not in selected_names]
+    return directories[version], selected_names
 
 
 def store(recording: Recording, *, check: bool) -> str:
@@ -126,7 +136,7 @@ def main(arguments: Sequence[str]) -> int:
         isolate()
         consul, version = find_consul(options.consul)
         directory, names = select(options, version)
-    except Refused as error:
+    except UsageError as error:
         print(f"scripts/record: {error}", file=sys.stderr)
         return 2
     # Both signals raise KeyboardInterrupt, so that the agents are stopped. A shell ignores SIGINT in a background job,

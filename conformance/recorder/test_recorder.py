@@ -10,7 +10,7 @@ import pytest
 
 from conformance.http.replay import GOLDEN
 from conformance.recorder import dns_scenarios, http_scenarios
-from conformance.recorder.main import Refused, find_consul, parse, select
+from conformance.recorder.main import UsageError, find_consul, parse, select
 from conformance.recorder.recording import CannotRecord, format_json
 from tests.support import programs
 from tests.support.processes import ROOT
@@ -44,7 +44,7 @@ def consul(real_116, own_network):
     ],
 )
 def test_unknown_version_or_scenario_is_rejected(arguments, version, message):
-    with pytest.raises(Refused, match=message):
+    with pytest.raises(UsageError, match=message):
         select(parse([*arguments, "--consul", "consul"]), version)
 
 
@@ -52,7 +52,7 @@ def test_script_posing_as_consul_is_rejected(tmp_path):
     script = tmp_path / "consul"
     script.write_text("#!/bin/sh\necho Consul v1.16.4\n")
     script.chmod(0o755)
-    with pytest.raises(Refused, match="not of pyconsul or a script"):
+    with pytest.raises(UsageError, match="not of pyconsul or a script"):
         find_consul(str(script))
 
 
@@ -68,8 +68,8 @@ def test_cloud_auto_join_scenario_is_rejected_before_start(tmp_path):
     [("http/transcripts/kv/basic.json", http_scenarios.WIDTH), ("1.16/dns/cases/zone-apex.json", dns_scenarios.WIDTH)],
 )
 def test_new_recordings_have_the_layout_of_the_stored_ones(name, width):
-    stored = (GOLDEN / name).read_text()
-    assert format_json(json.loads(stored), width) + "\n" == stored
+    stored_text = (GOLDEN / name).read_text()
+    assert format_json(json.loads(stored_text), width) + "\n" == stored_text
 
 
 @pytest.mark.long
@@ -101,10 +101,10 @@ def renew(consul, golden, kind, name, path):
 
     code, output = record(consul, *arguments)
     assert (code, output.splitlines()[0]) == (0, f"{kind} {name}: written"), output
-    written = path.read_bytes()
+    content = path.read_bytes()
     assert record(consul, *arguments) == (0, f"{kind} {name}: unchanged\nConsul 1.16.4: 1 unchanged\n")
-    assert path.read_bytes() == written
-    return json.loads(written)
+    assert path.read_bytes() == content
+    return json.loads(content)
 
 
 @pytest.mark.long
@@ -113,9 +113,9 @@ def test_http_transcript_matches_stored_one(consul, tmp_path):
     copy(name, tmp_path / name)
     transcript = "1.16/http/transcripts/kv/cas.json"
     new = renew(consul, tmp_path, "http", "kv/cas", tmp_path / transcript)
-    stored = json.loads((GOLDEN / transcript).read_text())
+    stored_transcript = json.loads((GOLDEN / transcript).read_text())
     assert [(step["request"], step["status"]) for step in new["steps"]] == [
-        (step["request"], step["status"]) for step in stored["steps"]
+        (step["request"], step["status"]) for step in stored_transcript["steps"]
     ]
 
 

@@ -7,14 +7,14 @@ import pytest
 
 from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.lived_in import LivedInCluster, lived_in_cluster
-from conformance.stack.machines import Lan, lan_in
+from conformance.stack.machines import Lan, create_lan
 
 
 @pytest.fixture
 def lan(tmp_path: Path) -> Iterator[Lan]:
     """Provide a network with no machines yet."""
-    with lan_in(tmp_path) as made:
-        yield made
+    with create_lan(tmp_path) as network:
+        yield network
 
 
 @pytest.fixture

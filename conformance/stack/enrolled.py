@@ -48,17 +48,17 @@ class EnrolledCluster:
                 machine.install(package)
         for server in self.servers:
             prepare_server(server)
-        first, *others = self.servers
+        first, *other_servers = self.servers
         self.production.run("install -init", first)
-        joins = [(each, "server") for each in others]
+        joins = [(other_server, "server") for other_server in other_servers]
         if with_client:
             joins.append((self.client, "client"))
         else:
             self.client.power_off()
         tokens = {role: self.join_token(role) for role in ("server", "client")}
         with ThreadPoolExecutor() as pool:
-            for joined in [pool.submit(self.join, machine, tokens[role]) for machine, role in joins]:
-                joined.result()
+            for future in [pool.submit(self.join, machine, tokens[role]) for machine, role in joins]:
+                future.result()
 
     def join_token(self, role: str) -> str:
         """Create a join token for the `server` or `client` role."""
@@ -72,7 +72,7 @@ class EnrolledCluster:
 
     @property
     def _server(self) -> Machine:
-        return next(each for each in self.servers if each.is_on)
+        return next(server for server in self.servers if server.is_on)
 
     @property
     def admin(self) -> str:
@@ -90,21 +90,23 @@ class EnrolledCluster:
     def leader(self) -> Machine:
         """Wait for a leader and return it."""
         address = wait_for(lambda: self.api("GET /v1/status/leader"), "a leader")
-        return next(each for each in self.servers if address == f"{each.address}:8300")
+        return next(server for server in self.servers if address == f"{server.address}:8300")
 
     def until_well(self) -> None:
         """Wait until the voters are exactly `servers`, and `troubleshoot` finds nothing on them or the client."""
 
         def voters() -> set[str]:
             return {
-                each["Node"] for each in self.api("GET /v1/operator/raft/configuration")["Servers"] if each["Voter"]
+                node["Node"] for node in self.api("GET /v1/operator/raft/configuration")["Servers"] if node["Voter"]
             }
 
         def findings() -> list[Any]:
-            machines = [each for each in (*self.servers, self.client) if each.is_on]
-            return [found for each in machines for found in self.api("GET /v1/status/diagnosis", at=each)["Findings"]]
+            machines = [node for node in (*self.servers, self.client) if node.is_on]
+            return [
+                finding for node in machines for finding in self.api("GET /v1/status/diagnosis", at=node)["Findings"]
+            ]
 
-        wait_for(lambda: voters() == {each.name for each in self.servers}, "the servers vote", detail=voters)
+        wait_for(lambda: voters() == {node.name for node in self.servers}, "the servers vote", detail=voters)
         wait_for(lambda: not findings(), "nothing is found", every_s=0.5, detail=findings)
 
     def restart_servers(self, page: Recipe) -> None:
@@ -125,10 +127,10 @@ class EnrolledCluster:
     def writes(self, token: str) -> Iterator[Counter[str]]:
         """Write through the client agent while the block runs, and count the responses. `true` means success."""
         answers: Counter[str] = Counter()
-        ended = threading.Event()
+        stop_event = threading.Event()
 
         def write() -> None:
-            while not ended.wait(WRITE_EVERY_S):
+            while not stop_event.wait(WRITE_EVERY_S):
                 try:
                     answers[self.client.call("PUT /v1/kv/web/beat", b"1", token=token).body.decode().strip()] += 1
                 except OSError as error:
@@ -139,5 +141,5 @@ class EnrolledCluster:
         try:
             yield answers
         finally:
-            ended.set()
+            stop_event.set()
             thread.join()

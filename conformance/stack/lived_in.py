@@ -53,7 +53,7 @@ class LivedInCluster(EnrolledCluster):
         self.walk = Walk(self, plugins)
         self._passwords = 0
         self._token = ""
-        self._revoked: list[str] = []
+        self._revoked_tokens: list[str] = []
 
     def move_in(self) -> None:
         """Start all programs, and wait until they work."""
@@ -83,7 +83,7 @@ class LivedInCluster(EnrolledCluster):
         self.vault(f"write secret/db password=number-{self._passwords}")
         if self._token:
             self.vault(f"token revoke {self._token}")
-            self._revoked.append(self._token)
+            self._revoked_tokens.append(self._token)
         self._token = self.vault("token create -policy=default -field=token").strip()
 
     def restart_vault(self) -> None:
@@ -101,7 +101,7 @@ class LivedInCluster(EnrolledCluster):
         self.restart_vault()
         assert self.vault("read -field=password secret/db").strip() == f"number-{self._passwords}"
         self.vault(f"token lookup {self._token}")
-        for token in self._revoked:
+        for token in self._revoked_tokens:
             assert "bad token" in self.vault(f"token lookup {token} 2>&1 || true"), "a revoked token stays revoked"
         soon(lambda: ask(self.client) == ANSWER, "traffic passes through the job")
         allocations = json.loads(self.client.run("nomad job allocs -json shop"))

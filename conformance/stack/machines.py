@@ -52,9 +52,9 @@ class Machine:
         )  # fmt: skip
         self.pid = self._init.pid
         assert self._init.stdout
-        if (said := self._init.stdout.readline()) != "up\n":
+        if (line := self._init.stdout.readline()) != "up\n":
             self.power_off()
-            raise Missing(f"a machine needs root, namespaces and overlayfs: {said.strip()}")
+            raise Missing(f"a machine needs root, namespaces and overlayfs: {line.strip()}")
 
     def __repr__(self) -> str:
         return self.name
@@ -111,7 +111,7 @@ class Machine:
 
     def inside(self) -> AbstractContextManager[None]:
         """Make this thread open its sockets in the machine's network while the block runs."""
-        return network.inside(f"/proc/{self.pid}/ns/net")
+        return network.enter_namespace(f"/proc/{self.pid}/ns/net")
 
     def call(self, line: str, body: bytes | None = None, *, token: str = "", port: int = HTTP_PORT) -> Reply:
         """Send `METHOD path` to the machine's loopback address and return the response. Raises OSError."""
@@ -157,7 +157,7 @@ class Lan:
 
     def print_logs(self) -> None:
         """Print the last log lines of each unit and Nomad task."""
-        tasks = [each.path("/run").glob("nomad*/alloc/*/alloc/logs/*.stderr.0") for each in self.machines if each.is_on]
+        tasks = [host.path("/run").glob("nomad*/alloc/*/alloc/logs/*.stderr.0") for host in self.machines if host.is_on]
         for log in itertools.chain(sorted(self.folder.glob("*.log")), *tasks):
             print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:], sep="\n")
 
@@ -168,7 +168,7 @@ class Lan:
 
 
 @contextmanager
-def lan_in(folder: Path) -> Iterator[Lan]:
+def create_lan(folder: Path) -> Iterator[Lan]:
     """Yield a network whose machines stop on exit. Their logs are printed, so pytest shows them after a failure."""
     lan = Lan(folder)
     try:

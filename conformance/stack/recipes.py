@@ -23,7 +23,7 @@ class Recipe:
         text = (ROOT / "docs" / "guides" / f"{name}.md").read_text()
         if sections:
             parts = {part.partition("\n")[0]: part for part in text.split("\n## ")}
-            text = "\n".join(parts[each] for each in sections)
+            text = "\n".join(parts[section] for section in sections)
         blocks = list(BLOCK.finditer(text))
         self._terminal = f"/run/terminal-{Path(name).name}"
         self._scripts = [block["text"] for block in blocks if block["kind"] == "sh"]
@@ -42,23 +42,25 @@ class Recipe:
 
         `fill` replaces its placeholders. Raises ValueError.
         """
-        found = [script for script in self._scripts if words in script]
-        assert len(found) == 1, f"{len(found)} blocks have `{words}`"
-        script = found[0]
+        matches = [script for script in self._scripts if words in script]
+        assert len(matches) == 1, f"{len(matches)} blocks have `{words}`"
+        script = matches[0]
         for placeholder, value in (fill or {}).items():
             assert placeholder in script, f"no {placeholder} in {script}"
             script = script.replace(placeholder, value)
-        kept = self._terminal
-        printed = machine.run(f"[ ! -e {kept} ] || . {kept}\n{script}{{ export -p; declare -f; umask -p; }} > {kept}")
-        self._note(found[0])
-        return printed
+        state_file = self._terminal
+        output = machine.run(
+            f"[ ! -e {state_file} ] || . {state_file}\n{script}{{ export -p; declare -f; umask -p; }} > {state_file}"
+        )
+        self._note(matches[0])
+        return output
 
     def _note(self, done: str) -> None:
-        self.left = [each for each in self.left if each != done]
+        self.left = [part for part in self.left if part != done]
 
 
 @contextmanager
-def whole(name: str, *sections: str) -> Iterator[Recipe]:
+def complete_recipe(name: str, *sections: str) -> Iterator[Recipe]:
     """Yield a recipe, and assert on exit that all its commands were run and all its files were written."""
     recipe = Recipe(name, *sections)
     yield recipe

@@ -19,7 +19,7 @@ def start_shop(office):
     """Return the server and the client of a second enrolled cluster."""
     server, client = office.lan.add("shop1", "10.0.0.21"), office.lan.add("shop2", "10.0.0.22")
     office.production.run("install -init", server)
-    wanted = {"Subject": "client", "TTL": 3600}
-    token = wait_for(lambda: api(server, "POST /v1/operator/enrollment/tokens", wanted), "a join token")["Token"]
+    body = {"Subject": "client", "TTL": 3600}
+    token = wait_for(lambda: api(server, "POST /v1/operator/enrollment/tokens", body), "a join token")["Token"]
     client.run(f"echo {token} | sudo pyconsul install -retry-join {server.address} -join-token-file /dev/stdin")
     return server, client

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from conformance.clients.installs import conda_programs
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -55,7 +55,7 @@ def test_lost_cluster_is_restored_from_s3(lan):
     production.run("install -init", old)
     production.run("> web.token", old)
     old.run("pyconsul kv put -token-file web.token web/color blue; cp /var/lib/pyconsul/backup.key .")
-    with whole("backup", "Backups in S3") as page:
+    with complete_recipe("backup", "Backups in S3") as page:
         configure(page, old)
         page.run("validate", old)
         wait_for(lambda: old.log().count("copied and verified") >= 4, "four copies", timeout_s=240, every_s=1)

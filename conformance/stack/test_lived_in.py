@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from conformance.stack.transcripts import whole_transcript
+from conformance.stack.transcripts import complete_transcript
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.long
@@ -23,14 +23,14 @@ def color(cluster):
     return command(cluster, "kv get app/color").strip()
 
 
-def index_of(cluster, key):
+def modify_index(cluster, key):
     return cluster.api(f"GET /v1/kv/{key}")[0]["ModifyIndex"]
 
 
 def follow_settings_guide(cluster):
     command(cluster, "kv put app/color blue")
     command(cluster, "kv put app/size 3")
-    with whole_transcript("settings-in-git", cluster.servers[0], cluster.admin) as page:
+    with complete_transcript("settings-in-git", cluster.servers[0], cluster.admin) as page:
         page.run("export -prefix app/ settings")
         cluster.change_secrets()
         page.run("> settings/kv/app/color")
@@ -48,7 +48,7 @@ def follow_settings_guide(cluster):
 def use_bulk_commands_on_all_keys(cluster):
     """Without a scope, the commands cannot recognize the state of the program with the lock, so it is left out here."""
     assert "Skipped vault/: Vault keeps its state there" in command(cluster, "export everything")
-    before = index_of(cluster, "app/color")
+    before = modify_index(cluster, "app/color")
     cluster.change_secrets()
     cluster.servers[0].run("rm -r everything/kv/jobs; printf red > everything/kv/app/color")
     assert "0 created, 1 updated, 0 deleted" in command(cluster, "apply -prune everything")
@@ -59,7 +59,7 @@ def use_bulk_commands_on_all_keys(cluster):
 
 
 def follow_expiry_guide(cluster):
-    with whole_transcript("expiring-keys", cluster.servers[0], cluster.admin) as page:
+    with complete_transcript("expiring-keys", cluster.servers[0], cluster.admin) as page:
         page.run("app/debug on")
         assert "app/debug expires in" in page.run("-expiry app/debug")
 
@@ -68,14 +68,14 @@ def follow_history_guide(cluster):
     server = cluster.servers[0]
     cluster.api("PUT /v1/acl/token", {"Description": "deploy"})
     command(cluster, "kv put app/color blue")
-    blue = {"4711": str(index_of(cluster, "app/color")), "4710": str(index_of(cluster, "app/color"))}
+    blue = {"4711": str(modify_index(cluster, "app/color")), "4710": str(modify_index(cluster, "app/color"))}
     for arguments in ("kv put app/color pink", "kv put app/password old", "kv put app/password new"):
         command(cluster, arguments)
     command(cluster, "intention create web tax")
     allowed = {"4711": str(cluster.api("GET /v1/config/service-intentions/tax")["ModifyIndex"])}
     command(cluster, "intention create -deny -replace web tax")
     server.write("keys.json", json.dumps([{"key": "app/new", "value": "eA=="}]))
-    with whole_transcript("history", server, cluster.admin) as page:
+    with complete_transcript("history", server, cluster.admin) as page:
         assert "web" in page.run("-follow", stop_after_s=STREAM_S)
         page.run("-until 03:15")
         page.run("-actor deploy")
@@ -96,10 +96,10 @@ def follow_history_guide(cluster):
 
 @contextmanager
 def reading_a_key(cluster):
-    ended = threading.Event()
+    stop_event = threading.Event()
 
     def read():
-        while not ended.wait(0.3):
+        while not stop_event.wait(0.3):
             cluster.api("GET /v1/kv/web/color", at=cluster.servers[0])
 
     cluster.api("PUT /v1/kv/web/color", "blue")
@@ -108,7 +108,7 @@ def reading_a_key(cluster):
     try:
         yield
     finally:
-        ended.set()
+        stop_event.set()
         thread.join()
 
 
@@ -118,7 +118,7 @@ def follow_daily_work_guide(cluster):
     cluster.api("PUT /v1/agent/service/register", service, at=cluster.client)
     cluster.api("PUT /v1/agent/check/fail/service:web?note=disk+full", at=cluster.client)
     wait_for(lambda: "disk full" in str(cluster.api("GET /v1/health/checks/web")), "the check fails")
-    with whole_transcript("daily-work", cluster.servers[0], cluster.admin) as page:
+    with complete_transcript("daily-work", cluster.servers[0], cluster.admin) as page:
         page.run("pyconsul status", node, code=1)
         page.run('-reason "new disk"', node)
         page.run("-disable -node web3 -service web", node)

@@ -5,8 +5,8 @@ import ssl
 
 import pytest
 
-from conformance.stack.by_hand import role_of, set_up
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.by_hand import machine_role, set_up
+from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -29,17 +29,17 @@ def shows_its_file(machine):
     """Whether HTTPS has the certificate that is installed."""
     context = ssl.create_default_context(cafile=machine.path("tls/cli/ca.pem"))
     context.load_cert_chain(machine.path("tls/cli/cert.pem"), machine.path("tls/cli/key.pem"))
-    with machine.inside(), context.wrap_socket(socket.socket(), server_hostname="localhost") as secured:
-        secured.settimeout(20)
-        secured.connect(("127.0.0.1", 8501))
-        shown = secured.getpeercert(binary_form=True)
-    return shown == ssl.PEM_cert_to_DER_cert(machine.path("/etc/pyconsul.d/cert.pem").read_text())
+    with machine.inside(), context.wrap_socket(socket.socket(), server_hostname="localhost") as tls_socket:
+        tls_socket.settimeout(20)
+        tls_socket.connect(("127.0.0.1", 8501))
+        certificate = tls_socket.getpeercert(binary_form=True)
+    return certificate == ssl.PEM_cert_to_DER_cert(machine.path("/etc/pyconsul.d/cert.pem").read_text())
 
 
 def hand_out(tls, machines):
     """One by one. The client is restarted before its turn, so that its earlier files meet the servers' later ones."""
     for machine in machines:
-        tls.run("systemctl reload", machine, {"$ROLE": role_of(machine)})
+        tls.run("systemctl reload", machine, {"$ROLE": machine_role(machine)})
         wait_for(lambda machine=machine: shows_its_file(machine), f"{machine} has reloaded")
         if machine is machines[-2]:
             machines[-1].run("systemctl restart pyconsul")
@@ -49,7 +49,7 @@ def hand_out(tls, machines):
 
 def test_documented_manual_setup_and_secret_rotation_leave_cluster_working(lan):
     desk = lan.add("desk", "10.0.0.100")
-    with whole("by-hand") as page:
+    with complete_recipe("by-hand") as page:
         page.run("quickstart", desk)
         machines = [set_up(page, lan.add(f"s{number}", f"10.0.0.{number}")) for number in (1, 2, 3)]
         machines.append(set_up(page, lan.add("c1", "10.0.0.11")))
@@ -68,7 +68,7 @@ def test_documented_manual_setup_and_secret_rotation_leave_cluster_working(lan):
         restart.run("systemctl restart", first)
 
         old = desk.path("tls/ca/ca.pem").read_text()
-        with whole("tls") as tls:
+        with complete_recipe("tls") as tls:
             for words in ("-renew", "-out tls-new", "tls-new/$kind/cert.pem", "rm -r tls-new"):
                 tls.run(words, desk)
                 hand_out(tls, machines)
@@ -77,6 +77,6 @@ def test_documented_manual_setup_and_secret_rotation_leave_cluster_working(lan):
 
         page.run("keyring", first)
         for machine in machines:
-            page.run("$ROLE/gossip.hcl", machine, {"$ROLE": role_of(machine)})
-        late = set_up(page, lan.add("c2", "10.0.0.12"))
-        wait_for(lambda: is_written_through(late), "a new machine joins with the folder's key and certificate")
+            page.run("$ROLE/gossip.hcl", machine, {"$ROLE": machine_role(machine)})
+        new_machine = set_up(page, lan.add("c2", "10.0.0.12"))
+        wait_for(lambda: is_written_through(new_machine), "a new machine joins with the folder's key and certificate")

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.processes import ROOT
 from tests.support.programs import debian11
 from tests.support.waiting import wait_for
@@ -32,19 +32,21 @@ class Prometheus:
     def _get(self, path):
         return self._machine.call(f"GET /api/v1/{path}", port=9090).json()["data"]
 
-    def scraped(self):
+    def last_scrapes(self):
         """The time of the last scrape by address, of the targets that are up."""
         targets = self._get("targets")["activeTargets"]
-        return {each["scrapeUrl"].split("/v1/")[0]: each["lastScrape"] for each in targets if each["health"] == "up"}
+        return {
+            target["scrapeUrl"].split("/v1/")[0]: target["lastScrape"] for target in targets if target["health"] == "up"
+        }
 
     def alerts(self, *states):
         """The names of those in these states."""
-        return {each["labels"]["alertname"] for each in self._get("alerts")["alerts"] if each["state"] in states}
+        return {alert["labels"]["alertname"] for alert in self._get("alerts")["alerts"] if alert["state"] in states}
 
     def query(self, expression):
         """Return the result of an instant query, as values by labels."""
         series = self._get(f"query?{urlencode({'query': expression})}")["result"]
-        return {tuple(sorted(each["metric"].items())): float(each["value"][1]) for each in series}
+        return {tuple(sorted(sample["metric"].items())): float(sample["value"][1]) for sample in series}
 
     def counters(self):
         """Return the names of the series that may only grow: counters, and the counts of summaries."""
@@ -54,8 +56,10 @@ class Prometheus:
 
     def wait_for_new_scrapes(self):
         """Wait until each of the three servers has been scraped again."""
-        before = set(self.scraped().values())
-        wait_for(lambda: len(set(self.scraped().values()) - before) == 3, "new scrapes", timeout_s=FIRES_S, every_s=1)
+        before = set(self.last_scrapes().values())
+        wait_for(
+            lambda: len(set(self.last_scrapes().values()) - before) == 3, "new scrapes", timeout_s=FIRES_S, every_s=1
+        )
 
 
 def start_prometheus(cluster):
@@ -66,7 +70,7 @@ def start_prometheus(cluster):
     host.run("mkdir -p /etc/prometheus; for name in pyconsul prometheus; do id $name || useradd -rU $name; done")
     flags = ("--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/var/lib/prometheus")
     host.add_unit("prometheus", path, *flags, "--web.listen-address=127.0.0.1:9090")
-    with whole("monitoring") as page:
+    with complete_recipe("monitoring") as page:
         page.write("/etc/pyconsul.d/metrics.hcl", *cluster.servers)
         cluster.restart_servers(Recipe("operations", "Rolling restart"))
         page.run("> prometheus.token", cluster.servers[0])
@@ -77,27 +81,29 @@ def start_prometheus(cluster):
 
 
 def test_prometheus_scrapes_and_alerts_across_ca_rotation(enrolled):
-    seen, host = start_prometheus(enrolled), enrolled.client
+    prometheus, host = start_prometheus(enrolled), enrolled.client
     targets = {f"https://{server.address}:8501" for server in enrolled.servers}
-    wait_for(lambda: seen.scraped().keys() == targets, "three targets", timeout_s=FIRES_S)
+    wait_for(lambda: prometheus.last_scrapes().keys() == targets, "three targets", timeout_s=FIRES_S)
     assert host.path("/var/lib/pyconsul-ca/ca.pem").stat().st_mode & 0o777 == 0o644
 
     enrolled.servers[0].run("pyconsul cluster rotate ca")
     # Without a restart, Prometheus could keep using its open connections.
     enrolled.restart_servers(Recipe("operations", "Rolling restart"))
-    before = set(seen.scraped().values())
-    wait_for(lambda: len(set(seen.scraped().values()) - before) == 3, "scrapes under the new CA")
+    before = set(prometheus.last_scrapes().values())
+    wait_for(lambda: len(set(prometheus.last_scrapes().values()) - before) == 3, "scrapes under the new CA")
 
     def troubles():
-        return seen.alerts("pending", "firing")
+        return prometheus.alerts("pending", "firing")
 
     wait_for(lambda: not troubles(), "a healthy cluster has no alert", timeout_s=FIRES_S, detail=troubles)
     enrolled.leader().power_off()
-    wait_for(lambda: "ConsulServerDown" in seen.alerts("firing"), "a killed server fires", timeout_s=FIRES_S)
-    assert "ConsulNoLeader" not in seen.alerts("firing"), "two servers have a leader"
-    next(each for each in enrolled.servers if each.is_on and each is not enrolled.leader()).power_off()
-    wait_for(lambda: "ConsulNoLeader" in seen.alerts("firing"), "a lost quorum fires", timeout_s=FIRES_S)
-    assert "ConsulServerDown" in seen.alerts("firing"), "the servers are still missed"
+    wait_for(lambda: "ConsulServerDown" in prometheus.alerts("firing"), "a killed server fires", timeout_s=FIRES_S)
+    assert "ConsulNoLeader" not in prometheus.alerts("firing"), "two servers have a leader"
+    next(
+        candidate for candidate in enrolled.servers if candidate.is_on and candidate is not enrolled.leader()
+    ).power_off()
+    wait_for(lambda: "ConsulNoLeader" in prometheus.alerts("firing"), "a lost quorum fires", timeout_s=FIRES_S)
+    assert "ConsulServerDown" in prometheus.alerts("firing"), "the servers are still missed"
 
 
 def since(start):
@@ -105,51 +111,51 @@ def since(start):
     return f"[{int(time.monotonic() - start)}s]"
 
 
-def counters_that_fell(seen, start, *, allowed):
+def counters_that_fell(prometheus, start, *, allowed):
     """Return the series that were reset more than `allowed` times since `start`."""
-    found = {name: seen.query(f"resets({name}{since(start)}) > {allowed}") for name in seen.counters()}
-    return {name: series for name, series in found.items() if series}
+    resets = {name: prometheus.query(f"resets({name}{since(start)}) > {allowed}") for name in prometheus.counters()}
+    return {name: series for name, series in resets.items() if series}
 
 
-def logged(cluster, text):
+def count_logged(cluster, text):
     """Count how often the servers have logged a text."""
     return sum(server.log().count(text) for server in cluster.servers)
 
 
 def test_counters_survive_idling_and_restarts_without_false_alerts(enrolled):
-    seen, host = start_prometheus(enrolled), enrolled.client
+    prometheus, host = start_prometheus(enrolled), enrolled.client
     host.start("web", sys.executable, "-m", "http.server", "--bind=127.0.0.1", "8080")
     service = {"Name": "web", "Port": 8080, "Check": {"TCP": "127.0.0.1:8080", "Interval": "5s"}}
     enrolled.api("PUT /v1/agent/service/register", service, at=host)
     healthy_web = 'consul_health_instances{service="web", status="healthy"} == 1'
-    wait_for(lambda: seen.query(healthy_web), "the service is scraped", timeout_s=FIRES_S, every_s=1)
-    wait_for(lambda: not seen.alerts("pending", "firing"), "no alert at the start", timeout_s=FIRES_S, every_s=1)
+    wait_for(lambda: prometheus.query(healthy_web), "the service is scraped", timeout_s=FIRES_S, every_s=1)
+    wait_for(lambda: not prometheus.alerts("pending", "firing"), "no alert at the start", timeout_s=FIRES_S, every_s=1)
     start = time.monotonic()
-    seen.wait_for_new_scrapes()
-    counted = {
+    prometheus.wait_for_new_scrapes()
+    log_texts = {
         "consul_raft_state_candidate": "entering candidate state",
         "consul_raft_state_leader": "entering leader state",
     }
-    before = {name: logged(enrolled, text) for name, text in counted.items()}
-    assert set(counted) <= set(seen.counters())
-    series_before = {name: seen.query(name) for name in seen.counters()}
+    before = {name: count_logged(enrolled, text) for name, text in log_texts.items()}
+    assert set(log_texts) <= set(prometheus.counters())
+    series_before = {name: prometheus.query(name) for name in prometheus.counters()}
 
     time.sleep(IDLE_S)
-    assert counters_that_fell(seen, start, allowed=0) == {}
-    vanished = {name: series.keys() - seen.query(name).keys() for name, series in series_before.items()}
-    assert {name: labels for name, labels in vanished.items() if labels} == {}
+    assert counters_that_fell(prometheus, start, allowed=0) == {}
+    missing_series = {name: series.keys() - prometheus.query(name).keys() for name, series in series_before.items()}
+    assert {name: labels for name, labels in missing_series.items() if labels} == {}
 
     enrolled.restart_servers(Recipe("operations", "Rolling restart"))
-    seen.wait_for_new_scrapes()
-    seen.wait_for_new_scrapes()
-    assert counters_that_fell(seen, start, allowed=1) == {}
-    for name, text in counted.items():
-        happened = logged(enrolled, text) - before[name]
-        (increase,) = seen.query(f"sum(increase({name}{since(start)}))").values()
-        assert happened >= 1, "the restart transfers the leadership"
-        assert increase == pytest.approx(happened, rel=0.25), "Prometheus extrapolates to the ends of the range"
-    assert seen.query(f'count_over_time(ALERTS{{alertstate="firing"}}{since(start)})') == {}
+    prometheus.wait_for_new_scrapes()
+    prometheus.wait_for_new_scrapes()
+    assert counters_that_fell(prometheus, start, allowed=1) == {}
+    for name, text in log_texts.items():
+        event_count = count_logged(enrolled, text) - before[name]
+        (increase,) = prometheus.query(f"sum(increase({name}{since(start)}))").values()
+        assert event_count >= 1, "the restart transfers the leadership"
+        assert increase == pytest.approx(event_count, rel=0.25), "Prometheus extrapolates to the ends of the range"
+    assert prometheus.query(f'count_over_time(ALERTS{{alertstate="firing"}}{since(start)})') == {}
 
     host.run("systemctl stop web")
-    wait_for(lambda: seen.alerts("firing"), "the stopped service fires", timeout_s=FIRES_S, every_s=1)
-    assert seen.alerts("firing") == {"ConsulServiceDown"}
+    wait_for(lambda: prometheus.alerts("firing"), "the stopped service fires", timeout_s=FIRES_S, every_s=1)
+    assert prometheus.alerts("firing") == {"ConsulServiceDown"}

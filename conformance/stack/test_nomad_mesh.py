@@ -8,7 +8,7 @@ import pytest
 
 from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.machines import Machine
-from conformance.stack.recipes import whole
+from conformance.stack.recipes import complete_recipe
 from conformance.stack.second_cluster import api, start_shop
 from conformance.stack.walk import Walk, provide_programs, soon
 from tests.support.processes import ROOT
@@ -23,7 +23,7 @@ def fetch(machine: Machine, port: int) -> str:
     return machine.run(f"curl -fs -m 10 http://{machine.address}:{port}/ || printf {FAILED}")
 
 
-def follows_intentions(
+def check_intentions(
     cluster: EnrolledCluster, source: dict[str, str], destination: str, call: Callable[[], str]
 ) -> None:
     """The call fails without an intention and with one that denies, and succeeds with one that allows."""
@@ -45,7 +45,7 @@ def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
     cluster = EnrolledCluster(lan)
     host, walk = cluster.client, Walk(cluster, f"{plugins}:{STAND_INS}")
     shutil.copy(ROOT / "examples" / "nomad" / "transparent.nomad.hcl", lan.folder)
-    with whole("nomad", "A transparent proxy") as page:
+    with complete_recipe("nomad", "A transparent proxy") as page:
         page.write("/etc/pyconsul.d/dns.hcl", host)
         page.run("systemctl restart", host)
         host.write("/etc/resolv.conf", f"nameserver {host.address}\n")
@@ -55,7 +55,7 @@ def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
         page.run("job run", host)
         soon(lambda: fetch(host, 8081) == "back", "traffic through the job")
         assert page.run("curl", host) == "back"
-    follows_intentions(cluster, {"Name": "front"}, "back", lambda: fetch(host, 8081))
+    check_intentions(cluster, {"Name": "front"}, "back", lambda: fetch(host, 8081))
     assert "left out" not in host.log()
 
 
@@ -68,7 +68,7 @@ def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     soon(lambda: api(shop, "POST /v1/peering/establish", {"PeerName": "office", **token}) is not None, "the peering")
     Walk(office, plugins).start_only_nomad()
     shutil.copy(ROOT / "examples" / "nomad" / "gateway.nomad.hcl", lan.folder)
-    with whole("nomad", "A mesh gateway") as page:
+    with complete_recipe("nomad", "A mesh gateway") as page:
         page.write("gateway-policy.hcl", server)
         page.run("binding-rule create", server)
         page.run("job run", host)
@@ -90,6 +90,6 @@ def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     )
     till.start("envoy", *envoy, token="till.token")
     soon(lambda: fetch(till, 9191) == "stock", "traffic through the gateway")
-    (imported,) = api(shop, "GET /v1/health/connect/stock?peer=office")
-    assert (imported["Service"]["Address"], imported["Service"]["Port"]) == (host.address, 8443)
-    follows_intentions(office, {"Name": "till", "Peer": "shop"}, "stock", lambda: fetch(till, 9191))
+    (instance,) = api(shop, "GET /v1/health/connect/stock?peer=office")
+    assert (instance["Service"]["Address"], instance["Service"]["Port"]) == (host.address, 8443)
+    check_intentions(office, {"Name": "till", "Peer": "shop"}, "stock", lambda: fetch(till, 9191))

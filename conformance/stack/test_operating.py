@@ -4,21 +4,21 @@ import re
 
 import pytest
 
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.programs import program
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
 
-def failures(answers):
+def list_failures(answers):
     """All but successes."""
     assert answers["true"] > answers.total() / 2, answers
-    return [each for each in answers.elements() if each != "true"]
+    return [answer for answer in answers.elements() if answer != "true"]
 
 
-def members(cluster):
-    return {each["Name"] for each in cluster.api("GET /v1/agent/members") if each["Status"] == 1}
+def alive_members(cluster):
+    return {member["Name"] for member in cluster.api("GET /v1/agent/members") if member["Status"] == 1}
 
 
 def test_production_guide_gives_application_exclusive_key_access(enrolled):
@@ -42,25 +42,28 @@ def test_dnsmasq_resolves_server_addresses(enrolled):
     client = enrolled.client
     flags = ("--keep-in-foreground", "--conf-file=/dev/null", "--conf-dir=/etc/dnsmasq.d", "--no-resolv", "--user=root")
     client.add_unit("dnsmasq", program("dnsmasq"), *flags)
-    with whole("dns-forwarding") as page:
+    with complete_recipe("dns-forwarding") as page:
         page.write("/etc/dnsmasq.d/consul.conf", client)
         page.run("restart dnsmasq", client)
-        printed = wait_for(lambda: page.run("getent", client), "dnsmasq answers")
+        output = wait_for(lambda: page.run("getent", client), "dnsmasq answers")
     for server in enrolled.servers:
-        assert len(re.findall(rf"^{server.address}\b", printed, re.MULTILINE)) == 2, printed
+        assert len(re.findall(rf"^{server.address}\b", output, re.MULTILINE)) == 2, output
 
 
 def test_writes_continue_during_rolling_restart(enrolled):
-    with whole("operations", "Rolling restart") as page, enrolled.writes(enrolled.application_token()) as answers:
+    with (
+        complete_recipe("operations", "Rolling restart") as page,
+        enrolled.writes(enrolled.application_token()) as answers,
+    ):
         enrolled.restart_servers(page)
-    assert len(failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
+    assert len(list_failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
     assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
 
 
 def test_upgrade_validates_config_as_enrolled_agent(enrolled):
     """The new program is the old one. test_upgrade.py begins with the last release."""
     first, client = enrolled.servers[0], enrolled.client
-    with whole("upgrade") as page:
+    with complete_recipe("upgrade") as page:
         page.run("snapshot save", first)
         assert "Index" in first.run("pyconsul snapshot inspect before-upgrade.snap")
         for machine in (*enrolled.servers, client):
@@ -77,7 +80,7 @@ def test_leader_replacement_keeps_writes_and_client_restarts_working(enrolled):
     old, staying, _ = enrolled.servers
     assert enrolled.leader() is old
     new, token, admin = enrolled.lan.add("s4", "10.0.0.4"), enrolled.application_token(), enrolled.admin
-    with whole("operations", "Replacing a server") as page, enrolled.writes(token) as answers:
+    with complete_recipe("operations", "Replacing a server") as page, enrolled.writes(token) as answers:
         page.run("install -retry-join", new, {"PYC1-server-...": page.run("cluster token", staying).strip()})
         page.run("list-peers", staying)
         page.run("transfer-leader", staying)
@@ -85,8 +88,8 @@ def test_leader_replacement_keeps_writes_and_client_restarts_working(enrolled):
         assert "Retired s1" in page.run("cluster retire", staying)
     enrolled.servers = [*enrolled.servers[1:], new]
     enrolled.until_well()
-    assert len(failures(answers)) <= 1, "only the write that is on its way through the removed server"
-    assert members(enrolled) == {"s2", "s3", "s4", "c1"}
+    assert len(list_failures(answers)) <= 1, "only the write that is on its way through the removed server"
+    assert alive_members(enrolled) == {"s2", "s3", "s4", "c1"}
     assert enrolled.admin == admin
     enrolled.client.run("systemctl restart pyconsul")
     wait_for(lambda: enrolled.client.call("PUT /v1/kv/web/after", b"1", token=token).status == 200, "c1 is back")
@@ -94,17 +97,17 @@ def test_leader_replacement_keeps_writes_and_client_restarts_working(enrolled):
 
 
 def test_last_server_recovers_data_and_accepts_new_servers(enrolled):
-    (left, *lost), client, token = enrolled.servers, enrolled.client, enrolled.application_token()
+    (left, *lost_servers), client, token = enrolled.servers, enrolled.client, enrolled.application_token()
     assert enrolled.leader() is left, "so it has every write"
     assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
-    for server in lost:
+    for server in lost_servers:
         server.power_off()
     wait_for(lambda: not enrolled.api("GET /v1/status/leader"), "the quorum is lost")
-    with whole("recovery", "Recovering stopped servers") as page:
+    with complete_recipe("recovery", "Recovering stopped servers") as page:
         page.run("operator recover", left)
         page.run("cluster retire", left)
     wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client reads again")
-    enrolled.servers = [left, *(enrolled.lan.add(server.name, server.address) for server in lost)]
+    enrolled.servers = [left, *(enrolled.lan.add(server.name, server.address) for server in lost_servers)]
     for server in enrolled.servers[1:]:
         enrolled.join(server, enrolled.join_token("server"))
     enrolled.until_well()
@@ -112,19 +115,19 @@ def test_last_server_recovers_data_and_accepts_new_servers(enrolled):
 
 
 def test_backup_restores_cluster_on_new_server_and_client_rejoins(enrolled):
-    lost, client, token = enrolled.servers, enrolled.client, enrolled.application_token()
+    lost_servers, client, token = enrolled.servers, enrolled.client, enrolled.application_token()
     assert client.call("PUT /v1/kv/web/color", b"blue", token=token).status == 200
     saves = wait_for(
-        lambda: lost[0].log().count("backup saved"), "the first backup"
+        lambda: lost_servers[0].log().count("backup saved"), "the first backup"
     )  # or it may come amid the rotation
-    lost[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
-    wait_for(lambda: lost[0].log().count("backup saved") > saves, "a backup has the key")
+    lost_servers[0].run("pyconsul cluster rotate gossip")  # a backup follows, which spares the test an hour
+    wait_for(lambda: lost_servers[0].log().count("backup saved") > saves, "a backup has the key")
     with (
-        whole("backup", "The key", "Copying backups off the machine", "Reading keys from a backup") as page,
-        whole("recovery", "Verifying a backup", "After losing all servers", "After a recovery") as restoring,
+        complete_recipe("backup", "The key", "Copying backups off the machine", "Reading keys from a backup") as page,
+        complete_recipe("recovery", "Verifying a backup", "After losing all servers", "After a recovery") as restoring,
     ):
-        page.run("cp /var/lib/pyconsul/backup.key", lost[0])
-        for server in lost:
+        page.run("cp /var/lib/pyconsul/backup.key", lost_servers[0])
+        for server in lost_servers:
             server.power_off()
         new = enrolled.lan.add("s4", "10.0.0.4")
         assert "KVS" in page.run("snapshot inspect", new)
@@ -138,5 +141,5 @@ def test_backup_restores_cluster_on_new_server_and_client_rejoins(enrolled):
         assert "new backups cannot be decrypted without it" in page.run("rotate backup", new)
     enrolled.servers = [new]
     enrolled.until_well()
-    assert members(enrolled) == {"s4", "c1"}
+    assert alive_members(enrolled) == {"s4", "c1"}
     assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from conformance.stack.enrolled import EnrolledCluster
-from conformance.stack.recipes import whole
+from conformance.stack.recipes import complete_recipe
 from conformance.stack.second_cluster import api, start_shop
 from tests.support.processes import ROOT
 from tests.support.programs import program
@@ -18,11 +18,11 @@ OUTAGE = "OUTPUT -p tcp --dport 8503 -j DROP"
 FAILING_WITHIN_S = 120
 
 
-def assert_shown(printed):
+def assert_shown(output):
     """The page shows these lines as the output of a command."""
     page = (ROOT / "docs" / "guides" / "peering.md").read_text()
-    assert printed.strip()
-    for line in printed.splitlines():
+    assert output.strip()
+    for line in output.splitlines():
         assert f"\n    {line}\n" in page
 
 
@@ -39,13 +39,13 @@ def until_resolved(machine, name, *addresses):
     wait_for(lambda: resolved() == list(addresses), f"{name} at {machine}", every_s=0.5, detail=resolved)
 
 
-def state_at(server):
+def peering_state(server):
     (peering,) = api(server, "GET /v1/peerings")
     return peering["State"]
 
 
-def findings_at(server):
-    return [each["Kind"] for each in api(server, "GET /v1/status/diagnosis")["Findings"]]
+def finding_kinds(server):
+    return [finding["Kind"] for finding in api(server, "GET /v1/status/diagnosis")["Findings"]]
 
 
 def connect(page, office, shop, client):
@@ -74,7 +74,7 @@ def fail_over(page, shop, client):
 def lose_the_connection(page, office, shop, client):
     shop.run(f"iptables -A {OUTAGE}; iptables -A INPUT -p tcp --sport 8503 -j DROP")
     register(office, "db", OFFICE_DB, "critical")
-    wait_for(lambda: state_at(shop) == "FAILING", "the peering fails", timeout_s=FAILING_WITHIN_S, every_s=1)
+    wait_for(lambda: peering_state(shop) == "FAILING", "the peering fails", timeout_s=FAILING_WITHIN_S, every_s=1)
     row = r"office +FAILING +2 +1 +\d+[sm] +10\.0\.0\.\d:8503: no response"
     wait_for(
         lambda: re.search(row, page.run("peering list", shop)),
@@ -82,19 +82,19 @@ def lose_the_connection(page, office, shop, client):
         every_s=3,
         detail=lambda: page.run("peering list", shop),
     )
-    wait_for(lambda: "peering-failing" in findings_at(shop), "a finding", timeout_s=FAILING_WITHIN_S, every_s=1)
+    wait_for(lambda: "peering-failing" in finding_kinds(shop), "a finding", timeout_s=FAILING_WITHIN_S, every_s=1)
     until_resolved(client, "db.query.consul", OFFICE_DB)  # as last seen, although it has failed
     shop.run("iptables -F")
     until_resolved(client, "db.query.consul")
-    assert state_at(shop) == "ACTIVE"
+    assert peering_state(shop) == "ACTIVE"
 
 
 def delete(page, office, shop, client):
     assert_shown(page.run("peering delete", office))
     until_resolved(client, "api.service.office.peer.consul")
     until_resolved(office, "till.service.shop.peer.consul")
-    wait_for(lambda: state_at(shop) == "TERMINATED", "the peer has learned of it", every_s=1)
-    wait_for(lambda: "peer-unknown" in findings_at(office), "the exports are reported", every_s=1)
+    wait_for(lambda: peering_state(shop) == "TERMINATED", "the peer has learned of it", every_s=1)
+    wait_for(lambda: "peer-unknown" in finding_kinds(office), "the exports are reported", every_s=1)
     wait_for(lambda: ":8503" not in office.run("ss -Hltn"), "the port is closed", every_s=1)
 
 
@@ -103,8 +103,8 @@ def test_enrolled_peering_handles_failover_outage_and_deletion(lan):
     cluster = EnrolledCluster(lan, with_client=False)
     shop, client = start_shop(cluster)
     cluster.until_well()
-    office = next(each for each in cluster.servers if each is not cluster.leader())
-    with whole("peering") as page:
+    office = next(server for server in cluster.servers if server is not cluster.leader())
+    with complete_recipe("peering") as page:
         connect(page, office, shop, client)
         fail_over(page, shop, client)
         lose_the_connection(page, office, shop, client)

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.long
 MIB = 2**20
 MEMORY_BYTES = 220 * MIB
 VALUE_BYTES = 400_000
-REFUSED = 507
+REFUSED_STATUS = 507
 LEAKS_MAX = 1500
 CGROUPS = Path("/sys/fs/cgroup")
 
@@ -25,9 +25,9 @@ CGROUPS = Path("/sys/fs/cgroup")
 @pytest.fixture
 def limit_memory(lan):
     """Provide a function that starts a server's future agents in a cgroup with a memory limit."""
-    own = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    if "memory" in own:
-        parent, limit_file = CGROUPS / f"memory{own['memory']}", "memory.limit_in_bytes"
+    own_cgroups = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
+    if "memory" in own_cgroups:
+        parent, limit_file = CGROUPS / f"memory{own_cgroups['memory']}", "memory.limit_in_bytes"
         mount = (
             f"mount -t tmpfs none {CGROUPS}; mkdir {CGROUPS}/memory; mount -t cgroup -o memory none {CGROUPS}/memory"
         )
@@ -72,13 +72,13 @@ def test_small_servers_accept_rewrites_but_refuse_unbounded_growth(lan, limit_me
 
         def leak(write):
             """Return the first refusal. Other errors, such as an election on a busy machine, do not end the leak."""
-            return next(reply for number in range(LEAKS_MAX) if (reply := write(number)).status == REFUSED)
+            return next(reply for number in range(LEAKS_MAX) if (reply := write(number)).status == REFUSED_STATUS)
 
         rewrites = 10 * disk_bytes // VALUE_BYTES if resource == "disk space" else 500
         with ThreadPoolExecutor(3) as pool:
             statuses = list(pool.map(lambda _: put("/v1/kv/busy", os.urandom(VALUE_BYTES)).status, range(rewrites)))
         print(f"{statuses.count(200)} of {rewrites} rewrites succeeded")
-        assert REFUSED not in statuses and statuses.count(200) > 0.95 * rewrites
+        assert REFUSED_STATUS not in statuses and statuses.count(200) > 0.95 * rewrites
 
         refusal = leak(lambda number: put(f"/v1/kv/leak/{number}", os.urandom(VALUE_BYTES)))
         print(len(cluster.api("GET /v1/kv/leak/?keys")), "keys:", refusal.body.decode())

@@ -4,7 +4,7 @@ import pytest
 
 from conformance.clients.installs import go_program
 from conformance.stack.enrolled import EnrolledCluster
-from conformance.stack.recipes import whole
+from conformance.stack.recipes import complete_recipe
 from conformance.stack.traffic import billing
 from conformance.stack.walk import Walk, provide_programs
 from tests.support.tiers import in_ci, in_full
@@ -39,6 +39,6 @@ def test_consul_template_renders_with_the_token_of_an_application(lan):
     cluster.application_token()
     cluster.production.run("services register", cluster.client)
     wait_for(lambda: cluster.api("GET /v1/health/service/web?passing"), "web is in the catalog")
-    with whole("consul-template") as page:
+    with complete_recipe("consul-template") as page:
         page.write("upstream.tpl", cluster.client)
         assert "# Shop\nserver 10.0.0.11:8080;" in page.run("-once", cluster.client)

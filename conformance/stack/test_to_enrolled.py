@@ -18,7 +18,7 @@ OLD_SERVER = "10.0.0.21"
 RULES = 'key_prefix "web/" { policy = "write" } service "web" { policy = "write" }'
 
 
-def start_old(machine, unit, **more):
+def start_old(machine, unit, **overrides):
     config = {
         "data_dir": f"/var/lib/{unit}",
         "bind_addr": machine.address,
@@ -27,7 +27,7 @@ def start_old(machine, unit, **more):
         "connect": {"enabled": True},
         "acl": {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}},
     }
-    machine.write(f"/etc/{unit}.d/agent.json", json.dumps(config | more))
+    machine.write(f"/etc/{unit}.d/agent.json", json.dumps(config | overrides))
     machine.write(f"/etc/systemd/system/{unit}.service", "")
     machine.start(unit, unit, "agent", f"-config-dir=/etc/{unit}.d")
     return machine
@@ -42,7 +42,7 @@ def api(machine, line, body=None, token=MANAGEMENT):
 
 def mesh_root(machine):
     roots = api(machine, "GET /v1/connect/ca/roots")
-    return roots["TrustDomain"], [each["RootCert"] for each in roots["Roots"] or () if each["Active"]]
+    return roots["TrustDomain"], [root["RootCert"] for root in roots["Roots"] or () if root["Active"]]
 
 
 def fill(server):
@@ -93,5 +93,5 @@ def test_migration_to_enrollment_keeps_keys_tokens_and_mesh_root(lan, request, u
     assert api(client, "GET /v1/connect/intentions/check?source=edge&destination=web")["Allowed"]
     assert api(client, "GET /v1/query/nearest-db/execute")["Nodes"][0]["Node"]["Address"] == "10.0.0.99"
     assert "all is well" in page.run("troubleshoot", new.servers[0])
-    assert [each for each in page.left if unit == "pyconsul" or "before-move" not in each] == []
+    assert [part for part in page.left if unit == "pyconsul" or "before-move" not in part] == []
     wait_for(lambda: new.api("GET /v1/catalog/node/old1") is None, "the old server is gone", timeout_s=90, every_s=1)

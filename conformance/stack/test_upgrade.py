@@ -12,7 +12,7 @@ import pytest
 
 from conformance.stack.by_hand import set_up
 from conformance.stack.enrolled import EnrolledCluster
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import Recipe, complete_recipe
 from conformance.stack.second_cluster import api, start_shop
 from pyconsul_agent import sync
 from pyconsul_agent.version import VERSION
@@ -45,7 +45,7 @@ def released(release, tmp_path):
     return tmp_path / "released"
 
 
-def cluster_of(lan, package):
+def start_cluster(lan, package):
     """Three servers and a client with ACLs, TLS and a gossip key. The client does not leave when it stops."""
     page = Recipe("by-hand")
     machines = [lan.add(name, f"10.0.0.{number}") for name, number in {"s1": 1, "s2": 2, "s3": 3, "c1": 11}.items()]
@@ -105,13 +105,15 @@ class Application:
     def goes_on(self, step):
         """Writes through every agent succeed again, and the watcher wakes."""
         before = {machine: len(keys) for machine, keys in self.written.items()}
-        wait_for(lambda: all(len(self.written[each]) > before[each] + 2 for each in before), f"writes after {step}")
+        wait_for(
+            lambda: all(len(self.written[writer]) > before[writer] + 2 for writer in before), f"writes after {step}"
+        )
         assert self.machines[-1].call("PUT /v1/kv/app/step", step.encode(), token=self.token).status == 200
         wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
 
 
 def test_upgrade_loses_no_write_lock_or_change(lan, released):
-    *servers, client = machines = cluster_of(lan, released)
+    *servers, client = machines = start_cluster(lan, released)
     first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
     rules = 'key_prefix "app/" { policy = "write" } session "c1" { policy = "write" }'
@@ -122,11 +124,11 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
     ).strip()
 
     def peers():
-        listed = first.call("GET /v1/operator/raft/configuration", token=admin).json()["Servers"]
-        return {each["Node"]: each for each in listed}
+        raft_servers = first.call("GET /v1/operator/raft/configuration", token=admin).json()["Servers"]
+        return {entry["Node"]: entry for entry in raft_servers}
 
     def leader():
-        return wait_for(lambda: [each for each in servers if peers()[each.name]["Leader"]], "a leader")[0]
+        return wait_for(lambda: [entry for entry in servers if peers()[entry.name]["Leader"]], "a leader")[0]
 
     def hand_lead_to(server):
         first.run(
@@ -147,7 +149,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
         application.goes_on(f"the upgrade of {machine}")
 
     wait_for(lambda: client.call("GET /v1/catalog/node/c1", token=admin).json(), "the client is in the catalog")
-    with client.inside(), whole("upgrade") as page, ExitStack() as running:
+    with client.inside(), complete_recipe("upgrade") as page, ExitStack() as running:
         consul = running.enter_context(sync.Consul("http://127.0.0.1:8500", token=token))
         application = Application(consul, token, machines)
         running.callback(application.ended.set)
@@ -158,9 +160,9 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
 
         page.run("snapshot save", first, AS_OPERATOR)
         last = leader()
-        one, two = (each for each in servers if each is not last)
-        upgrade(one)
-        for server in (one, last):
+        first_follower, two = (entry for entry in servers if entry is not last)
+        upgrade(first_follower)
+        for server in (first_follower, last):
             hand_lead_to(server)
             application.goes_on(f"the election of {server}")
         for machine in (two, last, client):
@@ -172,14 +174,16 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
             writer.join()
         consul.kv.put("app/end", "")
         wait_for(lambda: not any(reader.is_alive() for reader in readers), "both readers see the end")
-        written = {key for keys in application.written.values() for key in keys}
+        written_keys = {key for keys in application.written.values() for key in keys}
         for server in servers:
             wait_for(
-                lambda server=server: written <= set(server.call("GET /v1/kv/app/?keys&stale", token=token).json()),
+                lambda server=server: (
+                    written_keys <= set(server.call("GET /v1/kv/app/?keys&stale", token=token).json())
+                ),
                 f"{server} has every acknowledged write",
             )
-        assert written - {each.key for each in application.journal} == set()
-        indexes = [each.index for each in application.journal]
+        assert written_keys - {entry.key for entry in application.journal} == set()
+        indexes = [entry.index for entry in application.journal]
         assert indexes == sorted(set(indexes)), "each change once, in order"
         assert lock.held
         assert client.call("GET /v1/kv/app/lock", token=token).json()[0]["Session"] == lock.session
@@ -193,7 +197,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
 
 
 def test_older_release_reads_current_log_and_snapshots(lan, release, released):
-    *servers, client = cluster_of(lan, ROOT)
+    *servers, client = start_cluster(lan, ROOT)
     admin = client.path("management.token").read_text().strip()
     assert client.call("PUT /v1/kv/in-snapshot", b"1", token=admin).status == 200
     for server in servers:
@@ -277,7 +281,7 @@ def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     cluster.api("PUT /v1/kv-expiry/lease/short?expire-after=40s", "x")
 
     token = cluster.application_token()
-    acknowledged = []
+    acknowledged_keys = []
     with cluster.writes(token) as responses:
         for machine in (*cluster.servers, client):
             machine.install(ROOT)
@@ -285,9 +289,9 @@ def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
             cluster.until_well()
             key = f"web/after-{machine}"
             wait_for(lambda key=key: client.call(f"PUT /v1/kv/{key}", b"1", token=token).status == 200, "a write")
-            acknowledged.append(key)
+            acknowledged_keys.append(key)
     assert responses["true"] > 0
-    assert set(acknowledged) <= set(cluster.api("GET /v1/kv/web/?keys"))
+    assert set(acknowledged_keys) <= set(cluster.api("GET /v1/kv/web/?keys"))
 
     assert messages() == [(incident, "firing")]
     set_database_status(cluster, "passing")

@@ -56,18 +56,18 @@ def ask(machine: Machine) -> str:
 def traffic(machine: Machine) -> Iterator[Counter[str]]:
     """Send a request every 0.1 s and count the responses. Each opens new TLS connections to `api` and `billing`."""
     answers: Counter[str] = Counter()
-    ended = threading.Event()
+    stop_event = threading.Event()
 
     def run() -> None:
-        while not ended.wait(PAUSE_S):
+        while not stop_event.wait(PAUSE_S):
             answers[ask(machine)] += 1
 
     thread = threading.Thread(target=run)
     thread.start()
     try:
         yield answers
-        enough = answers.total() + REQUESTS_AFTER
-        until(lambda: answers.total() >= enough, PATIENCE_S)
+        target_count = answers.total() + REQUESTS_AFTER
+        until(lambda: answers.total() >= target_count, PATIENCE_S)
     finally:
-        ended.set()
+        stop_event.set()
         thread.join()

@@ -8,12 +8,12 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from conformance.stack.machines import Machine
-from conformance.tutorials import shows
+from conformance.tutorials import has_lines
 from tests.support.processes import ROOT
 
-FENCED = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-PROMPTED = re.compile(r"^    \$ (.*)\n((?:    (?!\$ ).*\n|\n(?=    [^$]))*)", re.MULTILINE)
-LISTED = re.compile(r"^    (pyconsul .*?)(?:   +.*)?$", re.MULTILINE)
+FENCED_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
+PROMPTED_COMMAND = re.compile(r"^    \$ (.*)\n((?:    (?!\$ ).*\n|\n(?=    [^$]))*)", re.MULTILINE)
+LISTED_COMMAND = re.compile(r"^    (pyconsul .*?)(?:   +.*)?$", re.MULTILINE)
 """Matches a command without a prompt or output, which an explanation may follow."""
 VARYING = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|\d+(?:[.:-]\d+)*")
 
@@ -23,9 +23,9 @@ class Transcript:
 
     def __init__(self, name: str, machine: Machine, token: str) -> None:
         self.text = (ROOT / "docs" / "guides" / f"{name}.md").read_text()
-        prose = FENCED.sub("", self.text)
+        prose = FENCED_BLOCK.sub("", self.text)
         self._machine, self._token = machine, token
-        self._outputs = dict.fromkeys(LISTED.findall(prose), "") | dict(PROMPTED.findall(prose))
+        self._outputs = dict.fromkeys(LISTED_COMMAND.findall(prose), "") | dict(PROMPTED_COMMAND.findall(prose))
         self.left = set(self._outputs)
         """The commands that have not run yet."""
 
@@ -33,20 +33,20 @@ class Transcript:
         """Run the command that ends with `end`, and return its output. `fill` replaces the guide's example values."""
         (command,) = (command for command in self._outputs if command.endswith(end))
         self.left.discard(command)
-        wanted = self._outputs[command]
+        expected = self._outputs[command]
         for example, value in (fill or {}).items():
-            command, wanted = command.replace(example, value), wanted.replace(example, value)
+            command, expected = command.replace(example, value), expected.replace(example, value)
         if stop_after_s:
             command, code = f"timeout {stop_after_s} {command}", 124
         script = f"CONSUL_HTTP_TOKEN={self._token} bash -c {shlex.quote(command)} 2>&1 && echo 0 || echo $?"
-        printed, _, status = self._machine.run(script).rstrip("\n").rpartition("\n")
-        assert status == str(code), (command, status, printed)
-        assert shows(printed, VARYING.sub("...", wanted).strip()), (command, printed)
-        return printed
+        output, _, status = self._machine.run(script).rstrip("\n").rpartition("\n")
+        assert status == str(code), (command, status, output)
+        assert has_lines(output, VARYING.sub("...", expected).strip()), (command, output)
+        return output
 
 
 @contextmanager
-def whole_transcript(name: str, machine: Machine, token: str) -> Iterator[Transcript]:
+def complete_transcript(name: str, machine: Machine, token: str) -> Iterator[Transcript]:
     """Yield a transcript, and assert on exit that all its commands were run."""
     transcript = Transcript(name, machine, token)
     yield transcript

@@ -12,7 +12,7 @@ from typing import Any
 from conformance.clients.installs import conda_programs, python_client
 from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.machines import COMMANDS, Lan, Machine
-from conformance.stack.recipes import Recipe, whole
+from conformance.stack.recipes import Recipe, complete_recipe
 from conformance.stack.traffic import ANSWER, ask, traffic
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
@@ -51,29 +51,31 @@ class Walk:
         assert not loud, (step, "\n".join(loud))
 
     def _loud(self) -> list[str]:
-        found = []
+        new_lines = []
         for machine in self._cluster.lan.machines:
             lines = machine.log().splitlines()
-            found += [f"{machine}: {line}" for line in lines[self._read.get(machine, 0) :]]
+            new_lines += [f"{machine}: {line}" for line in lines[self._read.get(machine, 0) :]]
             self._read[machine] = len(lines)
-        return [line for line in found if LOUD.search(line) and not (CHECK_FAILS.search(line) or STALL.search(line))]
+        return [
+            line for line in new_lines if LOUD.search(line) and not (CHECK_FAILS.search(line) or STALL.search(line))
+        ]
 
     def _api(self, line: str, body: object = None) -> Any:
         return self._cluster.api(line, body, at=self._host)
 
-    def _ask(self) -> str:
+    def _call_job(self) -> str:
         return ask(self._host)
 
     def _ask_nomad(self, path: str) -> Any:
         return self._host.call(f"GET {path}", port=4646).json()
 
     def _root(self) -> Any:
-        return next(each for each in self._api("GET /v1/connect/ca/roots")["Roots"] if each["Active"])
+        return next(root for root in self._api("GET /v1/connect/ca/roots")["Roots"] if root["Active"])
 
     def _admin(self, proxy: str, path: str) -> str:
         """Query an Envoy's admin interface, which listens inside its Nomad allocation."""
-        place = f"--net=/run/netns/{self._allocations[proxy]}"
-        return self._host.run(f"nsenter {place} curl -fsS 'http://127.0.0.2:{PROXIES[proxy]}{path}'")
+        netns_flag = f"--net=/run/netns/{self._allocations[proxy]}"
+        return self._host.run(f"nsenter {netns_flag} curl -fsS 'http://127.0.0.2:{PROXIES[proxy]}{path}'")
 
     def _start_nomad(self, name: str, role: dict[str, Any]) -> None:
         config = {
@@ -125,7 +127,7 @@ class Walk:
         self._start_nomad("nomad-client", _nomad_client(self._plugins))
 
     def _let_workloads_log_in(self) -> None:
-        soon(lambda: [each["Status"] for each in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
+        soon(lambda: [node["Status"] for node in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
         self._nomad.run("nomad setup", self._server)
 
     def job(self) -> None:
@@ -133,19 +135,21 @@ class Walk:
         shutil.copy(ROOT / "examples" / "nomad" / "shop.nomad.hcl", self._cluster.lan.folder)
         self._nomad.run("intention create", self._server)
         self._nomad.run("job run", self._host)
-        soon(lambda: self._ask() == ANSWER, "traffic through the job")
+        soon(lambda: self._call_job() == ANSWER, "traffic through the job")
         assert self._nomad.run("curl", self._host) == ANSWER, "a request passes both gateways and both sidecars"
         rows = self._ask_nomad("/v1/allocations")
-        self._allocations = {each["TaskGroup"]: each["ID"] for each in rows if each["ClientStatus"] == "running"}
+        self._allocations = {
+            allocation["TaskGroup"]: allocation["ID"] for allocation in rows if allocation["ClientStatus"] == "running"
+        }
         for name in ("api", "billing"):
             self._follows_intention("web", name, refusal="503")
 
     def _follows_intention(self, source: str, destination: str, *, refusal: str) -> None:
         intention = f"PUT /v1/connect/intentions/exact?source={source}&destination={destination}"
         self._api(intention, {"Action": "deny"})
-        wait_for(lambda: self._ask() == refusal, f"an intention stops traffic to {destination}")
+        wait_for(lambda: self._call_job() == refusal, f"an intention stops traffic to {destination}")
         self._api(intention, {"Action": "allow"})
-        wait_for(lambda: self._ask() == ANSWER, "and another lets it pass again")
+        wait_for(lambda: self._call_job() == ANSWER, "and another lets it pass again")
 
     def _leaves(self, proxy: str) -> set[str]:
         return set(LEAF.findall(self._admin(proxy, "/config_dump")))
@@ -184,7 +188,7 @@ class Walk:
         self._follows_intention("edge", "web", refusal="403")
         leader.run("systemctl start pyconsul")
         soon(lambda: cluster.api("GET /v1/kv/after?stale", at=leader), "the old leader has caught up")
-        soon(lambda: all(each["Status"] == 1 for each in self._api("GET /v1/agent/members")), "all are alive")
+        soon(lambda: all(member["Status"] == 1 for member in self._api("GET /v1/agent/members")), "all are alive")
         self._loud()
 
     def sealed(self) -> None:
@@ -194,17 +198,22 @@ class Walk:
         operator = f"VAULT_ADDR=http://{host.address}:8200 VAULT_TOKEN={token} vault operator"
         with traffic(host) as answers:
             host.run(f"{operator} seal")
-            refused = host.call("GET /v1/agent/connect/ca/leaf/new", token=self._cluster.admin)
+            response = host.call("GET /v1/agent/connect/ca/leaf/new", token=self._cluster.admin)
             host.run(f"{operator} unseal {key}")
             soon(lambda: self._api("GET /v1/agent/connect/ca/leaf/newer"), "a leaf after Vault is unsealed")
-        assert b"sealed" in refused.body, ("a sealed Vault is named as the reason", refused.body)
+        assert b"sealed" in response.body, ("a sealed Vault is named as the reason", response.body)
         assert set(answers) == {ANSWER}, ("and fails no request", answers)
         self._loud()
 
     def stop_job(self) -> None:
         """Stop the job, and check that it leaves no services or tokens behind."""
-        rejected = {name: self._admin(name, "/stats?usedonly&filter=update_rejected|deprecated_f") for name in PROXIES}
-        assert not any(rejected.values()), ("Envoy has rejected nothing and calls nothing deprecated", rejected)
+        rejection_stats = {
+            name: self._admin(name, "/stats?usedonly&filter=update_rejected|deprecated_f") for name in PROXIES
+        }
+        assert not any(rejection_stats.values()), (
+            "Envoy has rejected nothing and calls nothing deprecated",
+            rejection_stats,
+        )
         self._host.run("nomad job stop -detach shop")
         soon(lambda: not set(PROXIES) & set(self._api("GET /v1/catalog/services")), "the services are gone")
         soon(lambda: not self._api("GET /v1/acl/tokens?authmethod=nomad-workloads"), "the tokens are gone")
@@ -214,7 +223,7 @@ class Walk:
         """Check that Traefik routes to the application on port 9000, which is registered as `web`."""
         host = self._host
         self._cluster.application_token()
-        with whole("traefik") as page:
+        with complete_recipe("traefik") as page:
             page.run("> traefik.token", self._server)
             page.write("traefik.yml", host)
             host.start("traefik", "traefik", "--configfile=traefik.yml", token="traefik.token")

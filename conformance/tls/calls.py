@@ -27,23 +27,23 @@ def context_of(options: Mapping[str, Any], certificates: Path) -> ssl.SSLContext
 
     `ca` and `cert` are file names, `max` is a TLS version, `ciphers` uses OpenSSL's names, and `alpn` is a list.
     """
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.load_verify_locations(certificates / f"{options.get('ca', 'ca')}.pem")
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(certificates / f"{options.get('ca', 'ca')}.pem")
     if not options.get("verify", True):
-        made.check_hostname, made.verify_mode = False, ssl.CERT_NONE
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if "cert" in options:
-        made.load_cert_chain(certificates / f"{options['cert']}.pem", certificates / f"{options['cert']}-key.pem")
+        context.load_cert_chain(certificates / f"{options['cert']}.pem", certificates / f"{options['cert']}-key.pem")
     if "max" in options:
-        made.set_ciphers("ALL:@SECLEVEL=0")
+        context.set_ciphers("ALL:@SECLEVEL=0")
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # the scenarios use old TLS versions on purpose
-            made.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
-            made.maximum_version = VERSIONS[options["max"]]
+            context.minimum_version = ssl.TLSVersion.MINIMUM_SUPPORTED
+            context.maximum_version = VERSIONS[options["max"]]
     if "ciphers" in options:
-        made.set_ciphers(options["ciphers"])
+        context.set_ciphers(options["ciphers"])
     if "alpn" in options:
-        made.set_alpn_protocols(options["alpn"])
-    return made
+        context.set_alpn_protocols(options["alpn"])
+    return context
 
 
 def refusal(error: Exception) -> dict[str, str]:
@@ -66,14 +66,14 @@ class Caller:
 
     def _connect(self, port: int, tls: Mapping[str, Any] | None, first: bytes = b"") -> socket.socket:
         """Open a TCP connection, send `first` unencrypted, then start TLS if there are TLS options."""
-        plain = socket.create_connection((self._address, port), timeout=TIMEOUT_S)
+        sock = socket.create_connection((self._address, port), timeout=TIMEOUT_S)
         try:
-            plain.sendall(first)
+            sock.sendall(first)
             if tls is None:
-                return plain
-            return context_of(tls, self._certificates).wrap_socket(plain, server_hostname=tls.get("name", "localhost"))
+                return sock
+            return context_of(tls, self._certificates).wrap_socket(sock, server_hostname=tls.get("name", "localhost"))
         except BaseException:
-            plain.close()
+            sock.close()
             raise
 
     def http(

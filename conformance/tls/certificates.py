@@ -27,13 +27,13 @@ def make_files(folder: Path, address: str) -> None:
     `other-ca` signs `stranger`, and `ca` signs the rest.
     """
     folder.mkdir()
-    ours, other = (Authority(name, make_key=p256_key) for name in ("Test ca", "Test other-ca"))
+    our_ca, other = (Authority(name, make_key=p256_key) for name in ("Test ca", "Test other-ca"))
     pairs = {
-        "ca": (ours.pem, ours.key_pem),
+        "ca": (our_ca.pem, our_ca.key_pem),
         "other-ca": (other.pem, other.key_pem),
-        "server": ours.sign("server.dc1.consul", "localhost", address),
-        "renewed": ours.sign("server.dc1.consul", "localhost", address, "renewed.example"),
-        "client": ours.sign("client.dc1.consul", "localhost", address),
+        "server": our_ca.sign("server.dc1.consul", "localhost", address),
+        "renewed": our_ca.sign("server.dc1.consul", "localhost", address, "renewed.example"),
+        "client": our_ca.sign("client.dc1.consul", "localhost", address),
         "stranger": other.sign("server.dc1.consul", "localhost", address),
     }
     for name, (certificate, key) in pairs.items():
@@ -48,7 +48,7 @@ def describe(pem: str, roots: str = "", key: str = "") -> dict[str, Any]:
         return {"error": "no certificate", "detail": pem[:200]}
     begin, end = (datetime.strptime(date, "%b %d %H:%M:%S %Y") for date in re.findall(r"Not \w+ ?: (.*) GMT", text))
     hours = round((end - begin).total_seconds() / 3600)
-    found: dict[str, Any] = {
+    description: dict[str, Any] = {
         "subject": re.findall(r"Subject: ?(.*)", text)[0],
         "issuer": re.findall(r"Issuer: ?(.*)", text)[0],
         "lifetime": f"{hours}h" if hours <= YEARS_FROM_HOURS else f"{round(hours / HOURS_OF_YEAR)} years",
@@ -57,19 +57,19 @@ def describe(pem: str, roots: str = "", key: str = "") -> dict[str, Any]:
     }
     for name, critical, value in re.findall(r"X509v3 ((?!ext)[\w ]+): ?(critical)?\n +(.*)", text):
         if "Identifier" not in name:
-            found[name.lower() + (" (critical)" if critical else "")] = value
-    found["certificates"] = pem.count("BEGIN CERTIFICATE")
+            description[name.lower() + (" (critical)" if critical else "")] = value
+    description["certificates"] = pem.count("BEGIN CERTIFICATE")
     if roots:
-        found["verified"] = _verified(pem, roots)
+        description["verified"] = _verify_chain(pem, roots)
     if key:
-        found["key fits"] = openssl("pkey", "-pubout", text=key) == openssl("x509", "-noout", "-pubkey", text=pem)
-    return found
+        description["key fits"] = openssl("pkey", "-pubout", text=key) == openssl("x509", "-noout", "-pubkey", text=pem)
+    return description
 
 
-def _verified(pem: str, roots: str) -> str:
+def _verify_chain(pem: str, roots: str) -> str:
     with tempfile.TemporaryDirectory() as folder:
-        leaf, trusted = Path(folder, "leaf"), Path(folder, "roots")
+        leaf, roots_file = Path(folder, "leaf"), Path(folder, "roots")
         leaf.write_text(pem)
-        trusted.write_text(roots)
-        said = openssl("verify", "-CAfile", str(trusted), "-untrusted", str(leaf), str(leaf))
-    return "yes" if ": OK" in said else re.findall(r"error \d+ .*: (.*)", said)[0]
+        roots_file.write_text(roots)
+        output = openssl("verify", "-CAfile", str(roots_file), "-untrusted", str(leaf), str(leaf))
+    return "yes" if ": OK" in output else re.findall(r"error \d+ .*: (.*)", output)[0]

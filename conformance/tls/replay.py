@@ -34,8 +34,8 @@ BASE: dict[str, Any] = {
     "datacenter": "dc1", "log_level": "DEBUG", "disable_update_check": True, "disable_host_node_id": True,
     "performance": {"raft_multiplier": 1}, "leave_on_terminate": False, "skip_leave_on_interrupt": True,
 }  # fmt: skip
-SAID = re.compile(r"(?:==> (?!Starting|Log data)|Error starting agent: error=)(.*)", re.DOTALL)
-PLACE = re.compile(r" \([^()]*config\.json:\d+[^()]*\)")
+STARTUP_ERROR = re.compile(r"(?:==> (?!Starting|Log data)|Error starting agent: error=)(.*)", re.DOTALL)
+CONFIG_LOCATION = re.compile(r" \([^()]*config\.json:\d+[^()]*\)")
 """Matches a setting's file position, which pyconsul adds to its messages."""
 
 Step = Mapping[str, Any]
@@ -48,14 +48,14 @@ class Agent(AgentProcess):
         self.name, self.spec, self.place = name, spec, place
         self.directory = root / name
         self.command = command
-        self.ports = {port: FIRST_PORT + PORTS_PER_AGENT * place + at for at, port in enumerate(PORTS)}
+        self.ports = {port: FIRST_PORT + PORTS_PER_AGENT * place + offset for offset, port in enumerate(PORTS)}
         self.config: dict[str, Any] = {}
         super().__init__((), address, root / f"{name}.log", http_port=self.ports["http"])
         self._seen = 0
 
-    def launch(self, changes: Step, certificates: Path, fill: Callable[[Any], Any], *, fresh: bool) -> None:
-        """Write the agent's configuration and start it. With `fresh`, delete its data first."""
-        if fresh:
+    def launch(self, changes: Step, certificates: Path, fill: Callable[[Any], Any], *, is_fresh: bool) -> None:
+        """Write the agent's configuration and start it. With `is_fresh`, delete its data first."""
+        if is_fresh:
             shutil.rmtree(self.directory, ignore_errors=True)
         (self.directory / "data").mkdir(parents=True, exist_ok=True)
         for name, source in self.spec.get("install", {}).items():
@@ -63,12 +63,12 @@ class Agent(AgentProcess):
                 shutil.copy(certificates / source, self.directory / name)
         server = self.spec.get("config", {}).get("server", True)
         closed = {port: -1 for port in ("https", "grpc") if port not in self.spec.get("open", ())}
-        own = {
+        agent_config = {
             "server": server, "bootstrap": server or None, "node_name": f"node-{self.name}",
             "node_id": f"{self.place + 1:08d}-1111-2222-3333-444444444444", "data_dir": str(self.directory / "data"),
             "bind_addr": self.address, "client_addr": self.address, "ports": {**self.ports, **closed},
         }  # fmt: skip
-        self.config = fill(combine(combine(combine(BASE, own), self.spec.get("config", {})), changes))
+        self.config = fill(combine(combine(combine(BASE, agent_config), self.spec.get("config", {})), changes))
         path = self.directory / "config.json"
         path.write_text(json.dumps(self.config, indent=1))
         self._seen = len(self.log()) if self.log_path.exists() else 0
@@ -79,14 +79,14 @@ class Agent(AgentProcess):
         """Return the agent's output since it was last started."""
         return self.log()[self._seen :]
 
-    def wait_ready(self, *, registered: bool = True) -> None:
+    def wait_ready(self, *, wait_for_registration: bool = True) -> None:
         """Wait until the agent is ready. Raises NotReady.
 
-        HTTP must respond, and a joining client must know its server. With `registered`, a server must also have
-        registered itself, which requires a leader.
+        HTTP must respond, and a joining client must know its server. With `wait_for_registration`, a server must also
+        have registered itself, which requires a leader.
         """
         path, sign = "/v1/agent/self", b"{"
-        if registered and self.config["server"]:
+        if wait_for_registration and self.config["server"]:
             path, sign = f"/v1/health/node/{self.config['node_name']}", b"serfHealth"
         elif self.config.get("retry_join") and not self.config["server"]:
             sign = b'"known_servers":"1"'
@@ -108,20 +108,20 @@ class Names:
 
     def __init__(self, address: str) -> None:
         self._address = address
-        self._known: dict[str, str] = {}
+        self._placeholders: dict[str, str] = {}
         self._domains: dict[str, str] = {}
         self._digests: dict[str, str] = {}
         self._pems: dict[str, str] = {}
 
     def learn(self, variables: Mapping[str, str]) -> None:
         """Register directories and ports under the names that the scenarios use."""
-        self._known = {value: f"<{name}>" for name, value in variables.items() if not name.startswith("pem.")}
+        self._placeholders = {value: f"<{name}>" for name, value in variables.items() if not name.startswith("pem.")}
 
     def named(self, value: Any) -> Any:
         """Return `value` with placeholders, as it appears in a transcript."""
         if isinstance(value, dict):
-            kept = (key for key in value if key != "SerialNumber")
-            return {key: "<index>" if key.endswith("Index") else self.named(value[key]) for key in kept}
+            kept_keys = (key for key in value if key != "SerialNumber")
+            return {key: "<index>" if key.endswith("Index") else self.named(value[key]) for key in kept_keys}
         if isinstance(value, list):
             return [self.named(inner) for inner in value]
         if not isinstance(value, str):
@@ -135,8 +135,8 @@ class Names:
         value = re.sub(r"\b(pri|sec)-[a-z0-9]{7,8}\.", r"\1-<uid>.", value)
         value = re.sub(r"-----BEGIN ([A-Z ]+)-----.*?-----END \1-----\n?", self._pem, value, flags=re.DOTALL)
         # Replace these last, as a random value may contain a port's digits.
-        for known in sorted(self._known, key=len, reverse=True):
-            value = re.sub(rf"(?<!\d){re.escape(known)}(?!\d)", self._known[known], value)
+        for literal in sorted(self._placeholders, key=len, reverse=True):
+            value = re.sub(rf"(?<!\d){re.escape(literal)}(?!\d)", self._placeholders[literal], value)
         return re.sub(r"\b\d{30,}\b", "<number>", value.replace(self._address, "127.0.0.1"))
 
     def _pem(self, found: re.Match[str]) -> str:
@@ -153,14 +153,14 @@ class Run:
         make_files(self._certificates, address)
         self._address, self._command = address, command
         self._agents = {
-            name: Agent(name, place, spec, self._root, address, peer_command if place else command)
-            for place, (name, spec) in enumerate(scenario["agents"].items())
+            name: Agent(name, agent_index, spec, self._root, address, peer_command if agent_index else command)
+            for agent_index, (name, spec) in enumerate(scenario["agents"].items())
         }
         self._variables = {"certs": str(self._certificates)}
         for agent in self._agents.values():
             self._variables[f"dir.{agent.name}"] = str(agent.directory)
             self._variables |= {f"port.{agent.name}.{port}": str(number) for port, number in agent.ports.items()}
-        self._variables |= {f"free.{at}": str(FIRST_PORT - 1 - at) for at in range(PORTS_PER_AGENT)}
+        self._variables |= {f"free.{offset}": str(FIRST_PORT - 1 - offset) for offset in range(PORTS_PER_AGENT)}
         self._calls = Caller(address, self._certificates)
         self._names = Names(address)
         self._names.learn(self._variables)
@@ -171,10 +171,10 @@ class Run:
         now = [agent for agent in self._agents.values() if not agent.spec.get("later")]
         try:
             for agent in now:
-                agent.launch({}, self._certificates, self._fill, fresh=False)
+                agent.launch({}, self._certificates, self._fill, is_fresh=False)
             for agent in now:
                 agent.wait_ready()
-            return [self._names.named(_kept(step, self._step(step))) for step in self._scenario["steps"]]
+            return [self._names.named(_reduce_result(step, self._step(step))) for step in self._scenario["steps"]]
         finally:
             for agent in self._agents.values():
                 agent.stop()
@@ -198,7 +198,7 @@ class Run:
 
     def _step(self, step: Step) -> dict[str, Any]:
         for kind, work in (
-            ("do", self._ask), ("rpc", self._ask), ("log", self._logged), ("launch", self._launch),
+            ("do", self._poll_request), ("rpc", self._poll_request), ("log", self._check_log), ("launch", self._launch),
             ("fails", self._refuse), ("install", self._install), ("cert", self._describe), ("cli", self._run_command),
             ("csr", self._request),
         ):  # fmt: skip
@@ -207,9 +207,9 @@ class Run:
         time.sleep(step["sleep"])
         return {}
 
-    def _ask(self, step: Step) -> dict[str, Any]:
+    def _poll_request(self, step: Step) -> dict[str, Any]:
         """Repeat a request until the response contains everything that the step is waiting for."""
-        agent, wanted = self._agent(step), self._fill(step.get("until", []))
+        agent, expected_texts = self._agent(step), self._fill(step.get("until", []))
         last: dict[str, Any] = {}
 
         def satisfied() -> bool:
@@ -218,26 +218,28 @@ class Run:
                 last = self._http(agent, step) if "do" in step else self._rpc(agent, step)
             except (OSError, http.client.HTTPException, EOFError) as error:
                 last = refusal(error)
-            return not agent.runs or all(text in json.dumps(last) for text in wanted)
+            return not agent.runs or all(text in json.dumps(last) for text in expected_texts)
 
         until(satisfied, step.get("timeout", 0) + PATIENCE_S)
-        self._variables |= {name: str(_at(last.get("body"), path)) for name, path in step.get("capture", {}).items()}
+        self._variables |= {
+            name: str(_select_path(last.get("body"), path)) for name, path in step.get("capture", {}).items()
+        }
         return last
 
     def _http(self, agent: Agent, step: Step) -> dict[str, Any]:
         method, path = self._fill(step["do"]).split(" ", 1)
         port = agent.ports[step.get("port", "https" if "tls" in step else "http")]
         body = json.dumps(self._fill(step["json"])) if "json" in step else step.get("body")
-        answer, shown = self._calls.http(port, step.get("tls"), method, path, body, step.get("headers", {}))
+        answer, peer_certificate = self._calls.http(port, step.get("tls"), method, path, body, step.get("headers", {}))
         if name := step.get("tls", {}).get("peer"):
-            self._variables[name] = shown
+            self._variables[name] = peer_certificate
         return answer
 
     def _rpc(self, agent: Agent, step: Step) -> dict[str, Any]:
         body = self._fill(step.get("body", {}))
         return self._calls.rpc(agent.ports["server"], step.get("tls"), step["bytes"], step["rpc"], body)
 
-    def _logged(self, step: Step) -> dict[str, Any]:
+    def _check_log(self, step: Step) -> dict[str, Any]:
         agent, texts = self._agent(step), step["log"]
         until(lambda: all(text in agent.recent() for text in texts), PATIENCE_S)
         return {text: text in agent.recent() for text in texts}
@@ -245,21 +247,21 @@ class Run:
     def _launch(self, step: Step) -> dict[str, Any]:
         agent = self._agents[step["launch"]]
         agent.stop()
-        agent.launch(step.get("config", {}), self._certificates, self._fill, fresh=not step.get("same"))
-        agent.wait_ready(registered=step.get("wait", True))
+        agent.launch(step.get("config", {}), self._certificates, self._fill, is_fresh=not step.get("same"))
+        agent.wait_ready(wait_for_registration=step.get("wait", True))
         return {}
 
     def _refuse(self, step: Step) -> dict[str, Any]:
         """Launch an agent that must fail to start, and return its error output."""
         agent = self._agents[step["fails"]]
-        agent.launch(step.get("config", {}), self._certificates, self._fill, fresh=True)
+        agent.launch(step.get("config", {}), self._certificates, self._fill, is_fresh=True)
         try:
             code = agent.wait(READY_S)
         except subprocess.TimeoutExpired:
             agent.stop()
             return {"exit": "it runs"}
-        said = SAID.search(agent.recent())
-        return {"exit": code, "body": PLACE.sub("", said[1].strip()) if said else None}
+        match = STARTUP_ERROR.search(agent.recent())
+        return {"exit": code, "body": CONFIG_LOCATION.sub("", match[1].strip()) if match else None}
 
     def _install(self, step: Step) -> dict[str, Any]:
         for name, source in step["install"].items():
@@ -281,11 +283,12 @@ class Run:
 
     def _run_command(self, step: Step) -> dict[str, Any]:
         agent = self._agent(step)
-        mine = {name: value for name, value in os.environ.items() if not name.startswith("CONSUL_")}
-        given = {"CONSUL_HTTP_ADDR": f"{self._address}:{agent.http_port}", **self._fill(step.get("env", {}))}
+        base_environ = {name: value for name, value in os.environ.items() if not name.startswith("CONSUL_")}
+        step_environ = {"CONSUL_HTTP_ADDR": f"{self._address}:{agent.http_port}", **self._fill(step.get("env", {}))}
         done = subprocess.run(
             [*shlex.split(self._command), *self._fill(step["cli"])],
-            env={**mine, **agent.environ, **given}, cwd=self._root, capture_output=True, text=True, timeout=COMMAND_S,
+            env={**base_environ, **agent.environ, **step_environ}, cwd=self._root, capture_output=True, text=True,
+            timeout=COMMAND_S,
             stdin=subprocess.DEVNULL,
         )  # fmt: skip
         out, err = (text.replace(self._address, "127.0.0.1") for text in (done.stdout, done.stderr))
@@ -295,7 +298,7 @@ class Run:
         return {"exit": done.returncode, "body": out, "stderr": err}
 
 
-def _kept(step: Step, result: dict[str, Any]) -> dict[str, Any]:
+def _reduce_result(step: Step, result: dict[str, Any]) -> dict[str, Any]:
     """Reduce a result to the parts that are compared.
 
     All texts that contain the `match` pattern count as equal, and `keep` selects paths in the body.
@@ -304,14 +307,14 @@ def _kept(step: Step, result: dict[str, Any]) -> dict[str, Any]:
         if "match" in step and re.search(step["match"], str(result.get(field))):
             result["detail"], result[field] = result[field], f"like {step['match']}"
     if "keep" in step and isinstance(result.get("body"), dict | list):
-        result["body"] = {path: _at(result["body"], path) for path in step["keep"]}
+        result["body"] = {path: _select_path(result["body"], path) for path in step["keep"]}
     return result
 
 
-def _at(value: Any, path: str) -> Any:
+def _select_path(value: Any, path: str) -> Any:
     for part in path.split("."):
         if isinstance(value, list) and part[0] in "+-":  # the first element in which this field is true, or false
-            value = next((each for each in value if each[part[1:]] == (part[0] == "+")), None)
+            value = next((element for element in value if element[part[1:]] == (part[0] == "+")), None)
         elif isinstance(value, list):
             value = value[int(part)] if int(part) < len(value) else None
         else:
@@ -319,15 +322,19 @@ def _at(value: Any, path: str) -> Any:
     return value
 
 
-def differences(recorded: Any, seen: Any, path: str = "") -> list[str]:
-    """Find the places where `seen` differs from the recording."""
-    if isinstance(recorded, dict) and isinstance(seen, dict):
-        keys = [key for key in {**recorded, **seen} if key != "detail"]
-        pairs = ((f"{path}.{key}", recorded.get(key, "(absent)"), seen.get(key, "(absent)")) for key in keys)
-        return [line for where, one, other in pairs for line in differences(one, other, where)]
-    if recorded == seen:
+def find_differences(recorded: Any, actual: Any, path: str = "") -> list[str]:
+    """Find the places where `actual` differs from the recording."""
+    if isinstance(recorded, dict) and isinstance(actual, dict):
+        keys = [key for key in {**recorded, **actual} if key != "detail"]
+        pairs = ((f"{path}.{key}", recorded.get(key, "(absent)"), actual.get(key, "(absent)")) for key in keys)
+        return [
+            line
+            for child_path, recorded_child, other in pairs
+            for line in find_differences(recorded_child, other, child_path)
+        ]
+    if recorded == actual:
         return []
-    return [f"{path}: recorded {json.dumps(recorded)[:600]}, got {json.dumps(seen)[:600]}"]
+    return [f"{path}: recorded {json.dumps(recorded)[:600]}, got {json.dumps(actual)[:600]}"]
 
 
 def names() -> list[str]:
@@ -350,13 +357,13 @@ HASHICORP_NAME = ",O=HashiCorp Inc.,postalCode=94105,street=101 Second Street,L=
 def replay(name: str, address: str, command: str, peer_command: str) -> list[str]:
     """Run one scenario and return its differences from the transcript."""
     scenario = json.loads((FOLDER / "scenarios" / f"{name}.json").read_text())
-    recorded = json.loads((FOLDER / "transcripts" / f"{name}.json").read_text().replace(HASHICORP_NAME, ""))
+    transcript = json.loads((FOLDER / "transcripts" / f"{name}.json").read_text().replace(HASHICORP_NAME, ""))
     try:
-        seen = Run(scenario, address, command, peer_command).observe()
+        observations = Run(scenario, address, command, peer_command).observe()
     except NotReady as error:
         return [str(error)]
     return [
-        f"step {place} {json.dumps(step)[:160]} {line}"
-        for place, (step, want, got) in enumerate(zip(scenario["steps"], recorded, seen, strict=True))
-        for line in differences(want | WITH_REASON[name, place] if (name, place) in WITH_REASON else want, got)
+        f"step {number} {json.dumps(step)[:160]} {line}"
+        for number, (step, want, got) in enumerate(zip(scenario["steps"], transcript, observations, strict=True))
+        for line in find_differences(want | WITH_REASON[name, number] if (name, number) in WITH_REASON else want, got)
     ]

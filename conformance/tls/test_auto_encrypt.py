@@ -22,11 +22,11 @@ HTTPS_PORT = 8501
 
 def test_auto_encrypt_interoperates_with_consul(real: tuple[str, ...]) -> None:
     """Both ways."""
-    _served(real, OURS)
-    _served(OURS, real)
+    _check_auto_encrypt(real, OURS)
+    _check_auto_encrypt(OURS, real)
 
 
-def _served(of_server: tuple[str, ...], of_client: tuple[str, ...]) -> None:
+def _check_auto_encrypt(of_server: tuple[str, ...], of_client: tuple[str, ...]) -> None:
     with tempfile.TemporaryDirectory(prefix="auto-encrypt-") as folder, cluster() as start:
         files = ServerFiles(Path(folder))
         server = start(
@@ -44,8 +44,8 @@ def _served(of_server: tuple[str, ...], of_client: tuple[str, ...]) -> None:
         assert (client.peek("/v1/kv/x") or [{}])[0].get("Value") == "dmFsdWU=", "and reads"
         (root,) = server.peek("/v1/connect/ca/roots")["Roots"]
         context = ssl.create_default_context(cadata=root["RootCert"])
-        plain = socket.create_connection((CLIENT, HTTPS_PORT), 10)
-        with context.wrap_socket(plain, server_hostname="web.example") as connection:
-            shown = dict(connection.getpeercert() or {})
-        own = "/agent/client/dc/dc1/id/client"
-        assert own in str(shown.get("subjectAltName")), ("its HTTPS shows the certificate", shown)
+        sock = socket.create_connection((CLIENT, HTTPS_PORT), 10)
+        with context.wrap_socket(sock, server_hostname="web.example") as connection:
+            certificate = dict(connection.getpeercert() or {})
+        identity_path = "/agent/client/dc/dc1/id/client"
+        assert identity_path in str(certificate.get("subjectAltName")), ("its HTTPS shows the certificate", certificate)

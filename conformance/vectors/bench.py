@@ -60,7 +60,7 @@ class Silent:
         return self
 
 
-class Leading:
+class LeaderStub:
     """A leadership stub that is always the leader."""
 
     is_leader = True
@@ -109,18 +109,18 @@ class Bench:
         }
         defaults = Defaults(datacenter=datacenter, node_name=node)
         caller: Any = self
-        uncached: Any = None
+        no_cache: Any = None
         families: tuple[Any, ...] = (
             kv.KV(caller, defaults, value_bytes_max=512 * 1024),
             sessions.Sessions(caller, defaults),
-            catalog.Catalog(caller, defaults, uncached),
-            health.Health(caller, defaults, uncached),
+            catalog.Catalog(caller, defaults, no_cache),
+            health.Health(caller, defaults, no_cache),
             transactions.Transactions(caller, defaults, value_bytes_max=512 * 1024, body_bytes_max=512 * 1024),
             coordinate.Coordinates(caller, defaults, enabled=True),
             operator.Operator(caller, defaults),
-            query.PreparedQueries(caller, defaults, uncached),
+            query.PreparedQueries(caller, defaults, no_cache),
             config.ConfigEntries(caller, defaults),
-            CAEndpoints(caller, defaults, uncached, uncached),
+            CAEndpoints(caller, defaults, no_cache, no_cache),
             connect.Connect(caller, defaults),
             intention.Intentions(caller, defaults),
             ACLsOff(),
@@ -130,32 +130,32 @@ class Bench:
         self._pipeline = Pipeline(table, Rules(), log)
 
     def _families(self, datacenter: str, connect_enabled: bool) -> tuple[Any, ...]:
-        leading: Any = Leading()
+        leadership: Any = LeaderStub()
         log: Any = Silent()
         store, proposer, ttl = self.store, self.proposals, self._session_ttl_min_s
         blocking = BlockingQueries(
-            store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
+            store, Consistency(leadership, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
-        near = DistanceSorter(store, datacenter)
+        sorter = DistanceSorter(store, datacenter)
         remote: Any = None
         # The recorded CA is only read.
-        core: Any = SimpleNamespace(store=store, raft=leading, log=log, config=SimpleNamespace(is_primary=True))
+        core: Any = SimpleNamespace(store=store, raft=leadership, log=log, config=SimpleNamespace(is_primary=True))
         ca = CADuty(core, blocking, remote) if connect_enabled else None
         self.coordinates = Coordinates(store, proposer, blocking, list, log)
         return (
-            rpc_catalog.Catalog(store, proposer, blocking, near, lambda: [datacenter]),
-            rpc_health.Health(store, blocking, near),
+            rpc_catalog.Catalog(store, proposer, blocking, sorter, lambda: [datacenter]),
+            rpc_health.Health(store, blocking, sorter),
             KeyValues(store, proposer, blocking, lambda: 0.0, ready=lambda: True),
             Sessions(store, proposer, blocking, SessionTimers(), now=lambda: 0.0, uuid=self.uuid, ttl_min_s=ttl),
             Txn(store, proposer, blocking, lambda: 0.0, ready=lambda: True),
             self.coordinates,
             AutopilotOperator(store, proposer, blocking, dict),
             PreparedQueries(
-                store, proposer, blocking, near, datacenter=datacenter, draw=random.Random(1), uuid=self.uuid,
+                store, proposer, blocking, sorter, datacenter=datacenter, draw=random.Random(1), uuid=self.uuid,
                 other_datacenters=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
             ),
             rpc_config.ConfigEntries(
-                store, proposer, blocking, prove=leading.verify, connect_enabled=lambda: connect_enabled
+                store, proposer, blocking, prove=leadership.verify, connect_enabled=lambda: connect_enabled
             ),
             rpc_connect.DiscoveryChains(store, blocking, datacenter=datacenter, ca=lambda: ca),
             rpc_connect.ConnectCA(store, blocking, ca=lambda: ca),
@@ -176,22 +176,22 @@ class Bench:
 
     def body_limit(self, path: str) -> tuple[int, str]:
         """Return the body size limit for a path in bytes, and the setting that controls it."""
-        located = self._pipeline.locate(path, "PUT")
-        assert isinstance(located, Target) and located.route is not None and located.route.body_bytes_max is not None
-        return located.route.body_bytes_max, located.route.body_setting
+        target = self._pipeline.locate(path, "PUT")
+        assert isinstance(target, Target) and target.route is not None and target.route.body_bytes_max is not None
+        return target.route.body_bytes_max, target.route.body_setting
 
     def ask(self, method: str, path: str, body: bytes = b"", token: str = "") -> tuple[int, dict[str, str], bytes]:
         """Make an HTTP call and return its status, headers and body."""
-        located = self._pipeline.locate(path, method)
-        assert isinstance(located, Target), path
+        target = self._pipeline.locate(path, method)
+        assert isinstance(target, Target), path
         headers = {"x-consul-token": token} if token else {}
-        assert located.query is not None
-        request = Request(method, located.path, located.query, headers, body, "127.0.0.1", len(body))
-        response = asyncio.run(self._pipeline.answer(located, request))
+        assert target.query is not None
+        request = Request(method, target.path, target.query, headers, body, "127.0.0.1", len(body))
+        response = asyncio.run(self._pipeline.answer(target, request))
         return response.status, response.headers, response.body
 
 
-class Recorded:
+class RecordedLog:
     """The recorded log, applied up to the current call."""
 
     def __init__(self, folder: Path) -> None:

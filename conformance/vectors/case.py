@@ -32,13 +32,13 @@ class Skip:
     message: str
 
 
-def same(ours: object, recorded: object, what: str = "value") -> None:
+def assert_same(ours: object, recorded: object, what: str = "value") -> None:
     """Raise Mismatch unless both are equal."""
     if ours != recorded:
         raise Mismatch(f"{what}: ours is {short(ours)}, recorded is {short(recorded)}")
 
 
-def holds(condition: object, what: str) -> None:
+def assert_true(condition: object, what: str) -> None:
     """Raise Mismatch unless `condition` is true."""
     if not condition:
         raise Mismatch(what)
@@ -55,7 +55,7 @@ def load(folder: Path, name: str) -> Any:
     return json.loads((folder / f"{name}.json").read_text())
 
 
-def data_of(value: dict[str, Any] | None) -> bytes | None:
+def entry_data(value: dict[str, Any] | None) -> bytes | None:
     """Return a recorded log entry's data, expanding a run-length description if necessary."""
     if value is None:
         return None

@@ -13,9 +13,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.bench import Bench, Recorded
-from conformance.vectors.case import Case, load, same
-from conformance.vectors.check_calls import check_of
+from conformance.vectors.bench import Bench, RecordedLog
+from conformance.vectors.case import Case, assert_same, load
+from conformance.vectors.check_calls import select_check
 from pyconsul_agent.structs.acl import ACLAuthMethodListStub, ACLPolicyListStub, ACLTokenListStub
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -33,7 +33,7 @@ TOKEN = "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"
 # --- restored snapshots -------------------------------------------------------------------------------------------
 
 
-def restored(folder: Path, name: str) -> Bench:
+def restore_bench(folder: Path, name: str) -> Bench:
     """Return a `Bench` with a recorded snapshot restored."""
     bench = Bench(SNAPSHOTS[name], connect_enabled=name == "snapA")
     with tarfile.open(folder / f"{name}.snap") as archive:
@@ -43,15 +43,15 @@ def restored(folder: Path, name: str) -> Bench:
     return bench
 
 
-def answered(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
+def check_response(bench: Bench, path: str, recording: dict[str, Any]) -> None:
     """Check that a response's status, index and body match the recording."""
     status, headers, body = bench.ask("GET", path)
-    same(status, recorded["status"], f"status of {body[:200]!r}")
-    if recorded["index"] is not None:
-        same(headers.get("X-Consul-Index"), str(recorded["index"]), "index")
+    assert_same(status, recording["status"], f"status of {body[:200]!r}")
+    if recording["index"] is not None:
+        assert_same(headers.get("X-Consul-Index"), str(recording["index"]), "index")
     text = body.decode()
     value = json.loads(text) if text[:1] in ("[", "{") else text
-    same(without_order(value, path), without_order(recorded["body"], path), "body")
+    assert_same(without_order(value, path), without_order(recording["body"], path), "body")
 
 
 def without_order(value: Any, path: str) -> Any:
@@ -64,44 +64,44 @@ def without_order(value: Any, path: str) -> Any:
 def acl_rows(bench: Bench, path: str) -> Any:
     """Return the rows that an ACL path would show if ACLs were enabled, reading them directly from the store."""
     tables = bench.store.tables
-    what, _, wanted = path.removeprefix("/v1/acl/").partition("/")
-    if what == "token":
-        return next(row for row in tables.acl_tokens.scan() if row.accessor_id == wanted)
-    if what == "policy":
-        return next(row for row in tables.acl_policies.scan() if row.id == wanted)
-    if what == "auth-method":
-        return next(row for row in tables.acl_auth_methods.scan() if row.name == wanted)
-    if what == "tokens":
+    kind, _, row_id = path.removeprefix("/v1/acl/").partition("/")
+    if kind == "token":
+        return next(row for row in tables.acl_tokens.scan() if row.accessor_id == row_id)
+    if kind == "policy":
+        return next(row for row in tables.acl_policies.scan() if row.id == row_id)
+    if kind == "auth-method":
+        return next(row for row in tables.acl_auth_methods.scan() if row.name == row_id)
+    if kind == "tokens":
         return [stub(ACLTokenListStub, row, legacy=row.rules != "") for row in tables.acl_tokens.scan()]
-    if what == "policies":
+    if kind == "policies":
         return [stub(ACLPolicyListStub, row) for row in tables.acl_policies.scan()]
-    if what == "auth-methods":
+    if kind == "auth-methods":
         return [stub(ACLAuthMethodListStub, row) for row in tables.acl_auth_methods.scan()]
-    return {"roles": tables.acl_roles, "binding-rules": tables.acl_binding_rules}[what].scan()
+    return {"roles": tables.acl_roles, "binding-rules": tables.acl_binding_rules}[kind].scan()
 
 
-def stub(form: Any, row: Any, **more: Any) -> Any:
+def stub(form: Any, row: Any, **fields: Any) -> Any:
     """Reduce a row to the fields that appear in list responses."""
-    return form(**{name: getattr(row, name) for name in form.__struct_fields__ if hasattr(row, name)}, **more)
+    return form(**{name: getattr(row, name) for name in form.__struct_fields__ if hasattr(row, name)}, **fields)
 
 
-def acl_shown(bench: Bench, path: str, recorded: dict[str, Any]) -> None:
+def acl_shown(bench: Bench, path: str, recording: dict[str, Any]) -> None:
     """Check an ACL table's rows and index against the recording."""
-    same(json.loads(gojson.encode(acl_rows(bench, path))), recorded["body"], "body")
+    assert_same(json.loads(gojson.encode(acl_rows(bench, path))), recording["body"], "body")
     kind = path.split("/")[3]
     table = f"acl-{kind if kind.endswith('s') else {'policy': 'policies'}.get(kind, kind + 's')}"
-    same(bench.store.index(table), int(recorded["index"]), "index")
+    assert_same(bench.store.index(table), int(recording["index"]), "index")
 
 
 def snapshot_cases(folder: Path) -> Iterator[Case]:
     """Yield a case for each response recorded from the two snapshots."""
     for name in SNAPSHOTS:
-        bench = restored(folder, name)
-        for path, recorded in load(folder, f"{name}.api")["api"].items():
+        bench = restore_bench(folder, name)
+        for path, recording in load(folder, f"{name}.api")["api"].items():
             if path.startswith(NOT_OF_THE_STATE):
                 continue
-            check = acl_shown if path.startswith("/v1/acl/") and recorded["status"] == 200 else answered
-            yield Case(f"{name}.api {path}", partial(check, bench, path, recorded))
+            check = acl_shown if path.startswith("/v1/acl/") and recording["status"] == 200 else check_response
+            yield Case(f"{name}.api {path}", partial(check, bench, path, recording))
 
 
 # --- calls and the commands that they became ----------------------------------------------------------------------
@@ -109,7 +109,7 @@ def snapshot_cases(folder: Path) -> Iterator[Case]:
 TIMES = (b"LegacyCreateTime", b"LegacyUpdateTime", b"CreatedAt", b"UpdatedAt")
 
 
-def body_of(op: dict[str, Any]) -> bytes:
+def request_body(op: dict[str, Any]) -> bytes:
     """Return a recorded call's request body."""
     if "body_hex" in op:
         return bytes.fromhex(op["body_hex"])
@@ -118,11 +118,11 @@ def body_of(op: dict[str, Any]) -> bytes:
     return (op.get("body") or "").encode()
 
 
-def same_command(ours: bytes, theirs: bytes) -> None:
+def assert_same_command(ours: bytes, theirs: bytes) -> None:
     """Check that two commands are equal, ignoring timestamps."""
-    same(ours[0], theirs[0], "command")
-    for path, mine, recorded in differences(shape(ours), shape(theirs), ""):
-        same(mine, recorded, path)
+    assert_same(ours[0], theirs[0], "command")
+    for path, our_value, recorded_value in find_differences(shape(ours), shape(theirs), ""):
+        assert_same(our_value, recorded_value, path)
 
 
 def shape(command: bytes) -> Any:
@@ -134,53 +134,53 @@ def shape(command: bytes) -> Any:
 
 def id_made(command: bytes) -> str:
     """Return the ID that the server generated for a new object, or an empty string."""
-    found: Any = b""
+    raw_id: Any = b""
     if command[:1] == bytes([CommandType.SESSION]):
-        found = msgpack.unpack(command[1:])[b"Session"][b"ID"]
+        raw_id = msgpack.unpack(command[1:])[b"Session"][b"ID"]
     elif command[:1] == bytes([CommandType.PREPARED_QUERY]):
-        found = msgpack.unpack(command[1:])[b"Query"][b"ID"]
+        raw_id = msgpack.unpack(command[1:])[b"Query"][b"ID"]
     elif command[:1] == bytes([CommandType.INTENTION]):
-        found = msgpack.unpack(command[1:])[b"Mutation"][b"Value"]
-        found = found[b"LegacyID"] if found else b""
-    return str(found, "ascii")
+        raw_id = msgpack.unpack(command[1:])[b"Mutation"][b"Value"]
+        raw_id = raw_id[b"LegacyID"] if raw_id else b""
+    return str(raw_id, "ascii")
 
 
-def differences(ours: Any, theirs: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
+def find_differences(ours: Any, theirs: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
     """Find the paths at which two values differ, ignoring timestamps."""
     if isinstance(ours, dict) and isinstance(theirs, dict) and ours.keys() == theirs.keys():
         for name, value in ours.items():
             if name not in TIMES:
-                yield from differences(value, theirs[name], f"{path}.{name}")
+                yield from find_differences(value, theirs[name], f"{path}.{name}")
     elif isinstance(ours, list) and isinstance(theirs, list) and len(ours) == len(theirs):
-        for at, (mine, recorded) in enumerate(zip(ours, theirs, strict=True)):
-            yield from differences(mine, recorded, f"{path}[{at}]")
+        for index, (our_item, their_item) in enumerate(zip(ours, theirs, strict=True)):
+            yield from find_differences(our_item, their_item, f"{path}[{index}]")
     elif ours != theirs:
         yield path, ours, theirs
 
 
-def replayed(recorded: Recorded, op: dict[str, Any]) -> None:
+def replay_call(recorded_log: RecordedLog, op: dict[str, Any]) -> None:
     """Replay a call on the state just before its log entry, and compare the command and the response."""
     before, after = op["raft_index_before"], op["raft_index_after"]
-    recorded.up_to(before)
-    bench = recorded.bench
-    bench.next_id = id_made(recorded.data(before, after))
+    recorded_log.up_to(before)
+    bench = recorded_log.bench
+    bench.next_id = id_made(recorded_log.data(before, after))
     bench.proposals.made.clear()
-    bench.proposals.commit = lambda: recorded.up_to(after)
-    status, _, body = bench.ask(op["method"], op["path"], body_of(op), TOKEN)
-    written = [recorded.data(before, after)] if after > before else []
-    same(len(bench.proposals.made), len(written), f"commands of {body!r}")
-    for ours, theirs in zip(bench.proposals.made, written, strict=True):
-        same_command(ours, theirs)
-    same(status, op["status"], "status")
-    same(body.decode().strip(), op["response"].strip(), "body")
+    bench.proposals.commit = lambda: recorded_log.up_to(after)
+    status, _, body = bench.ask(op["method"], op["path"], request_body(op), TOKEN)
+    recorded_commands = [recorded_log.data(before, after)] if after > before else []
+    assert_same(len(bench.proposals.made), len(recorded_commands), f"commands of {body!r}")
+    for ours, theirs in zip(bench.proposals.made, recorded_commands, strict=True):
+        assert_same_command(ours, theirs)
+    assert_same(status, op["status"], "status")
+    assert_same(body.decode().strip(), op["response"].strip(), "body")
 
 
 def op_cases(folder: Path) -> Iterator[Case]:
     """Yield a case for each call to the recorded cluster, in order."""
-    recorded = Recorded(folder)
+    recorded_log = RecordedLog(folder)
     for op in load(folder, "http_ops_c1"):
         title = f"http_ops_c1 {op['raft_index_before']} {op['label']}"
-        yield Case(title, partial(check_of(op) or replayed, recorded, op))
+        yield Case(title, partial(select_check(op) or replay_call, recorded_log, op))
 
 
 def cases(folder: Path) -> Iterator[Case]:

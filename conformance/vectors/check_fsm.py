@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.case import Case, data_of, holds, load, same
+from conformance.vectors.case import Case, assert_same, assert_true, entry_data, load
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.state import (
     catalog,
@@ -38,7 +38,7 @@ def log(folder: Path) -> Iterator[tuple[LogEntry, str | None]]:
             index=row["index"],
             term=row["term"],
             type=row["log_type"],
-            data=data_of(row["data"]),
+            data=entry_data(row["data"]),
             extensions=extensions,
         )
         yield entry, row.get("msg_type")
@@ -62,8 +62,8 @@ def query(store: Store, name: str) -> str:
         return f"index={index} n={-1 if node is None else len(services)}"
     calls: dict[str, Any] = {
         **{name: partial(acl_rows, store, table) for name, table in ACL_LISTS.items()},
-        "AutopilotConfig": lambda: counted(system.autopilot_config(store, watch)),
-        "CAConfig": lambda: counted(connect_ca.config(store, watch)),
+        "AutopilotConfig": lambda: to_row_list(system.autopilot_config(store, watch)),
+        "CAConfig": lambda: to_row_list(connect_ca.config(store, watch)),
         "CARoots": lambda: connect_ca.roots(store, watch),
         "CheckServiceNodes": lambda: health.service_nodes(store, watch, argument),
         "ChecksInState": lambda: run_steps(health.checks_in_state(store, watch, argument)),
@@ -101,12 +101,12 @@ def acl_rows(store: Store, name: str) -> tuple[int, Any]:
     return store.index(name), next(table for table in store.tables.all() if table.name == name)
 
 
-def counted(answer: tuple[int, Any]) -> tuple[int, list[Any]]:
+def to_row_list(answer: tuple[int, Any]) -> tuple[int, list[Any]]:
     """Convert a result with an optional row to a result with a list of rows."""
     return answer[0], [] if answer[1] is None else [answer[1]]
 
 
-def shown(store: Store, name: str) -> str | None:
+def read_value(store: Store, name: str) -> str | None:
     """Return the value of the index row or query with this recorded name."""
     if name.startswith("table:"):
         value = store.tables.index.get(name.removeprefix("table:").encode())
@@ -122,18 +122,18 @@ def result_matches(result: Any, expected: Any) -> bool:
         return isinstance(result, Exception) and str(result) == expected["error"]
     if expected["go_type"] == "structs.TxnResponse":
         reply = TxnResponse(results=tuple(run_steps(result.results())), errors=tuple(result.errors))
-        return same_json(to_plain(reply), expected["json"])
+        return is_same_json(to_plain(reply), expected["json"])
     return result == expected["json"] and type(result) is type(expected["json"])
 
 
-def same_json(ours: Any, theirs: Any) -> bool:
+def is_same_json(ours: Any, theirs: Any) -> bool:
     """Compare the recorded fields. Go's JSON omits zero values and encodes bytes as base64."""
     if isinstance(theirs, dict):
         return ours is not None and all(
-            same_json(ours.get(key), value) for key, value in theirs.items() if key not in ("Definition",)
+            is_same_json(ours.get(key), value) for key, value in theirs.items() if key not in ("Definition",)
         )
     if isinstance(theirs, list):
-        return len(ours or ()) == len(theirs) and all(map(same_json, ours or (), theirs))
+        return len(ours or ()) == len(theirs) and all(map(is_same_json, ours or (), theirs))
     if isinstance(ours, bytes):
         return theirs is None or ours.decode() == theirs or isinstance(theirs, str)
     return ours == theirs or (not ours and not theirs)
@@ -158,8 +158,8 @@ class Replay:
         if not self._done:
             self._apply()
             self._done = True
-        holds(self.compared[index], "nothing was compared")
-        same(self.wrong[index], [], "differences")
+        assert_true(self.compared[index], "nothing was compared")
+        assert_same(self.wrong[index], [], "differences")
 
     def _apply(self) -> None:
         expectations = {row["index"]: row for row in load(self.folder, "fsm_replay_c1")}
@@ -168,17 +168,17 @@ class Replay:
         for entry, _ in log(self.folder):
             result = fsm.apply(entry)
             expected = expectations[entry.index]
-            wrong: list[str] = []
-            compared = 1
+            mismatches: list[str] = []
+            compared_count = 1
             if not result_matches(result, expected.get("result")):
-                wrong.append(f"result {result!r} is not {expected.get('result')!r}")
+                mismatches.append(f"result {result!r} is not {expected.get('result')!r}")
             current.update(expected.get("changed", {}))
             for name, value in current.items():
-                compared += 1
-                ours = shown(fsm.store, name)
-                if ours != value:
-                    wrong.append(f"{name}: {ours!r} is not {value!r}")
-            self.wrong[entry.index], self.compared[entry.index] = wrong, compared
+                compared_count += 1
+                actual = read_value(fsm.store, name)
+                if actual != value:
+                    mismatches.append(f"{name}: {actual!r} is not {value!r}")
+            self.wrong[entry.index], self.compared[entry.index] = mismatches, compared_count
 
 
 def cases(folder: Path) -> Iterator[Case]:

@@ -10,7 +10,7 @@ from typing import Any
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
+from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.gossip import ErrorReply, MessageType, PushPull, UserMessage, decode_message, encode_message
 from pyconsul_agent.wire.gossip_crypto import StreamRefused, open_packet, seal_packet, seal_stream
@@ -63,7 +63,7 @@ def as_json(value: Any) -> Any:
     return value
 
 
-def fields_of(message: Any) -> Any:
+def message_fields(message: Any) -> Any:
     """Return a message's fields in the vector format."""
     if isinstance(message, UserMessage):
         return {"data": message.data.hex()}
@@ -72,7 +72,7 @@ def fields_of(message: Any) -> Any:
             "Join": message.join,
             "Nodes": len(message.states),
             "UserStateLen": len(message.user_state),
-            "states": [fields_of(state) for state in message.states],
+            "states": [message_fields(state) for state in message.states],
             "user": message.user_state.hex(),
         }
     return as_json(to_plain(message))
@@ -99,9 +99,9 @@ def read_stream(data: bytes, *keys: bytes, **options: Any) -> Any:
     reader = StreamReader([Gcm(key) for key in keys], **options)
     third = max(1, len(data) // 3)
     message = None
-    for piece in (data[:third], data[third : 2 * third], data[2 * third :]):
-        if piece and message is None:
-            message = reader.feed(piece)
+    for chunk in (data[:third], data[third : 2 * third], data[2 * third :]):
+        if chunk and message is None:
+            message = reader.feed(chunk)
     return message
 
 
@@ -112,44 +112,44 @@ def single_message(vector: Vector) -> None:
     """Round-trip a message without wrappers."""
     data = bytes.fromhex(vector["hex"])
     message = decode_message(data)
-    same(fields_of(message), normal(vector["decoded"]), "decoded")
-    same(encode_message(message), data, "encoded")
+    assert_same(message_fields(message), normal(vector["decoded"]), "decoded")
+    assert_same(encode_message(message), data, "encoded")
 
 
 def compound(vector: Vector) -> None:
     """Round-trip a packet that contains several messages."""
     data = bytes.fromhex(vector["hex"])
     parts = [bytes.fromhex(part) for part in vector["decoded"]["parts"]]
-    same(unpack_compound(data), (parts, 0), "parts")
-    same(pack_compounds(parts), [data], "packed")
+    assert_same(unpack_compound(data), (parts, 0), "parts")
+    assert_same(pack_compounds(parts), [data], "packed")
 
 
 def checksum(vector: Vector) -> None:
     """Round-trip a packet with a CRC, and check that a wrong CRC is rejected."""
     data = bytes.fromhex(vector["hex"])
     if vector["decoded"].get("drop"):
-        refused(lambda: open_packet_body(data))
+        assert_rejected(lambda: open_packet_body(data))
         return
     inner = bytes.fromhex(vector["decoded"]["inner"])
-    same(verify_and_strip_crc(data), inner, "inside")
-    same(add_crc(inner), data, "with CRC")
+    assert_same(verify_and_strip_crc(data), inner, "inside")
+    assert_same(add_crc(inner), data, "with CRC")
 
 
-def compressed(vector: Vector) -> None:
+def check_compressed(vector: Vector) -> None:
     """Round-trip a compressed packet."""
     data, inner = bytes.fromhex(vector["hex"]), bytes.fromhex(vector["decoded"]["inner"])
-    same(compress_message(inner), data, "compressed")
-    same(open_packet_body(data).messages, unpack_compound(inner)[0], "inside")
+    assert_same(compress_message(inner), data, "compressed")
+    assert_same(open_packet_body(data).messages, unpack_compound(inner)[0], "inside")
 
 
-def labelled(vector: Vector) -> None:
+def check_labelled(vector: Vector) -> None:
     """Round-trip a labeled packet, and check that a different label is rejected."""
     data, decoded = bytes.fromhex(vector["hex"]), vector["decoded"]
     label, inner = decoded["label"].encode(), bytes.fromhex(decoded["inner"])
-    same(split_label(data), (label, inner), "split")
-    same(label_header(label) + inner, data, "labelled")
-    same(open_packet(data, [], label=label), inner, "opened")
-    refused(lambda: open_packet(data, []))
+    assert_same(split_label(data), (label, inner), "split")
+    assert_same(label_header(label) + inner, data, "labelled")
+    assert_same(open_packet(data, [], label=label), inner, "opened")
+    assert_rejected(lambda: open_packet(data, []))
 
 
 def push_pull(vector: Vector) -> None:
@@ -158,28 +158,28 @@ def push_pull(vector: Vector) -> None:
     message = read_stream(data)
     if decoded["type"] == MessageType.COMPRESS:
         inner = bytes.fromhex(decoded["inner"])
-        same(encode_stream(message), inner, "encoded")
-        same(compress_message(encode_stream(message)), data, "compressed")
+        assert_same(encode_stream(message), inner, "encoded")
+        assert_same(compress_message(encode_stream(message)), data, "compressed")
         return
-    same(fields_of(message), normal(decoded), "decoded")
-    same(encode_stream(message), data, "encoded")
+    assert_same(message_fields(message), normal(decoded), "decoded")
+    assert_same(encode_stream(message), data, "encoded")
 
 
 WRAPPERS: dict[str, Callable[[Vector], None]] = {
     "compound": compound,
     "crc": checksum,
-    "compressed": compressed,
-    "label": labelled,
+    "compressed": check_compressed,
+    "label": check_labelled,
     "pushpull": push_pull,
 }
 
 
-def check_of(vector: Vector) -> Callable[[Vector], None]:
+def select_check(vector: Vector) -> Callable[[Vector], None]:
     """Select the check for a vector in messages.json, based on the first word of its name."""
     return WRAPPERS.get(vector["name"].partition("-")[0], single_message)
 
 
-def refused(action: Callable[[], object]) -> None:
+def assert_rejected(action: Callable[[], object]) -> None:
     """Assert that the action raises DecodeError."""
     try:
         action()
@@ -191,35 +191,35 @@ def refused(action: Callable[[], object]) -> None:
 # --- encryption, compression ----------------------------------------------------------------------------------
 
 
-def sealed(vector: Vector) -> None:
+def check_encrypted(vector: Vector) -> None:
     """Round-trip an encrypted packet or stream."""
     decoded, data, cipher = vector["decoded"], bytes.fromhex(vector["hex"]), Gcm(bytes.fromhex(vector["key"]))
     inner, nonce, label = bytes.fromhex(decoded["inner"]), bytes.fromhex(decoded["nonce"]), decoded["label"].encode()
     if vector["layer"] == "packet":
-        wrong = Gcm(bytes(range(31, -1, -1)))
-        same(open_packet(data, [wrong, cipher], label=label), inner, "opened")
-        same(seal_packet(inner, cipher, nonce, label, decoded["version"]), data, "sealed")
+        wrong_cipher = Gcm(bytes(range(31, -1, -1)))
+        assert_same(open_packet(data, [wrong_cipher, cipher], label=label), inner, "opened")
+        assert_same(seal_packet(inner, cipher, nonce, label, decoded["version"]), data, "sealed")
         return
-    same(label_header(label) + seal_stream(inner, cipher, nonce, label, decoded["version"]), data, "sealed")
-    same(StreamReader([cipher], label=label).feed(data), decode_message(inner), "opened")
+    assert_same(label_header(label) + seal_stream(inner, cipher, nonce, label, decoded["version"]), data, "sealed")
+    assert_same(StreamReader([cipher], label=label).feed(data), decode_message(inner), "opened")
 
 
 def lzw(vector: Vector) -> None:
     """Check LZW compression and decompression."""
-    inner, packed = bytes.fromhex(vector["decoded"]["plain_hex"]), bytes.fromhex(vector["hex"])
-    same(compress(inner), packed, "compressed")
-    same(decompress(packed, LZW_BYTES_MAX), inner, "plain")
+    inner, compressed_bytes = bytes.fromhex(vector["decoded"]["plain_hex"]), bytes.fromhex(vector["hex"])
+    assert_same(compress(inner), compressed_bytes, "compressed")
+    assert_same(decompress(compressed_bytes, LZW_BYTES_MAX), inner, "plain")
 
 
 def error_answer(vector: Vector) -> None:
     """Decode a real agent's reply to a stream with the wrong key, and check that pyconsul sends the same reply."""
     keys = [bytes.fromhex(vector["key"])] if vector["key"] else []
     answer = read_stream(bytes.fromhex(vector["hex"]), *keys, opened=True)
-    same(answer, ErrorReply(vector["decoded"]["fields"]["Error"]), "answer")
+    assert_same(answer, ErrorReply(vector["decoded"]["fields"]["Error"]), "answer")
     try:
         read_stream(bytes.fromhex(vector["request_hex"]), *keys)
     except StreamRefused as refusal:
-        same(decode_message(error_reply(refusal)), answer, "our answer")
+        assert_same(decode_message(error_reply(refusal)), answer, "our answer")
     else:
         raise Mismatch("accepted a stream that must be refused")
 
@@ -227,7 +227,7 @@ def error_answer(vector: Vector) -> None:
 # --- captured -------------------------------------------------------------------------------------------------
 
 
-def captured(vector: Vector, keys: list[bytes]) -> None:
+def check_capture(vector: Vector, keys: list[bytes]) -> None:
     """Decode a captured datagram or stream, and re-encode each of its messages."""
     data, expected = bytes.fromhex(vector["hex"]), vector["decoded"]
     if vector["layer"] == "stream":
@@ -236,30 +236,30 @@ def captured(vector: Vector, keys: list[bytes]) -> None:
     if keys:
         data = open_packet(data, [Gcm(key) for key in keys])
     parts = open_packet_body(data)
-    holds(not parts.truncated and not parts.errors, f"parts are damaged: {parts.truncated} {parts.errors}")
-    same(len(parts.messages), len(expected["messages"]), "number of messages")
+    assert_true(not parts.truncated and not parts.errors, f"parts are damaged: {parts.truncated} {parts.errors}")
+    assert_same(len(parts.messages), len(expected["messages"]), "number of messages")
     for body, want in zip(parts.messages, expected["messages"], strict=True):
         message = decode_message(body)
-        same(body[0], want["type"], "type")
+        assert_same(body[0], want["type"], "type")
         if body[0] == MessageType.USER:
-            same(message.data[0], want["serf"]["serf_type"], "serf type")
+            assert_same(message.data[0], want["serf"]["serf_type"], "serf type")
         else:
-            same(fields_of(message), normal(want["fields"]), "fields")
-        same(encode_message(message), body, "encoded")
+            assert_same(message_fields(message), normal(want["fields"]), "fields")
+        assert_same(encode_message(message), body, "encoded")
 
 
 def captured_stream(message: Any, expected: Vector) -> None:
     """Check the message in a captured stream."""
     if expected["name"] != "push-pull":
-        same(fields_of(message), normal(expected["fields"]), "fields")
+        assert_same(message_fields(message), normal(expected["fields"]), "fields")
         return
-    fields = fields_of(message)
-    same({key: fields[key] for key in ("Join", "Nodes", "UserStateLen")}, expected["header"], "header")
-    same(fields["states"], normal(expected["states"]), "states")
-    same(message.user_state[0], expected["user"]["serf_type"], "type of the user state")
+    fields = message_fields(message)
+    assert_same({key: fields[key] for key in ("Join", "Nodes", "UserStateLen")}, expected["header"], "header")
+    assert_same(fields["states"], normal(expected["states"]), "states")
+    assert_same(message.user_state[0], expected["user"]["serf_type"], "type of the user state")
 
 
-def captures(folder: Path) -> Iterator[tuple[Vector, list[bytes]]]:
+def load_captures(folder: Path) -> Iterator[tuple[Vector, list[bytes]]]:
     """Yield each captured vector with the keys from its file."""
     for name in CAPTURES:
         document = load(folder, name)
@@ -272,10 +272,10 @@ def cases(folder: Path) -> Iterator[Case | Skip]:
     """Yield a case for each wire format vector."""
     for vector in load(folder, "messages")["vectors"]:
         if vector["layer"] in ("packet", "stream"):
-            yield Case(vector["name"], partial(check_of(vector), vector))
-    tables = {"encryption": sealed, "lzw": lzw, "captured_errors": error_answer}
+            yield Case(vector["name"], partial(select_check(vector), vector))
+    tables = {"encryption": check_encrypted, "lzw": lzw, "captured_errors": error_answer}
     for file, check in tables.items():
         for number, vector in enumerate(load(folder, file)["vectors"]):
             yield Case(f"{file} {vector.get('name', number)}", partial(check, vector))
-    for vector, keys in captures(folder):
-        yield Case(f"captured {vector['name']}", partial(captured, vector, keys))
+    for vector, keys in load_captures(folder):
+        yield Case(f"captured {vector['name']}", partial(check_capture, vector, keys))

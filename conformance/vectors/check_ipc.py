@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.case import Case, Skip, holds, load, same
+from conformance.vectors.case import Case, Skip, assert_same, assert_true, load
 from pyconsul_agent.wire.ipc import (
     ForceLeave,
     Handshake,
@@ -43,44 +43,48 @@ ANSWERS: dict[str, Any] = {
 }  # fmt: skip
 
 
-def message(recorded: dict[str, Any], handmade: bool) -> None:
+def message(recorded_message: dict[str, Any], handmade: bool) -> None:
     """Check one header or body."""
-    data = bytes.fromhex(recorded["hex"])
-    from_client = recorded["dir"] == "c2s"
-    if recorded["kind"] == "header":
-        ours: Any = (
+    data = bytes.fromhex(recorded_message["hex"])
+    from_client = recorded_message["dir"] == "c2s"
+    if recorded_message["kind"] == "header":
+        decoded: Any = (
             decode_header(unpack(data), RequestHeader()) if from_client else decode_body(ResponseHeader, unpack(data))
         )
         if from_client and b"Token" not in unpack(data):  # before 0.6
-            ours = OldRequestHeader(command=ours.command, seq=ours.seq)
-    elif recorded["of"] == "stats":
+            decoded = OldRequestHeader(command=decoded.command, seq=decoded.seq)
+    elif recorded_message["of"] == "stats":
         # Decode only: 0.7 encoded these long strings with the newer msgpack spec.
-        same(decode(Mapping[str, Mapping[str, str]], data), recorded["value"], "stats")  # type: ignore[type-abstract]
+        assert_same(decode(Mapping[str, Mapping[str, str]], data), recorded_message["value"], "stats")  # type: ignore[type-abstract]
         return
     else:
-        ours = decode_body((REQUESTS if from_client else ANSWERS)[recorded["of"]], unpack(data))
-        if isinstance(ours, KeyOperation) and b"RelayFactor" not in unpack(data):  # before 0.7
-            ours = {"Key": ours.key}
+        decoded = decode_body((REQUESTS if from_client else ANSWERS)[recorded_message["of"]], unpack(data))
+        if isinstance(decoded, KeyOperation) and b"RelayFactor" not in unpack(data):  # before 0.7
+            decoded = {"Key": decoded.key}
     if not (handmade and from_client):
-        wrote = pack(ours) if isinstance(ours, dict) else encode(ours)
-        same(wrote.hex(), recorded["hex"], f"{recorded['dir']} {recorded['kind']} {recorded.get('of', '')}")
+        wrote = pack(decoded) if isinstance(decoded, dict) else encode(decoded)
+        assert_same(
+            wrote.hex(),
+            recorded_message["hex"],
+            f"{recorded_message['dir']} {recorded_message['kind']} {recorded_message.get('of', '')}",
+        )
 
 
 def conversation(case: dict[str, Any]) -> None:
     """Check all messages in a case, both individually and as split from their stream."""
     for connection in case["connections"]:
-        typed = [m for m in connection["messages"] if m["kind"] in ("header", "body")]
-        for recorded in typed:
-            message(recorded, "note" in case)
+        typed_messages = [m for m in connection["messages"] if m["kind"] in ("header", "body")]
+        for recorded_message in typed_messages:
+            message(recorded_message, "note" in case)
         for side in ("c2s", "s2c"):
-            mine = [bytes.fromhex(m["hex"]) for m in typed if m["dir"] == side]
-            cutter, got = MessageSplitter(), []
-            for at in range(0, len(stream := b"".join(mine)), 7):
-                cutter.feed(stream[at : at + 7])
+            side_messages = [bytes.fromhex(m["hex"]) for m in typed_messages if m["dir"] == side]
+            cutter, values = MessageSplitter(), []
+            for offset in range(0, len(stream := b"".join(side_messages)), 7):
+                cutter.feed(stream[offset : offset + 7])
                 while (value := cutter.next_value()) is not None:
-                    got.append(value[0])
-            same(got, [unpack(data) for data in mine], f"{side} values")
-            holds(not len(cutter), "bytes are left")
+                    values.append(value[0])
+            assert_same(values, [unpack(data) for data in side_messages], f"{side} values")
+            assert_true(not len(cutter), "bytes are left")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:

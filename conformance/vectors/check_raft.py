@@ -13,8 +13,8 @@ from typing import Any
 
 from conformance.vectors import check_api as vectors_api
 from conformance.vectors import check_fsm as vectors_fsm
-from conformance.vectors.case import Case, Skip, data_of, holds, load, same
-from conformance.vectors.check_rpc import both_ways
+from conformance.vectors.case import Case, Skip, assert_same, assert_true, entry_data, load
+from conformance.vectors.check_rpc import check_round_trip
 from pyconsul_agent.fsm import snapshot as records
 from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.structs import acl, acl_commands
@@ -117,8 +117,8 @@ def decode_all(data: bytes, step: int | None = None) -> tuple[list[Any], raft.Re
     """Decode `data`, `step` bytes at a time, and return the requests and the decoder."""
     decoder = raft.RequestDecoder()
     requests = []
-    for at in range(0, len(data), step or len(data)):
-        decoder.feed(data[at : at + (step or len(data))])
+    for offset in range(0, len(data), step or len(data)):
+        decoder.feed(data[offset : offset + (step or len(data))])
         while (request := decoder.next()) is not None:
             requests.append(request)
     return requests, decoder
@@ -128,11 +128,11 @@ def decode_reply(data: bytes, request: Any, step: int | None = None) -> Any:
     """Decode the reply to a request of the given type, and return (error, response)."""
     decoder = raft.ReplyDecoder()
     reply = None
-    for at in range(0, len(data), step or len(data)):
-        same(reply, None, "complete before its last byte")
-        decoder.feed(data[at : at + (step or len(data))])
+    for offset in range(0, len(data), step or len(data)):
+        assert_same(reply, None, "complete before its last byte")
+        decoder.feed(data[offset : offset + (step or len(data))])
         reply = decoder.next(request)
-    holds(not decoder.pending, "bytes are left")
+    assert_true(not decoder.pending, "bytes are left")
     return reply
 
 
@@ -140,21 +140,21 @@ def transport_request(case: Vector, step: int | None) -> None:
     """Round-trip a request that was encoded from fixed structs."""
     data, fields = bytes.fromhex(case["hex"]), case["go_struct"]
     (request,), decoder = decode_all(data, step)
-    holds(not decoder.pending, "bytes are left")
-    same(raft.REQUEST_TYPES.index(type(request)), case["rpc_type"], "type")
-    same(raft.encode_request(request), data, "encoded")
-    same(request.protocol_version, fields["ProtocolVersion"], "protocol version")
+    assert_true(not decoder.pending, "bytes are left")
+    assert_same(raft.REQUEST_TYPES.index(type(request)), case["rpc_type"], "type")
+    assert_same(raft.encode_request(request), data, "encoded")
+    assert_same(request.protocol_version, fields["ProtocolVersion"], "protocol version")
     if isinstance(request, AppendEntriesRequest):
-        same(request.term, fields["Term"], "term")
-        same(request.leader, base64.b64decode(fields["Leader"]), "leader")
+        assert_same(request.term, fields["Term"], "term")
+        assert_same(request.leader, base64.b64decode(fields["Leader"]), "leader")
 
 
 def transport_response(case: Vector, step: int | None) -> None:
     """Round-trip a reply that was encoded from fixed structs."""
     data = bytes.fromhex(case["hex"])
     error, response = decode_reply(data, raft.REQUEST_TYPES[REQUEST_BY_RESPONSE[case["name"].split()[0]]], step)
-    same(error, case["error"], "error")
-    same(raft.encode_reply(error, response), data, "encoded")
+    assert_same(error, case["error"], "error")
+    assert_same(raft.encode_reply(error, response), data, "encoded")
 
 
 def transport_snapshot(case: Vector) -> None:
@@ -164,13 +164,13 @@ def transport_snapshot(case: Vector) -> None:
     decoder.feed(bytes.fromhex(case["hex"]) + stream[:5])
     request = decoder.next()
     assert isinstance(request, InstallSnapshotRequest)
-    same(request.size, len(stream), "size")
+    assert_same(request.size, len(stream), "size")
     servers = raft.decode_configuration(request.configuration or b"")
-    same(msgpack.encode(servers), request.configuration, "servers")
-    same(decoder.take(request.size), stream[:5], "first bytes")
+    assert_same(msgpack.encode(servers), request.configuration, "servers")
+    assert_same(decoder.take(request.size), stream[:5], "first bytes")
     decoder.feed(stream[5:] + bytes.fromhex(case["hex"]))
-    same(decoder.take(request.size - 5), stream[5:], "last bytes")
-    same(decoder.next(), request, "next request")
+    assert_same(decoder.take(request.size - 5), stream[5:], "last bytes")
+    assert_same(decoder.next(), request, "next request")
 
 
 def conversation(messages: list[Vector]) -> None:
@@ -182,15 +182,15 @@ def conversation(messages: list[Vector]) -> None:
             decoder.feed(gzip.decompress(base64.b64decode(message["snapshot_gz_b64"])))
     for message in messages:
         request: Any = decoder.next()
-        same(raft.encode_request(request).hex(), message["request_hex"], "request")
-        same(type(request).__name__, message["rpc"] + "Request", "type")
+        assert_same(raft.encode_request(request).hex(), message["request_hex"], "request")
+        assert_same(type(request).__name__, message["rpc"] + "Request", "type")
         if "snapshot_gz_b64" in message:
-            same(len(decoder.take(request.size)), message["snapshot_len"], "snapshot")
+            assert_same(len(decoder.take(request.size)), message["snapshot_len"], "snapshot")
         if message.get("reply_hex"):
             error, response = decode_reply(bytes.fromhex(message["reply_hex"]), type(request))
-            same(error, message["reply_error"], "error")
-            same(raft.encode_reply(error, response).hex(), message["reply_hex"], "reply")
-    holds(not decoder.pending, "bytes are left")
+            assert_same(error, message["reply_error"], "error")
+            assert_same(raft.encode_reply(error, response).hex(), message["reply_hex"], "reply")
+    assert_true(not decoder.pending, "bytes are left")
 
 
 def rpc_cases(folder: Path) -> Iterator[Case]:
@@ -201,8 +201,8 @@ def rpc_cases(folder: Path) -> Iterator[Case]:
             yield Case(f"transport {case['name']} by {step or 'all'}", partial(check, case, step))
         if case.get("stream_after_hex"):
             yield Case(f"transport {case['name']} with its stream", partial(transport_snapshot, case))
-    for number, recorded in enumerate(load(folder, "conversations_c1")):
-        yield Case(f"conversation {number}", partial(conversation, recorded["messages"]))
+    for number, recording in enumerate(load(folder, "conversations_c1")):
+        yield Case(f"conversation {number}", partial(conversation, recording["messages"]))
 
 
 # --- log and commands -----------------------------------------------------------------------------------------
@@ -210,8 +210,8 @@ def rpc_cases(folder: Path) -> Iterator[Case]:
 
 def log_entry(row: Vector) -> None:
     """Round-trip an entry from a Consul log."""
-    data = data_of(row["data"])
-    packed = msgpack.pack(
+    data = entry_data(row["data"])
+    encoded = msgpack.pack(
         {
             "AppendedAt": bytes.fromhex(row["appended_at_hex"]),
             "Data": data,
@@ -221,19 +221,19 @@ def log_entry(row: Vector) -> None:
             "Type": row["log_type"],
         }
     )
-    batch = b"\x91" + packed
+    batch = b"\x91" + encoded
     (entry,) = decode_entries(batch)
-    same((entry.index, entry.term, entry.type, entry.data), (row["index"], row["term"], row["log_type"], data))
-    same(msgpack.encode(entry), packed, "encoded")
-    same(raft.encode_entries((entry,)), batch, "in a batch")
+    assert_same((entry.index, entry.term, entry.type, entry.data), (row["index"], row["term"], row["log_type"], data))
+    assert_same(msgpack.encode(entry), encoded, "encoded")
+    assert_same(raft.encode_entries((entry,)), batch, "in a batch")
     if entry.type == EntryType.CONFIGURATION:
         assert data is not None
-        same(msgpack.encode(raft.decode_configuration(data)), data, "configuration")
+        assert_same(msgpack.encode(raft.decode_configuration(data)), data, "configuration")
 
 
 def command(data: bytes) -> None:
     """Round-trip a state machine command through its type."""
-    both_ways(COMMANDS[data[0] & ~IGNORE_UNKNOWN], data[1:], "command")
+    check_round_trip(COMMANDS[data[0] & ~IGNORE_UNKNOWN], data[1:], "command")
 
 
 def log_cases(folder: Path) -> Iterator[Case | Skip]:
@@ -241,7 +241,7 @@ def log_cases(folder: Path) -> Iterator[Case | Skip]:
     for row in load(folder, "log_c1"):
         name = f"log entry {row['index']}"
         yield Case(name, partial(log_entry, row))
-        data = data_of(row["data"])
+        data = entry_data(row["data"])
         if row["log_type"] != EntryType.COMMAND or not data or row["extensions_hex"]:
             continue
         if data[0] & ~IGNORE_UNKNOWN in COMMANDS:
@@ -262,15 +262,15 @@ def chunk_info(case: Vector) -> None:
     info = raft.ChunkInfo(
         int(case["op_num"]), case["sequence_num"], case["num_chunks"], bytes.fromhex(case["next_extensions_hex"])
     )
-    same(raft.decode_chunk_info(data), info, "decoded")
-    same(raft.encode_chunk_info(info), data, "encoded")
+    assert_same(raft.decode_chunk_info(data), info, "decoded")
+    assert_same(raft.encode_chunk_info(info), data, "encoded")
 
 
 def chunk_record(case: Vector) -> None:
     """Round-trip the chunks stored in a snapshot."""
     assembler = ChunkAssembler()
     assembler.restore(msgpack.unpack(bytes.fromhex(case["hex"])))
-    same(msgpack.pack(assembler.to_snapshot_record()).hex(), case["hex"], "encoded")
+    assert_same(msgpack.pack(assembler.to_snapshot_record()).hex(), case["hex"], "encoded")
 
 
 # --- snapshots ------------------------------------------------------------------------------------------------
@@ -278,45 +278,45 @@ def chunk_record(case: Vector) -> None:
 
 def members_of(archive: bytes) -> list[tuple[str, bytes]]:
     """Return the name and content of each file in a snapshot archive."""
-    found = []
+    members = []
     with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as tar:
         for member in tar.getmembers():
             file = tar.extractfile(member)
             assert file is not None
-            found.append((member.name, file.read()))
-    return found
+            members.append((member.name, file.read()))
+    return members
 
 
 def archive(data: bytes, step: int) -> None:
     """Read a Consul archive in pieces of `step` bytes, and check that rewriting its tar gives identical bytes."""
     state = bytearray()
     reader = snapshot.ArchiveReader(state.extend)
-    for at in range(0, len(data), step):
-        reader.feed(data[at : at + step])
+    for offset in range(0, len(data), step):
+        reader.feed(data[offset : offset + step])
     meta = reader.finish()
     tar, original = gzip.decompress(data), dict(members_of(data))
-    same(bytes(state), original["state.bin"], "state")
-    same(snapshot.encode_meta(meta), original["meta.json"], "meta.json")
+    assert_same(bytes(state), original["state.bin"], "state")
+    assert_same(snapshot.encode_meta(meta), original["meta.json"], "meta.json")
     with tarfile.open(fileobj=io.BytesIO(tar)) as members:
         first = members.next()
         assert first is not None
-    ours = gzip.decompress(b"".join(snapshot.write_archive(meta, [bytes(state)], int(first.mtime))))
+    our_tar = gzip.decompress(b"".join(snapshot.write_archive(meta, [bytes(state)], int(first.mtime))))
     # The two lines of SHA256SUMS come in any order.
-    sums = sorted(dict(members_of(gzip.compress(ours)))["SHA256SUMS"].splitlines())
-    same(sums, sorted(original["SHA256SUMS"].splitlines()), "sums")
-    sums_end = len(ours) - 2 * 512 - 512
-    same(ours[:sums_end], tar[:sums_end], "tar")
+    sums = sorted(dict(members_of(gzip.compress(our_tar)))["SHA256SUMS"].splitlines())
+    assert_same(sums, sorted(original["SHA256SUMS"].splitlines()), "sums")
+    sums_end = len(our_tar) - 2 * 512 - 512
+    assert_same(our_tar[:sums_end], tar[:sums_end], "tar")
 
 
 def record_list(stream: bytes, document: Vector) -> None:
     """Check each record in a snapshot's state."""
     header = msgpack.pack(document["header"])
-    same(stream[: len(header)], header, "header")
+    assert_same(stream[: len(header)], header, "header")
     rest = b"".join(bytes.fromhex(record["hex"]) for record in document["records"])
-    same(stream[len(header) :], rest, "records")
-    ours = [(kind, value) for kind, value, _ in iter_records([stream])]
-    wanted = [(r["type"], msgpack.unpack(bytes.fromhex(r["hex"])[1:])) for r in document["records"]]
-    same(ours, wanted, "parsed")
+    assert_same(stream[len(header) :], rest, "records")
+    actual = [(kind, value) for kind, value, _ in iter_records([stream])]
+    expected = [(r["type"], msgpack.unpack(bytes.fromhex(r["hex"])[1:])) for r in document["records"]]
+    assert_same(actual, expected, "parsed")
 
 
 def record(vector: Vector) -> None:
@@ -325,7 +325,7 @@ def record(vector: Vector) -> None:
     if vector["type"] == CommandType.CHUNKING:
         chunk_record({"hex": data[1:].hex()})
     else:
-        both_ways(RECORDS[vector["type"]], data[1:], "record")
+        check_round_trip(RECORDS[vector["type"]], data[1:], "record")
 
 
 def snapshot_cases(folder: Path) -> Iterator[Case | Skip]:

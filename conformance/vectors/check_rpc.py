@@ -15,7 +15,7 @@ import msgpack
 import pyconsul_agent.structs
 from conformance.vectors import check_rpc_connections as vectors_rpc_connections
 from conformance.vectors import check_rpc_subscribe as vectors_rpc_subscribe
-from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
+from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs import methods
@@ -53,7 +53,7 @@ OUR_NAMES = {
     "State": "AutopilotState",
     "acl.Policy": "ParsedPolicy",
 }
-FLATTENED = {
+EMBEDDED_STRUCTS = {
     "RaftIndex": "Node",
     "EnterpriseMeta": "Node",
     "ACLAuthMethodEnterpriseFields": "ACLAuthMethod",
@@ -63,26 +63,26 @@ FLATTENED = {
     "acl.EnterpriseRule": "acl.KeyRule",
 }
 """Maps each struct that is only sent embedded to a struct that embeds it."""
-PLAIN = {"bool": bool, "string": str}
+SCALAR_TYPES = {"bool": bool, "string": str}
 FRAME_TYPES = {"data": 0, "window_update": 1, "ping": 2, "go_away": 3}
 FLAGS = {"SYN": SYN, "ACK": ACK, "FIN": FIN, "RST": RST}
 WHOLE_SESSIONS = ("start_of_session", "one_stream_from_open_to_close_after_an_rpc_error")
 
 
 @cache
-def structs() -> dict[str, type]:
+def all_structs() -> dict[str, type]:
     """Return all implemented structs, keyed by their pyconsul name."""
-    found = {}
+    by_name = {}
     for module in pkgutil.iter_modules(pyconsul_agent.structs.__path__):
         for name, kind in inspect.getmembers(importlib.import_module(f"pyconsul_agent.structs.{module.name}")):
             if inspect.isclass(kind) and is_record(kind):
-                found[name] = kind
-    return found
+                by_name[name] = kind
+    return by_name
 
 
-def struct_of(name: str) -> Any:
+def find_struct(name: str) -> Any:
     """Return the struct that Consul calls `name`, or None if it is not implemented."""
-    return PLAIN.get(name) or structs().get(OUR_NAMES.get(name, name.removeprefix("acl.")))
+    return SCALAR_TYPES.get(name) or all_structs().get(OUR_NAMES.get(name, name.removeprefix("acl.")))
 
 
 # --- recorded calls -------------------------------------------------------------------------------------------
@@ -93,42 +93,44 @@ def raw(message: Vector) -> tuple[bytes, bytes]:
     return bytes.fromhex(message["header_hex"]), bytes.fromhex(message["body_hex"])
 
 
-def headers(pair: Vector) -> None:
+def check_headers(pair: Vector) -> None:
     """Round-trip the msgpack encoding of a pair's headers and bodies."""
     for kind, form in (("request", RequestHeader), ("response", ResponseHeader)):
         header_bytes, body = raw(pair[kind])
         header: Any = decode(form, header_bytes)
-        recorded = pair[kind]["header"]
-        same(encode(header), header_bytes, f"{kind} header")
-        same((header.seq, header.method), (recorded["Seq"], recorded["ServiceMethod"]), f"{kind} header")
+        recorded_header = pair[kind]["header"]
+        assert_same(encode(header), header_bytes, f"{kind} header")
+        assert_same(
+            (header.seq, header.method), (recorded_header["Seq"], recorded_header["ServiceMethod"]), f"{kind} header"
+        )
         value = msgpack.unpackb(body, raw=True, strict_map_key=False)
-        same(pack(value), body, f"{kind} body")
+        assert_same(pack(value), body, f"{kind} body")
     request, answer = decode(RequestHeader, raw(pair["request"])[0]), raw(pair["response"])
     error = decode(ResponseHeader, answer[0]).error
-    same(error, pair["response"]["header"]["Error"], "error")
-    ours = netrpc.encode_error(request, error) if error else netrpc.encode_response(request, answer[1])
-    same(ours, b"".join(answer), "our response")
+    assert_same(error, pair["response"]["header"]["Error"], "error")
+    encoded = netrpc.encode_error(request, error) if error else netrpc.encode_response(request, answer[1])
+    assert_same(encoded, b"".join(answer), "our response")
     header_bytes, body = raw(pair["request"])
-    same(netrpc.encode_request(request.seq, request.method, body), header_bytes + body, "our request")
+    assert_same(netrpc.encode_request(request.seq, request.method, body), header_bytes + body, "our request")
 
 
-def bodies(pair: Vector) -> None:
+def check_bodies(pair: Vector) -> None:
     """Round-trip a pair's bodies through their types. An error reply has an empty body."""
     method = METHODS[pair["method"]]
-    both_ways(method.request, raw(pair["request"])[1], "request")
+    check_round_trip(method.request, raw(pair["request"])[1], "request")
     if not pair["response"]["header"]["Error"]:
-        both_ways(method.reply, raw(pair["response"])[1], "reply")
+        check_round_trip(method.reply, raw(pair["response"])[1], "reply")
 
 
-def both_ways(form: Any, data: bytes, what: str) -> None:
+def check_round_trip(form: Any, data: bytes, label: str) -> None:
     """Check that decoding and re-encoding gives the same bytes, and that the struct has every recorded field."""
     try:
         value = decode(form, data)
     except DecodeError as error:
-        raise Mismatch(f"{what}: {error}") from error
+        raise Mismatch(f"{label}: {error}") from error
     if encode(value) != data:
-        same(unpack(encode(value)), unpack(data), what)
-        raise Mismatch(f"{what}: {encode(value).hex()} is not {data.hex()}")
+        assert_same(unpack(encode(value)), unpack(data), label)
+        raise Mismatch(f"{label}: {encode(value).hex()} is not {data.hex()}")
 
 
 def cut(pairs: list[Vector]) -> None:
@@ -138,13 +140,13 @@ def cut(pairs: list[Vector]) -> None:
         stream = b"".join(header + body for header, body in messages)
         for step in (7, 4096, len(stream)):
             reader: Any = MessageReader(form)
-            got = []
+            actual = []
             for start in range(0, len(stream), step):
                 reader.feed(stream[start : start + step])
                 while (message := reader.next()) is not None:
-                    got.append((encode(message[0]), message[1]))
-            same(got, messages, f"{kind}s in pieces of {step}")
-            holds(not reader.in_message, "a message is left open")
+                    actual.append((encode(message[0]), message[1]))
+            assert_same(actual, messages, f"{kind}s in pieces of {step}")
+            assert_true(not reader.in_message, "a message is left open")
 
 
 def pair_cases(folder: Path) -> Iterator[Case | Skip]:
@@ -154,9 +156,9 @@ def pair_cases(folder: Path) -> Iterator[Case | Skip]:
         yield Case(f"{path.stem} cut", partial(cut, pairs))
         for pair in pairs:
             name = f"{path.stem} {pair['id']} {pair['method']}"
-            yield Case(f"{name} headers", partial(headers, pair))
+            yield Case(f"{name} headers", partial(check_headers, pair))
             if pair["method"] in METHODS:
-                yield Case(f"{name} bodies", partial(bodies, pair))
+                yield Case(f"{name} bodies", partial(check_bodies, pair))
             else:
                 yield Skip(name, f"method {pair['method']}")
 
@@ -167,11 +169,11 @@ def pair_cases(folder: Path) -> Iterator[Case | Skip]:
 def struct(vector: Vector, form: Any) -> None:
     """Round-trip a struct, checking that all fields are encoded in Consul's order."""
     data = bytes.fromhex(vector["hex"])
-    ours = shown(to_plain(decode(form, data)))
-    recorded = without_nil_elements(vector["decoded"], ours)
-    same(ours, recorded, "decoded")
-    if recorded == vector["decoded"]:
-        both_ways(form, data, vector["name"])
+    actual = to_vector_format(to_plain(decode(form, data)))
+    expected = without_nil_elements(vector["decoded"], actual)
+    assert_same(actual, expected, "decoded")
+    if expected == vector["decoded"]:
+        check_round_trip(form, data, vector["name"])
 
 
 def without_nil_elements(recorded: Any, ours: Any) -> Any:
@@ -183,21 +185,21 @@ def without_nil_elements(recorded: Any, ours: Any) -> Any:
         return {key: without_nil_elements(value, ours.get(key)) for key, value in recorded.items()}
     if isinstance(recorded, list) and isinstance(ours, list) and len(recorded) == len(ours):
         return [
-            mine if value is None and isinstance(mine, dict) else without_nil_elements(value, mine)
-            for value, mine in zip(recorded, ours, strict=True)
+            our_item if value is None and isinstance(our_item, dict) else without_nil_elements(value, our_item)
+            for value, our_item in zip(recorded, ours, strict=True)
         ]
     return recorded
 
 
-def packed(vector: Vector) -> None:
+def check_untyped(vector: Vector) -> None:
     """Round-trip a value that has no dedicated type."""
     data = bytes.fromhex(vector["hex"])
     value = unpack(data)
-    same(shown(value), vector["decoded"], "decoded")
-    same(pack(value), data, "encoded")
+    assert_same(to_vector_format(value), vector["decoded"], "decoded")
+    assert_same(pack(value), data, "encoded")
 
 
-def shown(value: Any) -> Any:
+def to_vector_format(value: Any) -> Any:
     """Convert plain values to the vector format: text, or {"$hex": ..} for bytes that are not text."""
     if isinstance(value, bytes):
         try:
@@ -205,13 +207,13 @@ def shown(value: Any) -> Any:
         except UnicodeDecodeError:
             return {"$hex": value.hex()}
     if isinstance(value, str):  # carried through unread
-        return shown(value.encode(errors=TEXT_ERRORS)) if not value.isprintable() else value
+        return to_vector_format(value.encode(errors=TEXT_ERRORS)) if not value.isprintable() else value
     if isinstance(value, Single):
         return value.value
     if isinstance(value, dict):
-        return {shown(key): shown(item) for key, item in value.items()}
+        return {to_vector_format(key): to_vector_format(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [shown(item) for item in value]
+        return [to_vector_format(item) for item in value]
     return value
 
 
@@ -222,19 +224,22 @@ def primitive(vector: Vector) -> None:
     if name.startswith("rpc."):
         form: Any = ResponseHeader if "Response" in name else RequestHeader
         header = decode(form, data)
-        same(header.method, vector["decoded"]["ServiceMethod"], "method")
-        same(encode(header), data, "encoded")
+        assert_same(header.method, vector["decoded"]["ServiceMethod"], "method")
+        assert_same(encode(header), data, "encoded")
     elif name.startswith("time "):
-        same(pack(encode_time(decode_time(unpack(data)))), data, "encoded")
+        assert_same(pack(encode_time(decode_time(unpack(data)))), data, "encoded")
     elif name.startswith("float32"):
-        same(unpack(data), vector["decoded"], "decoded")
+        assert_same(unpack(data), vector["decoded"], "decoded")
     else:
-        same(pack(unpack(data)), data, "encoded")
-        holds("decoded" not in vector or shown(unpack(data)) == vector["decoded"], f"decoded is {unpack(data)!r}")
+        assert_same(pack(unpack(data)), data, "encoded")
+        assert_true(
+            "decoded" not in vector or to_vector_format(unpack(data)) == vector["decoded"],
+            f"decoded is {unpack(data)!r}",
+        )
     reader: Any = MessageReader(RequestHeader)
     reader.feed(netrpc.encode_request(1, "A.B", data) + b"\x82")
-    same(reader.next(), (RequestHeader(1, "A.B"), data), "cut out")
-    same((reader.next(), reader.buffered), (None, 1), "left")
+    assert_same(reader.next(), (RequestHeader(1, "A.B"), data), "cut out")
+    assert_same((reader.next(), reader.buffered), (None, 1), "left")
 
 
 def long_text(vector: Vector) -> bytes:
@@ -244,28 +249,28 @@ def long_text(vector: Vector) -> bytes:
 
 def layout(name: str, schema: list[list[str]]) -> None:
     """Check that a struct has exactly the schema's fields, apart from those marked as pyconsul extensions."""
-    ours = sorted(field.metadata["wire"] for field in fields(struct_of(name)) if not field.metadata.get("own"))
-    same(ours, [field[0] for field in schema], "fields")
+    our_fields = sorted(field.metadata["wire"] for field in fields(find_struct(name)) if not field.metadata.get("own"))
+    assert_same(our_fields, [field[0] for field in schema], "fields")
 
 
-def flattened(owner: str, schema: list[list[str]]) -> None:
+def check_embedded(owner: str, schema: list[list[str]]) -> None:
     """Check that an embedded struct's fields appear in the struct that embeds it."""
-    ours = {field.metadata["wire"] for field in fields(struct_of(owner))}
-    holds({field[0] for field in schema} <= ours, f"{owner} has only {sorted(ours)}")
+    our_fields = {field.metadata["wire"] for field in fields(find_struct(owner))}
+    assert_true({field[0] for field in schema} <= our_fields, f"{owner} has only {sorted(our_fields)}")
 
 
 def config_primitive(vector: Vector) -> None:
     """Round-trip a struct that carries config entries."""
-    both_ways(struct_of(vector["name"].split()[0]), bytes.fromhex(vector["hex"]), vector["name"])
+    check_round_trip(find_struct(vector["name"].split()[0]), bytes.fromhex(vector["hex"]), vector["name"])
 
 
 def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
     """Yield the cases for structs, primitives and the schema."""
     for vector in load(folder, "encoding-structs"):
-        name, form = vector["name"], struct_of(vector["name"])
+        name, form = vector["name"], find_struct(vector["name"])
         title = f"struct {name or 'without a name'} {vector['variant']}"
         if not name:
-            yield Case(title, partial(packed, vector))
+            yield Case(title, partial(check_untyped, vector))
         elif form is None:
             yield Skip(title, name)
         else:
@@ -277,9 +282,9 @@ def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
             yield Case(f"primitive {vector['name']}", partial(primitive, vector))
     schema = load(folder, "schema")
     for name, members in schema["types"].items():
-        if name in FLATTENED:
-            yield Case(f"schema {name}", partial(flattened, FLATTENED[name], members))
-        elif struct_of(name) is None:
+        if name in EMBEDDED_STRUCTS:
+            yield Case(f"schema {name}", partial(check_embedded, EMBEDDED_STRUCTS[name], members))
+        elif find_struct(name) is None:
             yield Skip(f"schema {name}", name)
         else:
             yield Case(f"schema {name}", partial(layout, name, members))
@@ -290,13 +295,13 @@ def encoding_cases(folder: Path) -> Iterator[Case | Skip]:
 
 def frame_headers(frames: list[Vector]) -> None:
     """Check that pyconsul encodes every frame header as recorded."""
-    for recorded in frames:
-        flags = sum(FLAGS[flag] for flag in recorded["flags"])
-        header = encode_header(FRAME_TYPES[recorded["type"]], flags, recorded["stream_id"], recorded["length"])
-        same(header.hex(), recorded["header_hex"], "header")
+    for frame in frames:
+        flags = sum(FLAGS[flag] for flag in frame["flags"])
+        header = encode_header(FRAME_TYPES[frame["type"]], flags, frame["stream_id"], frame["length"])
+        assert_same(header.hex(), frame["header_hex"], "header")
 
 
-def frames_of(data: bytes) -> list[tuple[int, int, int, int]]:
+def parse_frames(data: bytes) -> list[tuple[int, int, int, int]]:
     """Parse `data` into the (type, flags, stream, length) of each frame."""
     frames = []
     while data:
@@ -311,7 +316,7 @@ def drain(session: Session, now: float = 0.0) -> bytes:
     return b"".join(iter(lambda: session.take_output(now), b""))
 
 
-def name_of(kind: int) -> str:
+def frame_type_name(kind: int) -> str:
     """Return a frame type's name."""
     return next(name for name, value in FRAME_TYPES.items() if value == kind)
 
@@ -319,39 +324,39 @@ def name_of(kind: int) -> str:
 def client_is_understood(frames: list[Vector]) -> None:
     """Check that the server accepts a recorded client's frames and replies with the recorded control frames."""
     server = Session(is_client=False, now=0.0)
-    sent: dict[int, bytes] = {}
-    answered: list[tuple[int, int, int, int]] = []
-    for recorded in frames:
-        if recorded["dir"] != "client_to_server":
+    sent_by_stream: dict[int, bytes] = {}
+    reply_frames: list[tuple[int, int, int, int]] = []
+    for frame in frames:
+        if frame["dir"] != "client_to_server":
             continue
-        payload = bytes.fromhex(recorded.get("payload_hex", ""))
+        payload = bytes.fromhex(frame.get("payload_hex", ""))
         if payload:
-            sent[recorded["stream_id"]] = sent.get(recorded["stream_id"], b"") + payload
-        server.receive(bytes.fromhex(recorded["header_hex"]) + payload, 0.0)
-        take_events(server, sent)
-        answered += frames_of(drain(server))
-    holds(not any(sent.values()), "data did not arrive")
+            sent_by_stream[frame["stream_id"]] = sent_by_stream.get(frame["stream_id"], b"") + payload
+        server.receive(bytes.fromhex(frame["header_hex"]) + payload, 0.0)
+        take_events(server, sent_by_stream)
+        reply_frames += parse_frames(drain(server))
+    assert_true(not any(sent_by_stream.values()), "data did not arrive")
     control = {
-        (recorded["type"], tuple(recorded["flags"]), recorded["stream_id"], recorded["length"])
-        for recorded in frames
-        if recorded["dir"] == "server_to_client" and recorded["type"] == "window_update" and recorded["flags"]
+        (frame["type"], tuple(frame["flags"]), frame["stream_id"], frame["length"])
+        for frame in frames
+        if frame["dir"] == "server_to_client" and frame["type"] == "window_update" and frame["flags"]
     }
-    ours = {
-        (name_of(kind), tuple(flag for flag, bit in FLAGS.items() if flags & bit), stream, length)
-        for kind, flags, stream, length in answered
+    our_frames = {
+        (frame_type_name(kind), tuple(flag for flag, bit in FLAGS.items() if flags & bit), stream, length)
+        for kind, flags, stream, length in reply_frames
     }
-    holds(control <= ours, f"not sent: {control - ours}")
+    assert_true(control <= our_frames, f"not sent: {control - our_frames}")
 
 
-def take_events(server: Session, sent: dict[int, bytes]) -> None:
-    """Serve a recorded client's streams, and remove the received data from `sent`."""
+def take_events(server: Session, sent_by_stream: dict[int, bytes]) -> None:
+    """Serve a recorded client's streams, and remove the received data from `sent_by_stream`."""
     for event in server.take_events():
         match event:
             case StreamOpened(number):
                 server.accept(number)
             case StreamData(number, data):
-                holds(sent[number].startswith(data), f"stream {number} brought other bytes")
-                sent[number] = sent[number][len(data) :]
+                assert_true(sent_by_stream[number].startswith(data), f"stream {number} brought other bytes")
+                sent_by_stream[number] = sent_by_stream[number][len(data) :]
                 server.consume(number, len(data))
             case StreamFinished(number):
                 server.finish(number)
@@ -366,8 +371,8 @@ def snapshot_conversation(vector: Vector) -> None:
     forms: dict[str, Any] = {"request": SnapshotRequest, "response": SnapshotResponse}
     for kind, form in forms.items():
         data = bytes.fromhex(vector[kind]["header_hex"])
-        same(shown(to_plain(decode(form, data))), vector[kind]["header"], f"{kind} header")
-        both_ways(form, data, f"{kind} header")
+        assert_same(to_vector_format(to_plain(decode(form, data))), vector[kind]["header"], f"{kind} header")
+        check_round_trip(form, data, f"{kind} header")
         archive(bytes.fromhex(vector[kind].get("stream_hex", "")), vector["response"]["header"]["Error"])
 
 
@@ -378,9 +383,9 @@ def archive(stream: bytes, error: str) -> None:
     try:
         meta, state = read_archive(stream)
     except DecodeError as refusal:
-        holds(error.startswith("failed to decompress snapshot"), f"refused with {refusal}, recorded is {error!r}")
+        assert_true(error.startswith("failed to decompress snapshot"), f"refused with {refusal}, recorded is {error!r}")
     else:
-        holds(not error and meta.index > 0 and len(state) == meta.size, f"taken as {meta}, recorded is {error!r}")
+        assert_true(not error and meta.index > 0 and len(state) == meta.size, f"taken as {meta}, recorded is {error!r}")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:

@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.case import Case, load, same
+from conformance.vectors.case import Case, assert_same, load
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import LeadershipLost, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -75,8 +75,8 @@ class World:
         self.log: Any = Recorder()
         self.service = Service()
         self.clock: Any = Clock()
-        near: Any = MemoryNet("127.0.0.1", self.network)
-        self.server = RPCServer(near, self.clock, self.log, self.service, limits=limits, **handlers)
+        server_net: Any = MemoryNet("127.0.0.1", self.network)
+        self.server = RPCServer(server_net, self.clock, self.log, self.service, limits=limits, **handlers)
         self.net: Any = MemoryNet("127.0.0.2", self.network)
 
     async def __aenter__(self) -> World:
@@ -96,21 +96,21 @@ class World:
         return await open_stream(self.net, "127.0.0.1", 8300)
 
 
-def streams_of(data: bytes) -> dict[int, list[Any]]:
+def group_by_stream(data: bytes) -> dict[int, list[Any]]:
     """Group one side's yamux output by stream, ignoring frame boundaries. Stream 0 is the session."""
-    said: dict[int, list[Any]] = {}
+    parts_by_stream: dict[int, list[Any]] = {}
     while data:
         _, kind, flags, stream, length = HEADER.unpack_from(data)
         if kind == 0:
-            said.setdefault(stream, []).append(data[12 : 12 + length])
+            parts_by_stream.setdefault(stream, []).append(data[12 : 12 + length])
             data = data[12 + length :]
         else:
-            said.setdefault(stream, []).append((kind, flags, length))
+            parts_by_stream.setdefault(stream, []).append((kind, flags, length))
             data = data[12:]
-    return {stream: joined(parts) for stream, parts in said.items()}
+    return {stream: merge_chunks(parts) for stream, parts in parts_by_stream.items()}
 
 
-def joined(parts: list[Any]) -> list[Any]:
+def merge_chunks(parts: list[Any]) -> list[Any]:
     """Merge adjacent pieces of data."""
     result: list[Any] = []
     for part in parts:
@@ -126,8 +126,8 @@ async def read_all(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
     data = b""
     try:
         async with asyncio.timeout(3):
-            while piece := await reader.read(65536):
-                data += piece
+            while chunk := await reader.read(65536):
+                data += chunk
         return data, True
     except TimeoutError:
         return data, False
@@ -154,7 +154,7 @@ async def perform(scenario: dict[str, Any]) -> tuple[bytes, bool]:
                 writer.write(bytes.fromhex(step))
         if not scenario["first_byte"]:
             await asyncio.sleep(4.9)
-            same(world.server.connection_count, 1, "connections after 4.9 silent seconds")
+            assert_same(world.server.connection_count, 1, "connections after 4.9 silent seconds")
         data, closed = await read_all(reader)
         writer.close()
     return data, closed
@@ -165,11 +165,11 @@ def conversation(scenario: dict[str, Any]) -> None:
     data, closed = run(perform(scenario))
     expected = bytes.fromhex("".join(part for part in scenario["server_sends"] if not part.startswith("<")))
     expects_close = any(part.startswith("<tcp") for part in scenario["server_sends"])
-    same(closed, expects_close and scenario["name"] not in LENIENT, "closed")
+    assert_same(closed, expects_close and scenario["name"] not in LENIENT, "closed")
     if scenario["first_byte"] != "04":
-        same(data, expected, "answer")
+        assert_same(data, expected, "answer")
     elif not closed:
-        same(streams_of(data), streams_of(expected), "answer")
+        assert_same(group_by_stream(data), group_by_stream(expected), "answer")
     # A session that is closed may lose its last frames.
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from hpack import Decoder
 
-from conformance.vectors.case import Case, load, same
+from conformance.vectors.case import Case, assert_same, load
 from conformance.vectors.check_rpc_connections import World
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -44,8 +44,8 @@ REDIS_CHECK = HealthCheck(
 LONE = NodeService(id="redis", service="redis", port=1, weights=Weights(passing=1, warning=1))
 
 
-def _register(**what: Any) -> Callable[[Txn], None]:
-    request = RegisterRequest(datacenter="dc1", **what)
+def _register(**fields: Any) -> Callable[[Txn], None]:
+    request = RegisterRequest(datacenter="dc1", **fields)
     return lambda txn: registration.register(txn, request)
 
 
@@ -75,14 +75,14 @@ def commit(store: Store, commands: Any) -> None:
             command(txn)
 
 
-def copy_of(store: Store) -> Store:
+def copy_store(store: Store) -> Store:
     """Return a store with the same rows, as if restored from a snapshot."""
-    fresh = Store()
+    new_store = Store()
     rows = {table.name: dict(table.rows) for table in store.tables.all()}
-    for table in fresh.tables.all():
+    for table in new_store.tables.all():
         for key, row in rows[table.name].items():
             table.put(key, row)
-    return fresh
+    return new_store
 
 
 def streaming_world(store: Store) -> tuple[World, Streaming]:
@@ -96,7 +96,7 @@ def streaming_world(store: Store) -> tuple[World, Streaming]:
     return World(grpc=streaming.serve), streaming
 
 
-def frames_of(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
+def parse_frames(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
     """Parse `data` into the (type, flags, stream, payload) of each frame."""
     while data:
         length = int.from_bytes(data[:3], "big")
@@ -104,33 +104,33 @@ def frames_of(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
         data = data[9 + length :]
 
 
-def said(data: bytes) -> dict[int, list[Any]]:
+def decode_streams(data: bytes) -> dict[int, list[Any]]:
     """Return each stream's decoded headers and body pieces, ignoring connection-level frames."""
     decoder = Decoder()
     decoder.max_header_list_size = DECODED_BYTES_MAX
     streams: dict[int, list[Any]] = {}
-    for kind, flags, stream, payload in frames_of(data):
+    for kind, flags, stream, payload in parse_frames(data):
         if kind == HEADERS:
             headers = [tuple(map(_text, pair)) for pair in decoder.decode(payload)]
             streams.setdefault(stream, []).append((headers, flags & 1))
         elif kind == DATA:
             streams.setdefault(stream, []).append(payload)
-    return {stream: _joined(parts) for stream, parts in streams.items()}
+    return {stream: _merge_chunks(parts) for stream, parts in streams.items()}
 
 
 def _text(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
-def _joined(parts: list[Any]) -> list[Any]:
+def _merge_chunks(parts: list[Any]) -> list[Any]:
     """Merge body pieces, since frame boundaries are arbitrary."""
-    joined: list[Any] = []
+    merged: list[Any] = []
     for part in parts:
-        if isinstance(part, bytes) and joined and isinstance(joined[-1], bytes):
-            joined[-1] += part
+        if isinstance(part, bytes) and merged and isinstance(merged[-1], bytes):
+            merged[-1] += part
         else:
-            joined.append(part)
-    return joined
+            merged.append(part)
+    return merged
 
 
 async def replay(frames: list[dict[str, Any]]) -> bytes:
@@ -138,31 +138,31 @@ async def replay(frames: list[dict[str, Any]]) -> bytes:
     store = Store()
     commit(store, BEFORE)
     world, streaming = streaming_world(store)
-    received = bytearray()
-    sent = [frame for frame in frames if frame["dir"] == "client_to_server"]
-    starts = [at for at, frame in enumerate(sent) if frame["type"] == "HEADERS"]
+    buffer = bytearray()
+    client_frames = [frame for frame in frames if frame["dir"] == "client_to_server"]
+    call_starts = [index for index, frame in enumerate(client_frames) if frame["type"] == "HEADERS"]
     async with world:
         reader, writer = await world.dial()
 
         async def read() -> None:
             while data := await reader.read(65536):
-                received.extend(data)
+                buffer.extend(data)
 
         def send(part: list[dict[str, Any]]) -> None:
             writer.write(b"".join(bytes.fromhex(frame["frame_hex"]) for frame in part))
 
         reading = asyncio.create_task(read())
         writer.write(b"\x08" + PREFACE)
-        send(sent[: starts[1]])
+        send(client_frames[: call_starts[1]])
         await asyncio.sleep(1)
         for command in DURING:
             commit(store, [command])
             await asyncio.sleep(1)
-        store.restore(copy_of(store))
+        store.restore(copy_store(store))
         await asyncio.sleep(1)
-        send(sent[starts[1] : starts[2]])
+        send(client_frames[call_starts[1] : call_starts[2]])
         await asyncio.sleep(1)
-        send(sent[starts[2] :])
+        send(client_frames[call_starts[2] :])
         await asyncio.sleep(1)
         commit(store, AFTER)
         await asyncio.sleep(1)
@@ -170,33 +170,35 @@ async def replay(frames: list[dict[str, Any]]) -> bytes:
         await asyncio.sleep(1)
         reading.cancel()
         await streaming.close()
-    return bytes(received)
+    return bytes(buffer)
 
 
 def conversation(frames: list[dict[str, Any]]) -> None:
     """Check that every stream matches the recording and that every ping is acknowledged."""
     data = run(replay(frames))
-    recorded = b"".join(bytes.fromhex(frame["frame_hex"]) for frame in frames if frame["dir"] == "server_to_client")
-    ours, theirs = said(data), said(recorded)
-    same(sorted(ours), sorted(theirs), "streams")
+    recorded_bytes = b"".join(
+        bytes.fromhex(frame["frame_hex"]) for frame in frames if frame["dir"] == "server_to_client"
+    )
+    ours, theirs = decode_streams(data), decode_streams(recorded_bytes)
+    assert_same(sorted(ours), sorted(theirs), "streams")
     for stream, parts in theirs.items():
-        same(ours[stream], parts, f"stream {stream}")
-    first = next(frames_of(data))
-    same(first[0], SETTINGS, "type of the first frame")
-    asked = [
+        assert_same(ours[stream], parts, f"stream {stream}")
+    first = next(parse_frames(data))
+    assert_same(first[0], SETTINGS, "type of the first frame")
+    pings = [
         frame["frame_hex"][18:]
         for frame in frames
         if frame["dir"] == "client_to_server" and frame["type"] == "PING" and not frame["flags"]
     ]
-    answered = [payload.hex() for kind, flags, _, payload in frames_of(data) if kind == PING and flags & 1]
-    same(answered, asked, "answers to pings")
+    ping_acks = [payload.hex() for kind, flags, _, payload in parse_frames(data) if kind == PING and flags & 1]
+    assert_same(ping_acks, pings, "answers to pings")
 
 
 def message(frame: dict[str, Any]) -> None:
     """Round-trip one message."""
     data = bytes.fromhex(frame["grpc_message_hex"])
     codec: Any = REQUEST if frame["dir"] == "client_to_server" else EVENT
-    same(codec.encode(codec.decode(data)), data, "message")
+    assert_same(codec.encode(codec.decode(data)), data, "message")
 
 
 def cases(folder: Path) -> Iterator[Case]:

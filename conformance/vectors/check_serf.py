@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
+from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.coordinate import CoordinateClient, CoordinateError, distance_ns
 from pyconsul_agent.serf.core import Serf
@@ -31,20 +31,20 @@ LATER_DENIAL = "leave-intent-about-self-is-refuted"
 WORDS = {"Join": "join", "Leave": "leave", "Failed": "failed", "Update": "update", "Reap": "reap"}
 
 
-def shown(value: Any) -> Any:
+def to_vector_format(value: Any) -> Any:
     """Convert plain wire values to the vector format."""
     if isinstance(value, bytes):
         return {"hex": value.hex()}
     if isinstance(value, dict):
-        return {k: shown(v) for k, v in value.items()}
+        return {k: to_vector_format(v) for k, v in value.items()}
     if isinstance(value, list | tuple):
-        return [shown(v) for v in value]
+        return [to_vector_format(v) for v in value]
     return value
 
 
-def fields_of(message: Any) -> dict[str, Any]:
+def message_fields(message: Any) -> dict[str, Any]:
     """Return a message's fields in the vector format."""
-    return {k: v for k, v in shown(to_plain(message)).items() if k}
+    return {k: v for k, v in to_vector_format(to_plain(message)).items() if k}
 
 
 # --- messages -------------------------------------------------------------------------------------------------
@@ -52,47 +52,47 @@ def fields_of(message: Any) -> dict[str, Any]:
 
 def message(vector: Vector) -> None:
     """Round-trip a serf message."""
-    data, wanted = bytes.fromhex(vector["hex"]), dict(vector["decoded"])
-    same(data[0], wanted.pop("type"), "type")
-    if wanted.get("nil"):
-        same(serf.decode_conflict(data), None, "decoded")
-        same(serf.encode_conflict(None), data, "encoded")
+    data, expected = bytes.fromhex(vector["hex"]), dict(vector["decoded"])
+    assert_same(data[0], expected.pop("type"), "type")
+    if expected.get("nil"):
+        assert_same(serf.decode_conflict(data), None, "decoded")
+        assert_same(serf.encode_conflict(None), data, "encoded")
         return
-    ours: Any = serf.decode(data)
-    inner = wanted.pop("inner", None)
-    same(fields_of(ours), wanted, "decoded")
+    decoded: Any = serf.decode(data)
+    inner = expected.pop("inner", None)
+    assert_same(message_fields(decoded), expected, "decoded")
     if inner is not None:
-        same(ours.inner.hex(), inner, "inside")
-    same(serf.encode(ours), data, "encoded")
+        assert_same(decoded.inner.hex(), inner, "inside")
+    assert_same(serf.encode(decoded), data, "encoded")
 
 
 def query_filter(vector: Vector) -> None:
     """Round-trip a query filter."""
     data = bytes.fromhex(vector["hex"])
     item = serf.decode_filter(data)
-    same(fields_of(item), {k: v for k, v in vector["decoded"].items() if k != "filter"}, "decoded")
-    same(serf.encode_filter(item), data, "encoded")
+    assert_same(message_fields(item), {k: v for k, v in vector["decoded"].items() if k != "filter"}, "decoded")
+    assert_same(serf.encode_filter(item), data, "encoded")
 
 
-def tags(vector: Vector) -> None:
+def check_tags(vector: Vector) -> None:
     """Round-trip a node's metadata."""
     data = bytes.fromhex(vector["hex"])
-    same(serf.decode_tags(data), vector["decoded"]["tags"], "decoded")
-    same(serf.encode_tags(vector["decoded"]["tags"]), data, "encoded")
+    assert_same(serf.decode_tags(data), vector["decoded"]["tags"], "decoded")
+    assert_same(serf.encode_tags(vector["decoded"]["tags"]), data, "encoded")
 
 
 def consul_event(vector: Vector) -> None:
     """Round-trip the payload of a Consul user event."""
     data = bytes.fromhex(vector["hex"])
     event = serf.decode_consul_event(data)
-    same(fields_of(event), vector["decoded"], "decoded")
-    same(serf.encode_consul_event(event), data, "encoded")
+    assert_same(message_fields(event), vector["decoded"], "decoded")
+    assert_same(serf.encode_consul_event(event), data, "encoded")
 
 
 LAYERS: dict[str, Callable[[Vector], None]] = {
     "serf": message,
     "filter": query_filter,
-    "meta": tags,
+    "meta": check_tags,
     "consul-event": consul_event,
 }
 
@@ -100,7 +100,7 @@ LAYERS: dict[str, Callable[[Vector], None]] = {
 # --- captured -------------------------------------------------------------------------------------------------
 
 
-def parts_of(vector: Vector) -> Iterator[tuple[Any, Vector]]:
+def pair_parts(vector: Vector) -> Iterator[tuple[Any, Vector]]:
     """Pair each decoded part of a captured packet with its recorded form."""
     parts = [decode_message(part) for part in open_packet_body(bytes.fromhex(vector["hex"])).messages]
     yield from zip(parts, vector["decoded"]["messages"], strict=True)
@@ -108,31 +108,31 @@ def parts_of(vector: Vector) -> Iterator[tuple[Any, Vector]]:
 
 def captured_packet(vector: Vector) -> None:
     """Check the serf messages, tags and coordinates in a captured packet."""
-    for part, wanted in parts_of(vector):
-        if "serf" in wanted:
-            captured_message(part, wanted["serf"])
-        if "tags" in wanted:
-            same(serf.decode_tags(part.meta), wanted["tags"], "tags")
-            same(serf.decode_tags(serf.encode_tags(wanted["tags"])), wanted["tags"], "our tags")
-        if "coordinate" in wanted:
+    for part, expected in pair_parts(vector):
+        if "serf" in expected:
+            captured_message(part, expected["serf"])
+        if "tags" in expected:
+            assert_same(serf.decode_tags(part.meta), expected["tags"], "tags")
+            assert_same(serf.decode_tags(serf.encode_tags(expected["tags"])), expected["tags"], "our tags")
+        if "coordinate" in expected:
             coordinate = serf.decode_coordinate(part.payload)
-            same({"version": 1, **fields_of(coordinate)}, wanted["coordinate"], "coordinate")
-            same(serf.encode_coordinate(coordinate), part.payload, "our coordinate")
+            assert_same({"version": 1, **message_fields(coordinate)}, expected["coordinate"], "coordinate")
+            assert_same(serf.encode_coordinate(coordinate), part.payload, "our coordinate")
 
 
-def captured_message(part: Any, wanted: Vector) -> None:
+def captured_message(part: Any, expected: Vector) -> None:
     """Round-trip one serf message from a captured packet."""
-    holds(isinstance(part, UserMessage), "no user message")
-    ours: Any = serf.decode(part.data)
-    same(ours.TYPE, wanted["serf_type"], "type")
-    if isinstance(ours, serf.Relay):
-        same(fields_of(ours), wanted["header"], "header")
-        same(fields_of(serf.decode(ours.inner)), wanted["inner"]["fields"], "inside")
-    elif isinstance(ours, serf.QueryResponse) and ours.payload and "payload" in wanted:
-        same({"hex": ours.payload.hex()}, wanted["fields"]["Payload"], "payload")
+    assert_true(isinstance(part, UserMessage), "no user message")
+    decoded: Any = serf.decode(part.data)
+    assert_same(decoded.TYPE, expected["serf_type"], "type")
+    if isinstance(decoded, serf.Relay):
+        assert_same(message_fields(decoded), expected["header"], "header")
+        assert_same(message_fields(serf.decode(decoded.inner)), expected["inner"]["fields"], "inside")
+    elif isinstance(decoded, serf.QueryResponse) and decoded.payload and "payload" in expected:
+        assert_same({"hex": decoded.payload.hex()}, expected["fields"]["Payload"], "payload")
     else:
-        same(fields_of(ours), wanted["fields"], "fields")
-    same(serf.encode(ours), part.data, "encoded")
+        assert_same(message_fields(decoded), expected["fields"], "fields")
+    assert_same(serf.encode(decoded), part.data, "encoded")
 
 
 def user_state(vector: Vector) -> None:
@@ -140,21 +140,21 @@ def user_state(vector: Vector) -> None:
     stream = decode_stream(bytes.fromhex(vector["hex"]))
     assert isinstance(stream, PushPull)
     state = serf.decode_as(serf.PushPullState, stream.user_state)
-    got = fields_of(state)
-    slots = got.pop("Events")
-    wanted = dict(vector["decoded"]["user"]["fields"])
-    events = wanted.pop("Events")
-    same(got, wanted, "fields")
-    same(len(slots), events["len"], "number of event slots")
-    same({str(i): slot for i, slot in enumerate(slots) if slot}, events["set"], "events")
-    same(serf.decode(serf.encode(state)), state, "round trip")
+    actual = message_fields(state)
+    slots = actual.pop("Events")
+    expected = dict(vector["decoded"]["user"]["fields"])
+    events = expected.pop("Events")
+    assert_same(actual, expected, "fields")
+    assert_same(len(slots), events["len"], "number of event slots")
+    assert_same({str(i): slot for i, slot in enumerate(slots) if slot}, events["set"], "events")
+    assert_same(serf.decode(serf.encode(state)), state, "round trip")
 
 
-def captured(folder: Path) -> Iterator[Case]:
+def capture_cases(folder: Path) -> Iterator[Case]:
     """Yield a case for each unencrypted capture that contains serf data."""
     for vector in load(folder, "captured_serf")["vectors"] + load(folder, "captured_consul")["vectors"]:
-        found = {key for m in vector["decoded"].get("messages", []) for key in m}
-        if vector["layer"] == "packet" and found & {"serf", "tags", "coordinate"}:
+        keys = {key for m in vector["decoded"].get("messages", []) for key in m}
+        if vector["layer"] == "packet" and keys & {"serf", "tags", "coordinate"}:
             yield Case(f"serf in {vector['name']}", partial(captured_packet, vector))
         if vector["decoded"].get("user"):
             yield Case(f"serf state in {vector['name']}", partial(user_state, vector))
@@ -176,16 +176,16 @@ def node(name: str, number: int = 2, **tags: str) -> Node:
     )
 
 
-def new_serf(name: str = "me", **more: Any) -> Serf:
+def new_serf(name: str = "me", **options: Any) -> Serf:
     """Return a `Serf` whose only member is itself."""
-    core = Serf(SerfConfig(), name=name, tags={"role": "node"}, rng=random.Random(7), **more)
+    core = Serf(SerfConfig(), name=name, tags={"role": "node"}, rng=random.Random(7), **options)
     core.start(0.0)
     core.handle(NotifyJoin(node(name, 1)), 0.0)
     core.take()
     return core
 
 
-def said(effects: list[Any]) -> list[str]:
+def format_events(effects: list[Any]) -> list[str]:
     """Return the events among the effects, in the vector format."""
     texts = []
     for effect in effects:
@@ -221,43 +221,43 @@ def scenario(vector: Vector) -> None:
     """Replay a scenario, comparing each step with the Go implementation."""
     core = new_serf(vector["local"])
     for number, step in enumerate(vector["steps"]):
-        where = f"step {number} ({step['op']}), "
+        prefix = f"step {number} ({step['op']}), "
         before = core.stats()
         apply(core, step)
         after: Any = core.stats()
-        same(said(core.take()), step["events"], where + "events")
-        queued = {k: after[f"{k}_queue"] - before[f"{k}_queue"] for k in ("intent", "event", "query")}
-        same(queued, step["rebroadcast"], where + "rebroadcast")
+        assert_same(format_events(core.take()), step["events"], prefix + "events")
+        queue_growth = {k: after[f"{k}_queue"] - before[f"{k}_queue"] for k in ("intent", "event", "query")}
+        assert_same(queue_growth, step["rebroadcast"], prefix + "rebroadcast")
         clocks = {k: after[f"{k}_time"] for k in ("member", "event", "query")}
         table = core._table
         members = {n: {"Status": r.status.label, "LTime": r.status_ltime} for n, r in table.records.items()}
         if vector["name"] == LATER_DENIAL:
             clocks["member"] -= 1
             members["me"]["LTime"] -= 1
-        same(clocks, step["clocks"], where + "clocks")
-        same(members, step["members"], where + "members")
+        assert_same(clocks, step["clocks"], prefix + "clocks")
+        assert_same(members, step["members"], prefix + "members")
         intents = {n: {"ltime": i.ltime, "type": i.kind.value} for n, i in table.intents.items()}
-        same(intents, step["intents"], where + "intents")
-        same((after["failed"], after["left"]), (step["failed"], step["left"]), where + "failed, left")
+        assert_same(intents, step["intents"], prefix + "intents")
+        assert_same((after["failed"], after["left"]), (step["failed"], step["left"]), prefix + "failed, left")
 
 
 def query_timeout(row: Vector) -> None:
     """Check the default query timeout."""
     config = SerfConfig(gossip_interval_s=row["gossip_interval_ns"] / 1e9, query_timeout_mult=row["mult"])
     core = Serf(config, name="me", tags={}, rng=random.Random(1))
-    same(round(core.query_timeout_s(row["num_alive"]) * 1e9), row["timeout_ns"])
+    assert_same(round(core.query_timeout_s(row["num_alive"]) * 1e9), row["timeout_ns"])
 
 
 def snapshot(vector: Vector) -> None:
     """Check the members and clocks restored from a snapshot file."""
     state = replay(vector["file"], rejoin_after_leave=vector["rejoin_after_leave"])
-    ours = {
+    actual = {
         "alive": state.alive,
         "clock": state.clock,
         "event_clock": state.event_clock,
         "query_clock": state.query_clock,
     }
-    same(ours, vector["decoded"])
+    assert_same(actual, vector["decoded"])
 
 
 # --- coordinates ----------------------------------------------------------------------------------------------
@@ -273,10 +273,10 @@ def coordinate(fields: Vector) -> VivaldiCoordinate:
     )
 
 
-def close(got: VivaldiCoordinate, wanted: VivaldiCoordinate) -> bool:
+def close(actual: VivaldiCoordinate, wanted: VivaldiCoordinate) -> bool:
     """Compare two coordinates, allowing for floating-point rounding."""
-    pairs = [*zip(got.vec or (), wanted.vec or (), strict=True)]
-    pairs += [(got.error, wanted.error), (got.adjustment, wanted.adjustment), (got.height, wanted.height)]
+    pairs = [*zip(actual.vec or (), wanted.vec or (), strict=True)]
+    pairs += [(actual.error, wanted.error), (actual.adjustment, wanted.adjustment), (actual.height, wanted.height)]
     return all(math.isclose(a, b, rel_tol=1e-9, abs_tol=1e-15) for a, b in pairs)
 
 
@@ -287,22 +287,24 @@ def vivaldi(vector: Vector) -> None:
         other, error = coordinate(step["other"]), step.get("error", "")
         if not error:
             distance = distance_ns(client.coordinate, other)
-            holds(abs(distance - step["distance_before_ns"]) <= 1, f"step {number}: distance {distance}")
+            assert_true(abs(distance - step["distance_before_ns"]) <= 1, f"step {number}: distance {distance}")
         try:
             client.observe(step["node"], other, step["rtt_ns"] / 1e9)
         except CoordinateError as refusal:
-            holds(error and error in str(refusal), f"step {number}: refused with {refusal}, recorded is {error!r}")
+            assert_true(
+                error and error in str(refusal), f"step {number}: refused with {refusal}, recorded is {error!r}"
+            )
         else:
-            holds(not error, f"step {number}: taken, recorded is {error!r}")
+            assert_true(not error, f"step {number}: taken, recorded is {error!r}")
         if "result" in step:
-            holds(close(client.coordinate, coordinate(step["result"])), f"step {number}: {client.coordinate}")
-    same(client.resets, vector["resets"], "resets")
+            assert_true(close(client.coordinate, coordinate(step["result"])), f"step {number}: {client.coordinate}")
+    assert_same(client.resets, vector["resets"], "resets")
 
 
 def distance(vector: Vector) -> None:
     """Check the distance between two coordinates, to the nanosecond."""
-    ours = distance_ns(coordinate(vector["a"]), coordinate(vector["b"]))
-    holds(abs(ours - vector["distance_ns"]) <= 1, f"{ours} is not {vector['distance_ns']}")
+    actual = distance_ns(coordinate(vector["a"]), coordinate(vector["b"]))
+    assert_true(abs(actual - vector["distance_ns"]) <= 1, f"{actual} is not {vector['distance_ns']}")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:
@@ -312,7 +314,7 @@ def cases(folder: Path) -> Iterator[Case | Skip]:
             yield Case(vector["name"], partial(LAYERS[vector["layer"]], vector))
         elif vector["layer"] not in ("packet", "stream"):
             yield Skip(vector["name"], vector["layer"])
-    yield from captured(folder)
+    yield from capture_cases(folder)
     for vector in load(folder, "serf_state")["scenarios"]:
         yield Case(f"serf_state {vector['name']}", partial(scenario, vector))
     for row in load(folder, "timing")["query_timeout"]:

@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from conformance.vectors.case import Case, Mismatch, Skip, holds, load, same
+from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
 from pyconsul_agent.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
@@ -129,11 +129,11 @@ def scenario(vector: Vector) -> None:
     for number, step in enumerate(vector["steps"]):
         replay.do(step)
         broadcasts, events = replay.collect()
-        where = f"step {number} ({step['op']}), "
-        same(broadcasts, step["broadcasts"], where + "broadcasts")
-        same(events, step["events"], where + "events")
-        same(replay.nodes(), step["nodes"], where + "nodes")
-        same(replay.awareness.score, step["health"], where + "health")
+        prefix = f"step {number} ({step['op']}), "
+        assert_same(broadcasts, step["broadcasts"], prefix + "broadcasts")
+        assert_same(events, step["events"], prefix + "events")
+        assert_same(replay.nodes(), step["nodes"], prefix + "nodes")
+        assert_same(replay.awareness.score, step["health"], prefix + "health")
 
 
 def suspicion_timer(case: Vector, start: Vector) -> None:
@@ -143,39 +143,41 @@ def suspicion_timer(case: Vector, start: Vector) -> None:
         replay.members.handle_alive(
             Alive(1, f"n{number}", bytes((10, 0, 1, number)), 1, None, LAN.versions), replay.now
         )
-    same(len(replay.members), case["nodes_known_including_self"], "nodes")
+    assert_same(len(replay.members), case["nodes_known_including_self"], "nodes")
     replay.members.handle_suspect(Suspect(1, "n0", "first"), replay.now)
     suspicion = replay.members.suspicions["n0"]
     longest = case["max_ns"] if case["k"] else case["min_ns"]
-    holds(math.isclose(suspicion.deadline, replay.now + longest / NANOSECONDS), f"deadline {suspicion.deadline}")
-    news = [suspicion.confirm(f"other{number}") for number in range(6)]
-    same(sum(news), case["k"], "confirmations taken")
-    holds(math.isclose(suspicion.deadline, replay.now + case["min_ns"] / NANOSECONDS), f"end {suspicion.deadline}")
+    assert_true(math.isclose(suspicion.deadline, replay.now + longest / NANOSECONDS), f"deadline {suspicion.deadline}")
+    confirmations = [suspicion.confirm(f"other{number}") for number in range(6)]
+    assert_same(sum(confirmations), case["k"], "confirmations taken")
+    assert_true(
+        math.isclose(suspicion.deadline, replay.now + case["min_ns"] / NANOSECONDS), f"end {suspicion.deadline}"
+    )
 
 
 def protocol_check(case: Vector) -> None:
     """Check the error message for incompatible protocol versions."""
     local = [PushNodeState("me", bytes(4), 1, None, 1, 0, bytes(case["local_vsn"]))]
     remote = [PushNodeState("b", bytes(4), 1, None, 1, case["remote_state"], bytes(case["remote_vsn"] or ()))]
-    same(verify_protocol(local, remote) or "", case["error"], "error")
+    assert_same(verify_protocol(local, remote) or "", case["error"], "error")
 
 
 def queue(vector: Vector) -> None:
     """Check the broadcast queue after each step."""
-    ours = TransmitLimitedQueue(vector["retransmit_mult"])
-    same(retransmit_limit(vector["retransmit_mult"], vector["num_nodes"]), vector["limit"], "limit")
+    broadcast_queue = TransmitLimitedQueue(vector["retransmit_mult"])
+    assert_same(retransmit_limit(vector["retransmit_mult"], vector["num_nodes"]), vector["limit"], "limit")
     for number, step in enumerate(vector["steps"]):
         match step["op"]:
             case "queue":
-                ours.queue(step["message"].encode(), name=step["name"])
+                broadcast_queue.queue(step["message"].encode(), name=step["name"])
             case "get":
-                got = ours.get(step["overhead"], step["limit"], vector["num_nodes"])
-                same([message.decode() for message in got], step["result"], f"step {number}, messages")
+                messages = broadcast_queue.get(step["overhead"], step["limit"], vector["num_nodes"])
+                assert_same([message.decode() for message in messages], step["result"], f"step {number}, messages")
             case "prune":
-                ours.prune(step.get("max", step.get("max_retain", step.get("limit"))))
+                broadcast_queue.prune(step.get("max", step.get("max_retain", step.get("limit"))))
             case other:
                 raise Mismatch(f"unknown step {other}")
-        same(len(ours), step["queued"], f"step {number}, queued")
+        assert_same(len(broadcast_queue), step["queued"], f"step {number}, queued")
 
 
 FORMULAS: dict[str, tuple[Callable[[Vector], object], str]] = {
@@ -192,7 +194,7 @@ FORMULAS: dict[str, tuple[Callable[[Vector], object], str]] = {
 def formula(name: str, row: Vector) -> None:
     """Check a timing formula to the nanosecond."""
     compute, result = FORMULAS[name]
-    same(compute(row), row[result], f"{name} of {row}")
+    assert_same(compute(row), row[result], f"{name} of {row}")
 
 
 def cases(folder: Path) -> Iterator[Case | Skip]:

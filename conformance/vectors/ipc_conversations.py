@@ -61,26 +61,26 @@ class Result:
             self.passed.append(name)
 
 
-def recordings(folder: Path = VECTORS) -> list[tuple[str, dict[str, Any]]]:
+def load_recordings(folder: Path = VECTORS) -> list[tuple[str, dict[str, Any]]]:
     """Load all recordings as (name, case) pairs."""
-    found = []
+    named_cases = []
     for path in sorted(folder.glob("consul-*.json")):
-        found += [(f"{path.stem}/{case['name']}", case) for case in json.loads(path.read_text())["cases"]]
-    return found
+        named_cases += [(f"{path.stem}/{case['name']}", case) for case in json.loads(path.read_text())["cases"]]
+    return named_cases
 
 
 def replay(folder: Path = VECTORS) -> Result:
     """Replay every recording in `folder`."""
     result = Result()
     with World(seed=1) as world:
-        for name, case in recordings(folder):
+        for name, case in load_recordings(folder):
             for number, connection in enumerate(case["connections"]):
                 messages = connection["messages"]
-                for at, message in enumerate(messages):
+                for index, message in enumerate(messages):
                     if message["kind"] == "raw":
-                        result.skipped.append(f"{name}#{number}.{at}: no message, sent as it is")
+                        result.skipped.append(f"{name}#{number}.{index}: no message, sent as it is")
                     else:
-                        result.note(f"{name}#{number}.{at}", same_after_recoding(case["name"], message))
+                        result.note(f"{name}#{number}.{index}", same_after_recoding(case["name"], message))
                 result.note(f"{name}#{number}", world.run(converse(world, case, messages)))
             if not case["connections"]:
                 result.skipped.append(f"{name}: nothing was said")
@@ -90,7 +90,7 @@ def replay(folder: Path = VECTORS) -> Result:
 # --- codec ---------------------------------------------------------------------------------------------------------
 
 
-def value_of(data: bytes) -> object:
+def decode_value(data: bytes) -> object:
     """Decode the single value in `data`."""
     stream = ipc.MessageSplitter()
     stream.feed(data)
@@ -102,7 +102,7 @@ def value_of(data: bytes) -> object:
 
 def decoded(message: dict[str, Any]) -> object:
     """Decode a recorded message into its struct."""
-    value = value_of(bytes.fromhex(message["hex"]))
+    value = decode_value(bytes.fromhex(message["hex"]))
     if message["kind"] == "other":
         return value
     if message["kind"] == "header" and message["dir"] == "s2c":
@@ -125,8 +125,8 @@ def same_after_recoding(case: str, message: dict[str, Any]) -> str:
     short = message.get("of") in REQUEST_FORMS and set(message["value"]) == {"Key"}
     if short or (case in NOT_CANONICAL and message["dir"] == "c2s"):
         return ""
-    again = ipc.encode(value).hex()
-    return "" if again == message["hex"] else f"{again} is not {message['hex']}"
+    reencoded = ipc.encode(value).hex()
+    return "" if reencoded == message["hex"] else f"{reencoded} is not {message['hex']}"
 
 
 # --- server --------------------------------------------------------------------------------------------------------
@@ -226,14 +226,16 @@ def _member(row: ipc.MemberRow) -> Member:
 
 
 def _pool(info: ipc.KeyringInfo, answer: ipc.KeyringAnswer) -> KeyringResponse:
-    here = (info.datacenter, info.pool)
+    pool_key = (info.datacenter, info.pool)
     return KeyringResponse(
         wan=info.pool == "WAN",
         datacenter=info.datacenter,
         num_nodes=info.num_nodes,
         error=info.error,
-        keys={each.key: each.count for each in answer.keys or () if (each.datacenter, each.pool) == here},
-        messages={each.node: each.message for each in answer.messages or () if (each.datacenter, each.pool) == here},
+        keys={entry.key: entry.count for entry in answer.keys or () if (entry.datacenter, entry.pool) == pool_key},
+        messages={
+            entry.node: entry.message for entry in answer.messages or () if (entry.datacenter, entry.pool) == pool_key
+        },
     )
 
 
@@ -254,42 +256,42 @@ async def converse(world: World, case: dict[str, Any], messages: list[dict[str, 
                     await asyncio.sleep(1)  # wait for the log lines that preceded the next request
         if case["name"] == "half-close":
             writer.write_eof()
-        got, closed = await _everything(reader)
+        actual, closed = await _read_until_quiet(reader)
         writer.close()
         if case.get("server_closed") is True and not closed:
             return "the connection was not closed"
         if case.get("server_closed") is False and closed and case["name"] != "half-close":
             return f"the connection was closed: {agent.log}"
-        wanted = b"".join(bytes.fromhex(message["hex"]) for message in messages if message["dir"] == "s2c")
+        expected = b"".join(bytes.fromhex(message["hex"]) for message in messages if message["dir"] == "s2c")
         if case["name"].startswith("monitor"):
-            return "" if _by_request(got) == _by_request(wanted) else "other answers or lines"
-        return "" if got == wanted else f"{got.hex()} is not {wanted.hex()}"
+            return "" if _group_by_request(actual) == _group_by_request(expected) else "other answers or lines"
+        return "" if actual == expected else f"{actual.hex()} is not {expected.hex()}"
     finally:
         await server.stop()
 
 
-async def _everything(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
+async def _read_until_quiet(reader: asyncio.StreamReader) -> tuple[bytes, bool]:
     """Read until 5 s pass without data. Return the data and whether the connection was closed."""
-    got = b""
+    buffer = b""
     while True:
         try:
             async with asyncio.timeout(5):
                 data = await reader.read(65536)
         except TimeoutError:
-            return got, False
+            return buffer, False
         if not data:
-            return got, True
-        got += data
+            return buffer, True
+        buffer += data
 
 
-def _by_request(data: bytes) -> dict[object, list[object]]:
+def _group_by_request(data: bytes) -> dict[object, list[object]]:
     """Group headers and bodies by Seq, since log lines interleave randomly with other responses."""
     stream = ipc.MessageSplitter()
     stream.feed(data)
-    found: dict[object, list[object]] = defaultdict(list)
+    groups: dict[object, list[object]] = defaultdict(list)
     seq: object = None
     while (value := stream.next_value()) is not None:
         if isinstance(value[0], dict) and b"Seq" in value[0]:
             seq = value[0][b"Seq"]
-        found[seq].append(value[0])
-    return found
+        groups[seq].append(value[0])
+    return groups

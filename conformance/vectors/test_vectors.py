@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from conformance.vectors import check_gossip, check_ipc, check_raft, check_rpc, check_serf, check_swim
-from conformance.vectors.case import DEFAULT_FOLDER, Case, Mismatch, same
+from conformance.vectors.case import DEFAULT_FOLDER, Case, Mismatch, assert_same
 
 AREAS = {
     "gossip": (check_gossip, check_serf, check_swim),
@@ -32,4 +32,4 @@ def test_every_area_has_vectors():
 
 def test_mismatch_report_summarizes_both_values():
     with pytest.raises(Mismatch, match=r"text: ours is .* recorded is 62"):
-        same(b"a" * 1000, b"b", "text")
+        assert_same(b"a" * 1000, b"b", "text")

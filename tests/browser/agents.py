@@ -20,7 +20,7 @@ from tests.support.waiting import wait_for
 START_S = 120.0
 HISTORY = 'history { kv_prefixes = ["config/", "trial/"] }'
 """The keys whose earlier values are kept."""
-MOVED = """ui_config {
+CUSTOM_UI_CONFIG = """ui_config {
     content_path = "/console/"
     dashboard_url_templates { service = "https://graphs.example.com/d/{{Service.Name}}?dc={{Datacenter}}" }
 }"""
@@ -42,44 +42,50 @@ class Addresses:
 
 
 @contextmanager
-def running(program: Sequence[str], net: str, folder: Path, *flags: str, large: bool = True) -> Iterator[Addresses]:
+def run_agents(program: Sequence[str], net: str, folder: Path, *flags: str, large: bool = True) -> Iterator[Addresses]:
     """All of them, filled. `flags` are for the first server; without `large`, dc2 has one service only."""
-    with ExitStack() as ending:
+    with ExitStack() as stack:
 
-        def start(number: int, name: str, *more: str, usual: Sequence[str] = ("-ui", "-hcl", SETTINGS)) -> AgentProcess:
+        def start(
+            number: int, name: str, *extra_flags: str, usual: Sequence[str] = ("-ui", "-hcl", SETTINGS)
+        ) -> AgentProcess:
             address = f"{net}.{number}"
-            words = words_of(program, name, address, folder / name, *usual, *more)
+            words = words_of(program, name, address, folder / name, *usual, *extra_flags)
             agent = AgentProcess(words, address, folder / f"{name}.log").start()
-            ending.callback(agent.kill)
+            stack.callback(agent.kill)
             return agent
 
         first = f"{net}.1"
         join = ("-retry-join", first, "-retry-interval", "1s")
         server = start(1, "server1", "-server", "-bootstrap-expect", "3", *flags)
-        moved = start(2, "server2", "-server", "-bootstrap-expect", "3", "-hcl", MOVED, *https(folder), *join)
+        custom_ui_server = start(
+            2, "server2", "-server", "-bootstrap-expect", "3", "-hcl", CUSTOM_UI_CONFIG, *https_flags(folder), *join
+        )
         start(3, "server3", "-server", "-bootstrap-expect", "3", *join)
         client = start(4, "client1", *join)
         wan = ("-retry-join-wan", first, "-retry-interval-wan", "1s")
         other = start(5, "server4", "-server", "-bootstrap-expect", "1", "-datacenter", "dc2", *wan)
-        secured = start(6, "secured", "-server", "-bootstrap-expect", "1", DEFAULT_DENY)
+        acl_server = start(6, "secured", "-server", "-bootstrap-expect", "1", DEFAULT_DENY)
         founder = start(7, "founder", "-init", usual=())
 
         wait(server, "/v1/catalog/nodes", lambda nodes: len(nodes) == 4)
         client.kill()
         admin = {"X-Consul-Token": wait_for((folder / "founder" / "admin.token").read_text, timeout_s=START_S).strip()}
-        asked = ("POST", "/v1/operator/enrollment/tokens", b'{"Subject": "client", "TTL": 3600}', admin)
-        token = wait_for(lambda: founder.call(*asked).json()["Token"], timeout_s=START_S)
+        token_request = ("POST", "/v1/operator/enrollment/tokens", b'{"Subject": "client", "TTL": 3600}', admin)
+        token = wait_for(lambda: founder.call(*token_request).json()["Token"], timeout_s=START_S)
         start(8, "joiner", "-retry-join", founder.address, "-join-token", token, usual=())
         fill.fill(url(server))
         wait(other, "/v1/status/leader", bool)
         fill.fill_other(url(other), large=large)
         wait(server, "/v1/catalog/datacenters", lambda found: found == ["dc1", "dc2"])
         wait(server, "/v1/health/node/client1", lambda checks: checks and checks[0]["Status"] == "critical")
-        wait(secured, f"/v1/acl/tokens?token={MANAGEMENT}", lambda tokens: len(tokens) == 2)
-        yield Addresses(url(server), url(moved), url(other), other.pid, url(secured), url(founder), folder / "founder")
+        wait(acl_server, f"/v1/acl/tokens?token={MANAGEMENT}", lambda tokens: len(tokens) == 2)
+        yield Addresses(
+            url(server), url(custom_ui_server), url(other), other.pid, url(acl_server), url(founder), folder / "founder"
+        )
 
 
-def https(folder: Path) -> tuple[str, ...]:
+def https_flags(folder: Path) -> tuple[str, ...]:
     """Flags for HTTPS with a certificate that has ten days and a half left."""
     certificate, key = folder / "cert.pem", folder / "key.pem"
     for file, text in zip((certificate, key), Authority().sign("localhost", valid=(-DAY, 10.5 * DAY)), strict=True):

@@ -138,8 +138,8 @@ def fill_nodes(agent: Agent, chance: random.Random) -> dict[str, str]:
     nodes = {}
     number = 10
     for role, count in ROLES.items():
-        for each in range(1, count + 1):
-            name, number = f"{role}-{each:02}", number + 1
+        for ordinal in range(1, count + 1):
+            name, number = f"{role}-{ordinal:02}", number + 1
             nodes[name] = f"10.20.{1 + number % 3}.{number}"
             meta = {"zone": "abc"[number % 3], "role": role, "instance": chance.choice(["m6i.large", "c6i.xlarge"])}
             down, full = name == "data-07", name == "app-09"
@@ -164,9 +164,9 @@ def fill_services(agent: Agent, chance: random.Random, nodes: dict[str, str]) ->
             fine = ("passing", "HTTP GET http://{address}:" + port + "/health: 200 OK Output: ok")
             status, output = TROUBLE.get((name, number), fine)
             identity = f"{name}-{number + 1}"
-            chosen = tags.split(",") if name != "postgres" else ["primary" if number == 0 else "replica"]
+            service_tags = tags.split(",") if name != "postgres" else ["primary" if number == 0 else "replica"]
             version = f"{chance.randint(1, 9)}.{chance.randint(0, 30)}.{chance.randint(0, 9)}"
-            service = {"ID": identity, "Service": name, "Port": int(port), "Tags": chosen, "Address": nodes[node],
+            service = {"ID": identity, "Service": name, "Port": int(port), "Tags": service_tags, "Address": nodes[node],
                        "Meta": {"version": version}}  # fmt: skip
             check = {"Node": node, "CheckID": f"service:{identity}", "Name": f"{name} answers", "ServiceID": identity,
                      "Status": status, "Output": output.replace("{address}", nodes[node])}  # fmt: skip
@@ -263,8 +263,10 @@ UPSTREAMS = {"storefront": ["graphql", "checkout"], "graphql": ["cart", "catalog
 
 def fill_mesh(agent: Agent) -> None:
     """Proxies, gateways, intentions, config entries and queries."""
-    for name, others in UPSTREAMS.items():
-        upstreams = [{"DestinationName": other, "LocalBindPort": 9000 + at} for at, other in enumerate(others)]
+    for name, upstream_names in UPSTREAMS.items():
+        upstreams = [
+            {"DestinationName": other, "LocalBindPort": 9000 + offset} for offset, other in enumerate(upstream_names)
+        ]
         for row in agent.send(f"/v1/catalog/service/{name}", method="GET"):
             proxy = {"DestinationServiceName": name, "DestinationServiceID": row["ServiceID"], "Upstreams": upstreams}
             sidecar = {"ID": f"{row['ServiceID']}-sidecar-proxy", "Service": f"{name}-sidecar-proxy", "Proxy": proxy,
@@ -298,15 +300,15 @@ def fill_other(address: str, *, large: bool = True, services: int = 1000, keys: 
     for number, node in enumerate(nodes):
         agent.send("/v1/catalog/register", {"Node": node, "Address": f"10.40.0.{number}"})
     operations = [
-        {"Service": {"Verb": "set", "Node": nodes[(number * 7 + each) % 100],
-                     "Service": {"ID": f"job-{number:04}-{each}", "Service": f"job-{number:04}", "Port": 8000,
+        {"Service": {"Verb": "set", "Node": nodes[(number * 7 + replica) % 100],
+                     "Service": {"ID": f"job-{number:04}-{replica}", "Service": f"job-{number:04}", "Port": 8000,
                                  "Tags": [f"team-{number % 20}"]}}}
-        for number in range(services) for each in range(5)
+        for number in range(services) for replica in range(5)
     ]  # fmt: skip
     for start in range(0, len(operations), TXN_MAX):
         agent.send("/v1/txn", operations[start : start + TXN_MAX])
-    stored = agent.store((f"load/item-{number:06}", b"x") for number in range(keys))
-    return f"{services} services, {len(operations)} instances, {stored} keys"
+    key_count = agent.store((f"load/item-{number:06}", b"x") for number in range(keys))
+    return f"{services} services, {len(operations)} instances, {key_count} keys"
 
 
 def main() -> None:

@@ -23,11 +23,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.browser.agents import running
+from tests.browser.agents import run_agents
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import claimed_net
 from tests.support.processes import OURS, ROOT
-from tests.support.programs import Missing, call, installed, program
+from tests.support.programs import Missing, call, ensure_installed, program
 from tests.support.tiers import in_ci, in_full
 
 TESTS = ROOT / "tests" / "browser"
@@ -56,7 +56,7 @@ def packages():
         call(*NPM, cwd=folder)
 
     program("npm")
-    return installed("browser", pins, install)
+    return ensure_installed("browser", pins, install)
 
 
 @pytest.fixture(scope="module")
@@ -70,11 +70,15 @@ def chromium():
 @pytest.fixture(scope="module")
 def variables(request, chromium, packages, tmp_path_factory):
     """The variables of node's tests. The long form has much data and every rule of axe-core in every look."""
-    with claimed_net(NET) as net, running(OURS, net, tmp_path_factory.mktemp("agents"), large=request.param) as at:
+    with (
+        claimed_net(NET) as net,
+        run_agents(OURS, net, tmp_path_factory.mktemp("agents"), large=request.param) as addresses,
+    ):
         yield {
-            "AGENT": at.agent, "MOVED": at.moved, "LARGE": at.large, "LARGE_PID": str(at.large_pid),
-            "SECURED": at.secured, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium, "MODULES": str(packages),
-            "ENROLLED": at.enrolled, "ENROLLED_DATA": str(at.enrolled_data), "PYTHON": sys.executable,
+            "AGENT": addresses.agent, "MOVED": addresses.moved, "LARGE": addresses.large,
+            "LARGE_PID": str(addresses.large_pid),
+            "SECURED": addresses.secured, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium, "MODULES": str(packages),
+            "ENROLLED": addresses.enrolled, "ENROLLED_DATA": str(addresses.enrolled_data), "PYTHON": sys.executable,
             "FULL": "1" if request.param else "",
         }  # fmt: skip
 
@@ -89,12 +93,12 @@ def test_ui_sources_pass_static_checks(tool, packages):
 @pytest.mark.parametrize("file", sorted(path.name for path in TESTS.glob("*.test.mjs")))
 @pytest.mark.parametrize("variables", [in_ci(False), in_full(True)], indirect=True)
 def test_ui_passes_browser_suite(variables, file):
-    only = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []
-    command = [program("node"), "--test-reporter=spec", *only, "all.mjs"]
+    filter_flags = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []
+    command = [program("node"), "--test-reporter=spec", *filter_flags, "all.mjs"]
     assert subprocess.run(command, cwd=TESTS, env=os.environ | variables | {"ONLY": file}).returncode == 0
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder, running(OURS, NET, Path(folder), "-ui-dir", str(UI)) as served:
+    with tempfile.TemporaryDirectory() as folder, run_agents(OURS, NET, Path(folder), "-ui-dir", str(UI)) as served:
         print(f"{served.agent}/ui/\n{served.secured}/ui/ with ACLs; log in with {MANAGEMENT}", flush=True)
         signal.pause()

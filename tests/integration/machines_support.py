@@ -15,12 +15,12 @@ from pathlib import Path
 
 from tests.support.network import go_offline
 from tests.support.processes import ROOT
-from tests.support.programs import Missing, call, installed, program
+from tests.support.programs import Missing, call, ensure_installed, program
 from tests.support.waiting import wait_for
 
 BRIDGE = "machines0"
 PACKAGES = "systemd,systemd-sysv,systemd-container,dbus,python3,python3-venv,sudo,procps,iproute2"
-RELEASED = "5589e9d6"
+RELEASE_COMMIT = "5589e9d6"
 """The commit of release 0.3.0."""
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
 CHECKOUT = "/srv/checkout"
@@ -39,12 +39,12 @@ def _make_debian(folder: Path) -> None:
 def _make_image(folder: Path) -> None:
     """Install release 0.3.0 as its manual says, and provide the wheels that pip needs to install this checkout."""
     root, pip = folder / "root", (sys.executable, "-m", "pip")
-    call("cp", "-a", installed("debian12", (), _make_debian) / "root", root)
-    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASED)
+    call("cp", "-a", ensure_installed("debian12", (), _make_debian) / "root", root)
+    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASE_COMMIT)
     call(*pip, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    needed = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
-    call(*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *needed)
+    requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
+    call(*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *requirements)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
         ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/
@@ -62,7 +62,7 @@ def _nspawn(image: Path) -> list[str]:
 class Machine:
     """A container with a read-only `mount`. Its disks last over boots; /var/lib/pyconsul has 64 MB."""
 
-    def __init__(self, image: Path, folder: Path, number: int, mount: str, ending: contextlib.ExitStack) -> None:
+    def __init__(self, image: Path, folder: Path, number: int, mount: str, stack: contextlib.ExitStack) -> None:
         self._image, self._mount = image, mount
         self.name, self.address = f"m{number}", f"10.77.0.{number}"
         self.root, self.data, self._log = folder / "root", folder / "data", folder / "console.log"
@@ -72,15 +72,15 @@ class Machine:
         layers = f"lowerdir={image},upperdir={folder}/upper,workdir={folder}/work"
         for kind, options, target in (("overlay", layers, self.root), ("tmpfs", "size=64m", self.data)):
             subprocess.run(["mount", "-t", kind, "-o", options, kind, target], check=True)
-            ending.callback(subprocess.run, ["umount", target], check=True)
+            stack.callback(subprocess.run, ["umount", target], check=True)
         self._write_host_files()
         # Without a systemd outside, nobody else gives each container a control group of its own.
-        hierarchies = [each for each in HIERARCHIES if Path(each, "cgroup.procs").exists()]
-        self._groups = [Path(each, f"pyconsul-test-{os.getpid()}-{number}") for each in hierarchies]
+        hierarchies = [hierarchy for hierarchy in HIERARCHIES if Path(hierarchy, "cgroup.procs").exists()]
+        self._groups = [Path(hierarchy, f"pyconsul-test-{os.getpid()}-{number}") for hierarchy in hierarchies]
         for group in self._groups:
             group.mkdir()
-            ending.callback(_remove_group, group)
-        ending.callback(self.power_off)
+            stack.callback(_remove_group, group)
+        stack.callback(self.power_off)
 
     def _write_host_files(self) -> None:
         self.write("/etc/hostname", f"{self.name}\n")
@@ -120,22 +120,22 @@ class Machine:
     def _init(self) -> str:
         """The process ID of its systemd, once that runs."""
         assert self._process is not None
-        found = ["pgrep", "-P", str(self._process.pid), "-x", "systemd"]
-        return subprocess.run(found, capture_output=True, text=True).stdout.strip()
+        command = ["pgrep", "-P", str(self._process.pid), "-x", "systemd"]
+        return subprocess.run(command, capture_output=True, text=True).stdout.strip()
 
     def power_off(self) -> None:
         if self._process is not None:
             self._process.send_signal(signal.SIGTERM)
             self._process.wait(BOOT_S)
 
-    def run(self, line: str, typed: str = "") -> subprocess.CompletedProcess[str]:
+    def run(self, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
         """A line for root's shell."""
         words = [shutil.which("nsenter"), "--all", f"--target={self._init()}", "sh", "-c", line]
-        return subprocess.run(words, input=typed, capture_output=True, text=True, env=ENVIRON, timeout=COMMAND_S)
+        return subprocess.run(words, input=stdin, capture_output=True, text=True, env=ENVIRON, timeout=COMMAND_S)
 
-    def ok(self, line: str, typed: str = "") -> str:
+    def ok(self, line: str, stdin: str = "") -> str:
         """The output of a line that must succeed."""
-        done = self.run(line, typed)
+        done = self.run(line, stdin)
         assert done.returncode == 0, done.stdout + done.stderr + self.run("journalctl -n 40 -u pyconsul").stdout
         return done.stdout.strip()
 
@@ -160,8 +160,8 @@ def _remove_group(group: Path) -> None:
 
 
 @contextlib.contextmanager
-def machines(count: int, *, is_released: bool = False, booted: int | None = None) -> Iterator[list[Machine]]:
-    """Make machines, and boot the first `booted`, or all. Raises Missing.
+def create_machines(count: int, *, is_released: bool = False, boot_count: int | None = None) -> Iterator[list[Machine]]:
+    """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
     /opt/pyconsul has this checkout's package. With `is_released` it has release 0.3.0, and the checkout is in CHECKOUT.
     """
@@ -169,13 +169,15 @@ def machines(count: int, *, is_released: bool = False, booted: int | None = None
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
-    image = installed("systemd", (ROOT / "pyproject.toml",), _make_image) / "root"
-    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as ending:
+    image = ensure_installed("systemd", (ROOT / "pyproject.toml",), _make_image) / "root"
+    with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         subprocess.run(["ip", "link", "add", BRIDGE, "up", "type", "bridge"], check=True)
-        ending.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)
+        stack.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)
         checkout = _copy_checkout(Path(folder, "checkout"))
         mount = f"{checkout}:{CHECKOUT}" if is_released else f"{checkout}/pyconsul_agent:{SITE}/pyconsul_agent"
-        made = [Machine(image, Path(folder, str(number)), number, mount, ending) for number in range(1, count + 1)]
-        for machine in made[:booted]:
+        all_machines = [
+            Machine(image, Path(folder, str(number)), number, mount, stack) for number in range(1, count + 1)
+        ]
+        for machine in all_machines[:boot_count]:
             machine.boot()
-        yield made
+        yield all_machines

@@ -19,7 +19,7 @@ from tests.support.certificates import Authority, p256_key
 from tests.support.cloud import aws_environment
 from tests.support.loops import run_async
 from tests.support.processes import OURS, ROOT
-from tests.unit.config.option_table_support import configured
+from tests.unit.config.option_table_support import load_options
 
 pytestmark = pytest.mark.process
 
@@ -51,11 +51,11 @@ class Handler(http.server.BaseHTTPRequestHandler):
         elif not url.query:
             return 200, objects[unquote(url.path)]
         else:
-            below = f"{url.path}/{parse_qs(url.query)['prefix'][0]}"
+            prefix = f"{url.path}/{parse_qs(url.query)['prefix'][0]}"
             rows = "".join(
                 f"<Contents><Key>{path.split('/', 2)[2]}</Key><Size>{len(data)}</Size></Contents>"
                 for path, data in objects.items()
-                if path.startswith(below)
+                if path.startswith(prefix)
             )
             return 200, f"<ListBucketResult>{rows}</ListBucketResult>".encode()
         return 200, b""
@@ -80,8 +80,8 @@ def store(trouble=lambda request: None, tls=None):
             thread.join()
 
 
-def bucket_at(url, variables=(), **s3):
-    options = configured({"backup": {"s3": {"bucket": "backups", "endpoint": url, **s3}}})
+def make_bucket(url, variables=(), **s3):
+    options = load_options({"backup": {"s3": {"bucket": "backups", "endpoint": url, **s3}}})
     environ = {"PATH": os.defpath, **aws_environment(url), **dict(variables)}
     return S3Bucket(RealProcess(), environ, bucket_settings(options))
 
@@ -102,8 +102,8 @@ def test_all_settings_are_passed_to_s3(tmp_path, backup):
     settings = {"prefix": "/a b/ü", "region": "eu-north-1", "path_style": True, **KEYS}
     with store(tls=tls) as server:
         with pytest.raises(NetError, match=r"TLS connection to the store failed: check backup\.s3\.ca_file"):
-            run_async(bucket_at(server.url, **settings).sizes("s1", []))
-        bucket = bucket_at(server.url, ca_file=str(tmp_path / "ca.pem"), **settings)
+            run_async(make_bucket(server.url, **settings).sizes("s1", []))
+        bucket = make_bucket(server.url, ca_file=str(tmp_path / "ca.pem"), **settings)
         server.objects["/backups/a b/ü/1-s2.backup"] = b"other"
         run_async(bucket.copy(backup, 5, exists=False))
         run_async(bucket.copy(backup, 5, exists=True))
@@ -131,25 +131,25 @@ def test_upload_errors_are_one_line_without_secrets(backup, method, status, code
     variables = {"AWS_ACCESS_KEY_ID": "HUSH1", "AWS_SECRET_ACCESS_KEY": "HUSH2"}
     with (
         store(lambda request: request.command == method and (status, body)) as server,
-        pytest.raises(NetError) as raised,
+        pytest.raises(NetError) as exc_info,
     ):
-        run_async(bucket_at(server.url, variables).copy(backup, 5, exists=False))
-    assert str(raised.value).startswith(line)
-    assert "HUSH" not in str(raised.value)
+        run_async(make_bucket(server.url, variables).copy(backup, 5, exists=False))
+    assert str(exc_info.value).startswith(line)
+    assert "HUSH" not in str(exc_info.value)
 
 
 def test_missing_ca_file_fails_before_cluster_init(tmp_path):
     setting = f'-hcl=backup {{ s3 {{ bucket = "b" ca_file = "{tmp_path}/absent.pem" }} }}'
     command = [*OURS, "agent", "-init", "-bind=127.0.0.1", f"-data-dir={tmp_path}", setting]
-    ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
-    assert ended.returncode == 1
-    assert "backup.s3.ca_file: cannot open" in ended.stdout + ended.stderr
+    result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60)
+    assert result.returncode == 1
+    assert "backup.s3.ca_file: cannot open" in result.stdout + result.stderr
     assert not (tmp_path / "enrollment.json").exists()
 
 
 def test_missing_credentials_raise_net_error():
     with store() as server, pytest.raises(NetError, match="no credentials were found"):
-        run_async(bucket_at(server.url).sizes("s1", []))
+        run_async(make_bucket(server.url).sizes("s1", []))
 
 
 def test_cancelling_hung_request_kills_subprocess():
@@ -161,7 +161,7 @@ def test_cancelling_hung_request_kills_subprocess():
         return 500, b""
 
     async def cancel(server):
-        listing = asyncio.create_task(bucket_at(server.url, **KEYS).sizes("s1", []))
+        listing = asyncio.create_task(make_bucket(server.url, **KEYS).sizes("s1", []))
         while not (server.requests or listing.done()):
             await asyncio.sleep(0.02)
         listing.cancel()

@@ -12,13 +12,13 @@ import threading
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 
-IP = own("127.0.2.51")
+IP = worker_ip("127.0.2.51")
 OUTPUT_MAX = 4096 + len("Captured 4096 of 99999999999 bytes\n...\n")
 RSS_GROWTH_MAX = 64 * 1024 * 1024
 SERVICES = {"services": [{"name": "web", "port": 80}], "watches": []}
@@ -27,10 +27,10 @@ SERVICES = {"services": [{"name": "web", "port": 80}], "watches": []}
 @pytest.fixture
 def agent(tmp_path):
     (tmp_path / "conf").mkdir()
-    made = Agent(tmp_path, IP, "n1", "-server", "-bootstrap", "-config-dir", str(tmp_path / "conf"))
-    yield made
-    made.close()
-    made.assert_clean()
+    instance = Agent(tmp_path, IP, "n1", "-server", "-bootstrap", "-config-dir", str(tmp_path / "conf"))
+    yield instance
+    instance.close()
+    instance.assert_clean()
 
 
 def configure(agent, name="a.json", **content):
@@ -90,7 +90,7 @@ class Endless:
 
     def __init__(self):
         self._socket = socket.create_server(("127.0.0.1", 0))
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._threads = [threading.Thread(target=self._accept)]
         self._threads[0].start()
 
@@ -99,7 +99,7 @@ class Endless:
         return self._socket.getsockname()[1]
 
     def _accept(self):
-        while not self._over.is_set():
+        while not self._stop_event.is_set():
             connection, _ = self._socket.accept()
             self._threads.append(threading.Thread(target=self._answer, args=(connection,)))
             self._threads[-1].start()
@@ -108,14 +108,14 @@ class Endless:
         with connection, contextlib.suppress(OSError):
             connection.settimeout(5)
             silent = b"/silent" in connection.recv(1000)
-            while silent and not self._over.wait(0.1):
+            while silent and not self._stop_event.wait(0.1):
                 continue
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-            while not self._over.is_set():
+            while not self._stop_event.is_set():
                 connection.sendall(b"y" * 65536)
 
     def close(self):
-        self._over.set()
+        self._stop_event.set()
         socket.create_connection(("127.0.0.1", self.port)).close()
         for thread in self._threads:
             thread.join()
@@ -124,8 +124,8 @@ class Endless:
 
 def alive(folder):
     """The process ids that scripts wrote down and that still run."""
-    found = [int(word) for path in folder.glob("*.pid") for word in path.read_text().split()]
-    return [pid for pid in found if os.path.exists(f"/proc/{pid}") and b"sleep" in cmdline(pid)]
+    pids = [int(word) for path in folder.glob("*.pid") for word in path.read_text().split()]
+    return [pid for pid in pids if os.path.exists(f"/proc/{pid}") and b"sleep" in cmdline(pid)]
 
 
 def cmdline(pid):
@@ -152,7 +152,7 @@ def test_flooding_or_hung_checks_are_stopped_without_blocking(agent):
     configure(
         agent,
         enable_local_script_checks=True,
-        checks=[{"id": name, "name": name, **timing, **how} for name, how in checks.items()],
+        checks=[{"id": name, "name": name, **timing, **fields} for name, fields in checks.items()],
     )
     try:
         agent.start()
@@ -163,8 +163,8 @@ def test_flooding_or_hung_checks_are_stopped_without_blocking(agent):
         agent.wait_check("silent", "critical", ".+")
         agent.wait_check("endless body", "passing", ".+")  # its status 200 counts, as in Consul
         agent.wait_check("not text", "passing", r"Captured 4096 of 100000 bytes\n\.\.\.\n.*")
-        for each in agent.get("/v1/agent/checks").values():
-            assert len(each["Output"].encode()) <= OUTPUT_MAX * 3, each["Name"]  # what is no text is shown as U+FFFD
+        for check in agent.get("/v1/agent/checks").values():
+            assert len(check["Output"].encode()) <= OUTPUT_MAX * 3, check["Name"]  # what is no text is shown as U+FFFD
         assert agent.put("/v1/kv/x", b"1")
         assert agent.rss() - rss < RSS_GROWTH_MAX
         configure(agent, enable_local_script_checks=True)
@@ -175,9 +175,9 @@ def test_flooding_or_hung_checks_are_stopped_without_blocking(agent):
 
 
 def test_crashed_handlers_are_logged_and_rerun(agent):
-    with socket.socket() as nobody:
-        nobody.bind(("127.0.0.1", 0))
-        closed = f"http://127.0.0.1:{nobody.getsockname()[1]}/"
+    with socket.socket() as unused_socket:
+        unused_socket.bind(("127.0.0.1", 0))
+        closed = f"http://127.0.0.1:{unused_socket.getsockname()[1]}/"
         handlers = {
             "killed": {"args": ["sh", "-c", f"echo x >> {agent.folder}/killed; kill -9 $$"]},
             "failed": {"args": ["sh", "-c", f"echo x >> {agent.folder}/failed; exit 3"]},
@@ -186,7 +186,7 @@ def test_crashed_handlers_are_logged_and_rerun(agent):
             "absent": {"args": ["/nonexistent"]},
             "refused": {"handler_type": "http", "http_handler_config": {"path": closed}},
         }
-        configure(agent, watches=[{"type": "key", "key": "k", **how} for how in handlers.values()])
+        configure(agent, watches=[{"type": "key", "key": "k", **fields} for fields in handlers.values()])
         agent.start()
         agent.wait_leader()
 
@@ -225,6 +225,6 @@ def test_corrupt_definition_files_are_logged_and_moved_aside(agent):
     agent.wait_leader()
     assert set(agent.get("/v1/agent/services")) == {"good"}
     assert agent.get("/v1/agent/checks")["c"]["Status"] == "critical"
-    for spoiled in (path("services", "bad"), path("services", "worse"), path("checks/state", "c")):
-        assert f"Moved a corrupt file aside: path={spoiled}" in agent.out
-        assert not spoiled.exists() and spoiled.with_name(spoiled.name + ".corrupt").exists()
+    for corrupt_path in (path("services", "bad"), path("services", "worse"), path("checks/state", "c")):
+        assert f"Moved a corrupt file aside: path={corrupt_path}" in agent.out
+        assert not corrupt_path.exists() and corrupt_path.with_name(corrupt_path.name + ".corrupt").exists()

@@ -13,14 +13,14 @@ import time
 import pytest
 
 from tests.integration.bad_input_support import RSS_GROWTH_MAX
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import dial, send
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.process
 
-IP = own("127.0.2.22")
+IP = worker_ip("127.0.2.22")
 LIMIT = 512 * 1024
 SCRIPT = "<script>alert(1)</script>"
 
@@ -41,17 +41,17 @@ def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
     with dial(IP, 8500) as connection:
         send(connection, data)
         answer = b""
-        while b"\r\n\r\n" not in answer and (piece := connection.recv(65536)):
-            answer += piece
+        while b"\r\n\r\n" not in answer and (chunk := connection.recv(65536)):
+            answer += chunk
         head, _, body = answer.partition(b"\r\n\r\n")
         first, *lines = head.decode("latin-1").split("\r\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        while len(body) < int(headers.get("content-length", 0)) and (piece := connection.recv(65536)):
-            body += piece
+        while len(body) < int(headers.get("content-length", 0)) and (chunk := connection.recv(65536)):
+            body += chunk
         return int(first.split()[1]), headers, body
 
 
-def ask(method: str, target: str, body: bytes = b"", head: str = "") -> tuple[int, dict[str, str], bytes]:
+def send_request(method: str, target: str, body: bytes = b"", head: str = "") -> tuple[int, dict[str, str], bytes]:
     lines = f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n{head}\r\n"
     return exchange(lines.encode("latin-1") + body)
 
@@ -100,7 +100,7 @@ ANSWERS = {
 @pytest.mark.parametrize("name", ANSWERS)
 def test_bad_request_responses_match_consul(agent, name):
     method, target, body, status, words, head = ANSWERS[name]
-    answer = ask(method, target, body, head)
+    answer = send_request(method, target, body, head)
     assert answer[0] == status, answer
     assert words in answer[2], answer
 
@@ -115,33 +115,33 @@ def test_bad_request_responses_match_consul(agent, name):
 )  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 def test_path_traversal_redirects_locally_and_stores_nothing(agent, method, target, location):
-    status, headers, _ = ask(method, target, b"traversed" if method == "PUT" else b"")
+    status, headers, _ = send_request(method, target, b"traversed" if method == "PUT" else b"")
     assert (status, headers["location"]) == (301, location)
-    assert b"traversed" not in ask("GET", "/v1/kv/?recurse")[2]
-    assert base64.b64encode(b"traversed") not in ask("GET", "/v1/kv/?recurse")[2]
+    assert b"traversed" not in send_request("GET", "/v1/kv/?recurse")[2]
+    assert base64.b64encode(b"traversed") not in send_request("GET", "/v1/kv/?recurse")[2]
 
 
 def test_encoded_slash_is_decoded_in_routes_and_keys(agent):
-    assert ask("PUT", "/v1/kv/dir%2Fname", b"slash")[0] == 200
-    assert ask("GET", "/v1/kv/dir/name?raw")[2] == b"slash"
-    assert ask("GET", "/v1/catalog%2Fnodes")[0] == 200
+    assert send_request("PUT", "/v1/kv/dir%2Fname", b"slash")[0] == 200
+    assert send_request("GET", "/v1/kv/dir/name?raw")[2] == b"slash"
+    assert send_request("GET", "/v1/catalog%2Fnodes")[0] == 200
 
 
 def test_invalid_utf8_key_is_stored_raw_and_replaced_in_output(agent):
-    assert ask("PUT", "/v1/kv/bytes%ff", b"v")[0] == 200
-    assert ask("GET", "/v1/kv/bytes%ff?raw")[2] == b"v"
-    assert ask("GET", "/v1/kv/bytes%fe")[0] == 404
-    shown = ask("GET", "/v1/kv/bytes?keys")[2]
-    assert json.loads(shown) == ["bytes\ufffd"], shown
-    assert ask("PUT", REGISTER, b'{"Name":"a\xff"}')[0] == 200
+    assert send_request("PUT", "/v1/kv/bytes%ff", b"v")[0] == 200
+    assert send_request("GET", "/v1/kv/bytes%ff?raw")[2] == b"v"
+    assert send_request("GET", "/v1/kv/bytes%fe")[0] == 404
+    listing = send_request("GET", "/v1/kv/bytes?keys")[2]
+    assert json.loads(listing) == ["bytes\ufffd"], listing
+    assert send_request("PUT", REGISTER, b'{"Name":"a\xff"}')[0] == 200
     assert "a\ufffd" in agent.get("/v1/agent/services")
-    assert ask("PUT", "/v1/agent/service/deregister/a%EF%BF%BD")[0] == 200
+    assert send_request("PUT", "/v1/agent/service/deregister/a%EF%BF%BD")[0] == 200
 
 
 def test_last_duplicate_json_field_wins(agent):
-    assert ask("PUT", REGISTER, b'{"Name":"first","ID":"twice","name":"second"}')[0] == 200
-    assert json.loads(ask("GET", "/v1/agent/service/twice")[2])["Service"] == "second"
-    ask("PUT", "/v1/agent/service/deregister/twice")
+    assert send_request("PUT", REGISTER, b'{"Name":"first","ID":"twice","name":"second"}')[0] == 200
+    assert json.loads(send_request("GET", "/v1/agent/service/twice")[2])["Service"] == "second"
+    send_request("PUT", "/v1/agent/service/deregister/twice")
 
 
 @pytest.mark.parametrize(
@@ -149,11 +149,11 @@ def test_last_duplicate_json_field_wins(agent):
 )
 def test_oversized_content_length_is_rejected_before_reading(agent, target):
     method = "POST" if target == "/v1/query" else "PUT"
-    began = time.monotonic()
+    started_at = time.monotonic()
     head = f"{method} {target} HTTP/1.1\r\nHost: x\r\nContent-Length: 10000000000\r\n\r\n"
     status, _, body = exchange(head.encode() + b"[")
     assert (status, body[:41]) == (413, b"Request body(10000000000 bytes) too large")
-    assert time.monotonic() - began < 2 * SLOWNESS
+    assert time.monotonic() - started_at < 2 * SLOWNESS
 
 
 def test_chunked_bodies_are_bounded_and_released(agent):
@@ -163,14 +163,14 @@ def test_chunked_bodies_are_bounded_and_released(agent):
         with dial(IP, 8500) as connection:
             connection.settimeout(5)
             connection.sendall(f"PUT {target} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n".encode())
-            sent = 0
+            sent_bytes = 0
             try:
-                while sent < 1024**3:
+                while sent_bytes < 1024**3:
                     connection.sendall(chunk)
-                    sent += len(chunk)
+                    sent_bytes += len(chunk)
             except OSError:
                 pass
-            assert sent < 48 * 1024**2, target
+            assert sent_bytes < 48 * 1024**2, target
     assert agent.rss() - rss < RSS_GROWTH_MAX
 
 
@@ -182,7 +182,7 @@ def test_request_with_bare_newlines_cannot_smuggle_second_request(agent):
     lines = b"PUT /v1/kv/lf HTTP/1.1\nHost: x\nContent-Length: 1\n\nx"
     status, headers, body = exchange(lines + b"PUT /v1/kv/smuggled HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\n\r\n")
     assert (status, headers["connection"], body) == (200, "close", b"true")
-    assert ask("GET", "/v1/kv/smuggled")[0] == 404
+    assert send_request("GET", "/v1/kv/smuggled")[0] == 404
     assert exchange(b"PUT /v1/kv/x HTTP/1.1\r\nHost: x\nContent-Length: 1\r\n\r\nx")[0] == 400
 
 
@@ -191,13 +191,13 @@ def test_connection_limit_returns_429_and_closes(agent):
     try:
         for _ in range(260):
             crowd.append(dial(IP, 8500, source="127.0.3.7"))
-        told = 0
+        rejected_count = 0
         for connection in crowd[200:]:
             answer = connection.recv(4096)
-            told += answer.startswith(b"HTTP/1.1 429 ")
+            rejected_count += answer.startswith(b"HTTP/1.1 429 ")
             assert connection.recv(4096) == b""
-        assert told == 60
-        assert ask("GET", "/v1/status/leader")[0] == 200, "others are served"
+        assert rejected_count == 60
+        assert send_request("GET", "/v1/status/leader")[0] == 200, "others are served"
         crowd[0].sendall(b"GET /v1/status/leader HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         assert crowd[0].recv(4096).startswith(b"HTTP/1.1 200 "), "and the first ones are"
     finally:
@@ -206,12 +206,13 @@ def test_connection_limit_returns_429_and_closes(agent):
 
 
 def test_untrusted_content_is_served_as_plain_text(agent):
-    assert ask("PUT", "/v1/kv/page", SCRIPT.encode())[0] == 200
-    status, headers, body = ask("GET", "/v1/kv/page?raw")
+    assert send_request("PUT", "/v1/kv/page", SCRIPT.encode())[0] == 200
+    status, headers, body = send_request("GET", "/v1/kv/page?raw")
     assert (status, body) == (200, SCRIPT.encode())
-    wanted = ("text/plain", "nosniff", "sandbox")
+    expected = ("text/plain", "nosniff", "sandbox")
     assert (
-        tuple(headers[name] for name in ("content-type", "x-content-type-options", "content-security-policy")) == wanted
+        tuple(headers[name] for name in ("content-type", "x-content-type-options", "content-security-policy"))
+        == expected
     )
 
 
@@ -224,27 +225,27 @@ def test_request_data_is_never_reflected_as_html(agent):
         "Meta": {"a": SCRIPT},
         "Check": {"TTL": "10s", "Notes": SCRIPT},
     }
-    ask("PUT", REGISTER, json.dumps(definition).encode())
+    send_request("PUT", REGISTER, json.dumps(definition).encode())
     for target in (
         f"/v1/kv/{hostile}", f"/v1/kv/?keys&separator={hostile}", f"/v1/catalog/service/{hostile}", f"/{hostile}",
         f"/v1/catalog/nodes?filter={hostile}", f"/v1/health/service/{hostile}?passing={hostile}", "/v1/agent/services",
         f"/v1/kv/x?index={hostile}", f"/v1/session/info/{hostile}", f"/v1/query/{hostile}", "/v1/internal/ui/services",
         f"/ui/{hostile}", f"/v1/kv//{hostile}", f"/v1/agent/self?dc={hostile}", f"/v1/event/list?name={hostile}",
     ):  # fmt: skip
-        status, headers, body = ask("GET", target)
+        status, headers, body = send_request("GET", target)
         assert not body or "content-type" in headers, target
         if headers.get("content-type", "").startswith("text/html"):
             assert b"<script>alert" not in body, target
         assert status < 500 or body, target
-    ask("PUT", "/v1/agent/service/deregister/x")
+    send_request("PUT", "/v1/agent/service/deregister/x")
 
 
 def test_tokens_and_control_characters_do_not_reach_the_log(agent):
-    forged = "\r\n2026-01-01T00:00:00.000Z [ERROR] forged\x1b[31m"
+    forged_line = "\r\n2026-01-01T00:00:00.000Z [ERROR] forged\x1b[31m"
     for target in ("/v1/kv/x?token=very-secret&index=abc", "/v1/kv/x?token=very-secret&acquire=x"):
-        ask("PUT", target, b"")
-    definition = {"Name": "service", "ID": f"id{forged}", "Check": {"Name": forged, "TTL": "10s"}}
-    ask("PUT", REGISTER, json.dumps(definition).encode())
+        send_request("PUT", target, b"")
+    definition = {"Name": "service", "ID": f"id{forged_line}", "Check": {"Name": forged_line, "TTL": "10s"}}
+    send_request("PUT", REGISTER, json.dumps(definition).encode())
     wait_for(lambda: "forged" in agent.out, what="it is logged")
     assert "very-secret" not in agent.out
     assert "\x1b" not in agent.out

@@ -12,14 +12,14 @@ import zlib
 import pytest
 
 from tests.integration.bad_input_support import LZW_BOMB_INNER, RSS_GROWTH_MAX, lzw_bomb
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import answer_to, dial, send, until_closed
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.process
 
-IP = own("127.0.2.21")
+IP = worker_ip("127.0.2.21")
 SEED = 20260723
 LATENCY_MAX_S = 1.0 * SLOWNESS
 """For each of another client's requests during a storm."""
@@ -44,10 +44,10 @@ def undisturbed(agent):
     """Around a test: another client is served all the time, and afterwards everything is as before."""
     assert agent.ask("GET", "/v1/kv/x?raw") == (200, b"value")
     rss, descriptors = agent.rss(), agent.descriptors()
-    times, errors, over = [], [], threading.Event()
+    times, errors, stop = [], [], threading.Event()
 
     def ask() -> None:
-        while not over.wait(0.02):
+        while not stop.wait(0.02):
             begin = time.monotonic()
             try:
                 answer = agent.ask("GET", "/v1/kv/x?raw")
@@ -63,7 +63,7 @@ def undisturbed(agent):
         yield
         wait_for(lambda: len(times) >= SAMPLES_MIN, "requests of the other client")
     finally:
-        over.set()
+        stop.set()
         other.join()
     assert not errors
     assert max(times) < LATENCY_MAX_S
@@ -73,7 +73,7 @@ def undisturbed(agent):
     agent.assert_clean()
 
 
-def logged(agent: Agent, peer: str) -> bool:
+def is_logged(agent: Agent, peer: str) -> bool:
     return any(peer in line for line in agent.out.splitlines())
 
 
@@ -188,10 +188,10 @@ def test_bad_gossip_streams_are_closed_and_logged(agent, undisturbed, port, name
         peer = "{}:{}".format(*connection.getsockname())
         send(connection, STREAM_CASES[name], finish=True)
         until_closed(connection)
-    wait_for(lambda: logged(agent, peer), what="a log line with the address")
+    wait_for(lambda: is_logged(agent, peer), what="a log line with the address")
 
 
-def packets() -> list[bytes]:
+def make_bad_packets() -> list[bytes]:
     rng = random.Random(SEED)
     crafted = [
         b"",
@@ -223,12 +223,12 @@ def packets() -> list[bytes]:
 def test_bad_datagrams_are_dropped_and_logged(agent, undisturbed, port):
     with socket.socket(type=socket.SOCK_DGRAM) as sender:
         sender.bind(("127.0.2.99", 0))
-        for number, packet in enumerate(packets()):
+        for number, packet in enumerate(make_bad_packets()):
             sender.sendto(packet, (IP, port))
             if number % 100 == 99:
                 time.sleep(0.01)
         peer = "{}:{}".format(*sender.getsockname())
-    wait_for(lambda: logged(agent, peer), what="a log line with the address")
+    wait_for(lambda: is_logged(agent, peer), what="a log line with the address")
     members = agent.get("/v1/agent/members")
     assert [member["Name"] for member in members if member["Status"] == 1] == ["n1"], members
 
@@ -277,14 +277,14 @@ def test_chunked_body_is_limited(agent, undisturbed):
     chunk = b"10000\r\n" + b"x" * 65536 + b"\r\n"
     with dial(IP, 8500) as connection:
         connection.sendall(head)
-        sent = 0
+        sent_bytes = 0
         try:
             for _ in range(1024):
                 connection.sendall(chunk)
-                sent += len(chunk)
+                sent_bytes += len(chunk)
         except OSError:
             pass
-        assert sent < 48 * 1024 * 1024
+        assert sent_bytes < 48 * 1024 * 1024
 
 
 def test_http_port_survives_random_bytes(agent, undisturbed):
@@ -330,14 +330,14 @@ def test_abandoned_blocking_queries_are_released(agent, undisturbed, how):
     """That it takes less than a second is shown in virtual time, in tests/unit/http/test_transport.py."""
     index = agent.get("/v1/kv/x")[0]["ModifyIndex"]
     before = agent.descriptors()
-    waiting = []
+    connections = []
     for number in range(500):
         connection = dial(IP, 8500, source=f"127.0.3.{number % 5 + 1}")
         connection.sendall(b"GET /v1/kv/x?index=%d&wait=10m HTTP/1.1\r\nHost: x\r\n\r\n" % index)
-        waiting.append(connection)
+        connections.append(connection)
     wait_for(lambda: agent.descriptors() >= before + 490, what="all are open")
     time.sleep(0.3)
-    for connection in waiting:
+    for connection in connections:
         if how == "RST":
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         connection.close()

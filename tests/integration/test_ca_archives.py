@@ -34,8 +34,8 @@ def run(agent, line):
 
 
 def active(agent):
-    found = agent.send("GET", "/v1/connect/ca/roots").json()
-    return found["TrustDomain"], next(root["RootCert"] for root in found["Roots"] if root["Active"])
+    roots = agent.send("GET", "/v1/connect/ca/roots").json()
+    return roots["TrustDomain"], next(root["RootCert"] for root in roots["Roots"] if root["Active"])
 
 
 def test_restoring_ca_requires_key_file(agent, tmp_path):
@@ -45,8 +45,8 @@ def test_restoring_ca_requires_key_file(agent, tmp_path):
     assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
     assert (tmp_path / "consul-ca.key").rename("safe.key").stat().st_mode & 0o777 == 0o600
 
-    code, said = run(agent, "snapshot restore a.snap")
-    assert (code, "gets a new root" in said) == (0, True)
+    code, output = run(agent, "snapshot restore a.snap")
+    assert (code, "gets a new root" in output) == (0, True)
     domain, root = active(agent)
     assert domain == before[0] and root != before[1]
     assert any("restored without its CA key file" in line for line in agent.log)
@@ -54,8 +54,8 @@ def test_restoring_ca_requires_key_file(agent, tmp_path):
 
     (tmp_path / "other.key").write_bytes(sealed_ca.new_key_text())
     for name, reason in (("other.key", "another key"), ("none.key", "no such file"), ("key.pem", "32 bytes")):
-        code, said = run(agent, f"snapshot restore -ca-key-file={name} a.snap")
-        assert (code, reason in said, active(agent)) == (1, True, (domain, root)), said
+        code, output = run(agent, f"snapshot restore -ca-key-file={name} a.snap")
+        assert (code, reason in output, active(agent)) == (1, True, (domain, root)), output
 
     assert run(agent, "snapshot restore -ca-key-file=safe.key a.snap") == (0, "")
     assert active(agent) == before
@@ -73,8 +73,8 @@ def test_scheduled_archives_are_sealed_or_not_written(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
     assert not list(tmp_path.glob("*.snap*"))
-    code, said = run(agent, "snapshot agent -interval=0")
-    assert (code, "Created ./consul-ca.key" in said) == (0, True)
+    code, output = run(agent, "snapshot agent -interval=0")
+    assert (code, "Created ./consul-ca.key" in output) == (0, True)
     (archive,) = tmp_path.glob("*.snap*")
     assert b"PRIVATE KEY" not in gzip.decompress(archive.read_bytes())
     assert (run(agent, f"snapshot restore {archive}"), active(agent)) == ((0, ""), before)
@@ -88,11 +88,11 @@ def test_sealed_archive_round_trips(agent, tmp_path, monkeypatch, piece_bytes):
 
     monkeypatch.setattr(sealed_ca, "PIECE_BYTES", piece_bytes)
     assert run(agent, "snapshot save -ca-in-clear clear.snap") == (0, "")
-    with open("clear.snap", "rb") as clear, open("sealed.snap", "w+b") as sealed:
-        sealed.writelines(sealed_ca.ArchivedCA(clear).encrypted_archive(bytes(32)))
-        opened = state(b"".join(sealed_ca.ArchivedCA(sealed).decrypted_archive(bytes(32))))
-    assert opened == state((tmp_path / "clear.snap").read_bytes())
-    assert b"PRIVATE KEY" in opened
+    with open("clear.snap", "rb") as clear, open("sealed.snap", "w+b") as sealed_file:
+        sealed_file.writelines(sealed_ca.ArchivedCA(clear).encrypted_archive(bytes(32)))
+        decrypted_state = state(b"".join(sealed_ca.ArchivedCA(sealed_file).decrypted_archive(bytes(32))))
+    assert decrypted_state == state((tmp_path / "clear.snap").read_bytes())
+    assert b"PRIVATE KEY" in decrypted_state
 
 
 def test_set_config_uploads_key_pair_and_rejects_mismatch(agent, tmp_path):

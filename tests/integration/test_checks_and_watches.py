@@ -10,14 +10,14 @@ import threading
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.processes import is_running
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 
-IP = own("127.0.2.31")
+IP = worker_ip("127.0.2.31")
 CHECK_MODULE = "async def fine():\n    return 'warning', 'so so'\n"
 RESULTS = {
     "script": ("warning", "out\n"),
@@ -66,26 +66,26 @@ class Receiver:
 
 @pytest.fixture
 def receiver():
-    made = Receiver()
-    yield made
-    made.close()
+    instance = Receiver()
+    yield instance
+    instance.close()
 
 
 def append(folder, name):
     return ["sh", "-c", f"cat >> {folder}/{name}; echo $CONSUL_INDEX >> {folder}/{name}.index"]
 
 
-def lines(folder, name):
+def read_json_lines(folder, name):
     path = folder / name
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
 def last(folder, name):
     """What a handler was given last; `{}` for the null of a key that is not there yet."""
-    return lines(folder, name)[-1] or {}
+    return read_json_lines(folder, name)[-1] or {}
 
 
-def numbers(path):
+def read_numbers(path):
     return [int(word) for word in path.read_text().split()]
 
 
@@ -94,8 +94,8 @@ def configuration(folder, receiver, watches, udp_port):
         "services": [{"name": "web", "port": 80, "tags": ["a"]}],
         "enable_local_script_checks": True,
         "checks": [
-            {"name": name, "interval": "1s", **how}
-            for name, how in {
+            {"name": name, "interval": "1s", **fields}
+            for name, fields in {
                 "script": {"args": ["sh", "-c", "echo out; exit 1"]},
                 "http": {"http": f"{receiver.url}/missing", "method": "PUT"},
                 "tcp": {"tcp": f"{IP}:8500"},
@@ -130,9 +130,9 @@ def test_agent_process_runs_checks_and_watches(tmp_path, receiver):
     silent = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     silent.bind(("127.0.0.1", 0))
 
-    def write(chosen):
+    def write(selected_watches):
         udp_port = silent.getsockname()[1]
-        config.write_text(json.dumps(configuration(tmp_path, receiver, chosen, udp_port)))
+        config.write_text(json.dumps(configuration(tmp_path, receiver, selected_watches, udp_port)))
 
     write(watches)
     agent = Agent(tmp_path, IP, "n1", "-server", "-bootstrap", "-config-file", str(config))
@@ -150,15 +150,15 @@ def test_agent_process_runs_checks_and_watches(tmp_path, receiver):
         wait_for(lambda: last(tmp_path, "events")[0]["Name"] == "deploy", what="the event's handler")
         wait_for(lambda: "web" in last(tmp_path, "services"), what="services")
         wait_for(lambda: last(tmp_path, "service")[0]["Service"]["Tags"] == ["a"], what="service")
-        wait_for(lambda: "script" in {each["Name"] for each in last(tmp_path, "checks")}, what="checks")
+        wait_for(lambda: "script" in {check["Name"] for check in last(tmp_path, "checks")}, what="checks")
         wait_for(lambda: last(tmp_path, "nodes")[0]["Node"] == "n1", what="nodes")
         wait_for(lambda: last(tmp_path, "prefix")[0]["Key"] == "k", what="the prefix")
-        wait_for(lambda: numbers(tmp_path / "key.index")[-1] > 0, what="the key's index")
+        wait_for(lambda: read_numbers(tmp_path / "key.index")[-1] > 0, what="the key's index")
         path, headers, _ = receiver.requests[-1]
         assert (path, headers["X-A"], headers["Content-Type"]) == ("/hook", "b", "application/json")
         assert "/nonexistent" not in agent.err
 
-        (hanging,) = wait_for(lambda: numbers(tmp_path / "hangs"), what="the handler that hangs")
+        (hanging,) = wait_for(lambda: read_numbers(tmp_path / "hangs"), what="the handler that hangs")
         assert is_running(hanging)
         write([{"type": "key"}])
         agent.signal(signal.SIGHUP)
@@ -167,13 +167,13 @@ def test_agent_process_runs_checks_and_watches(tmp_path, receiver):
         write(watches[:8])
         agent.signal(signal.SIGHUP)
         wait_for(lambda: not is_running(hanging), what="the end of the watch that is gone")
-        before = len(lines(tmp_path, "key"))
+        before = len(read_json_lines(tmp_path, "key"))
         assert agent.put("/v1/kv/k", b"two")
-        wait_for(lambda: lines(tmp_path, "key")[-1]["Value"] == "dHdv", what="the watch that stayed")
-        assert len(lines(tmp_path, "key")) == before + 1
-        wait_for(lambda: numbers(tmp_path / "pid"), what="a child of the endless check")
+        wait_for(lambda: read_json_lines(tmp_path, "key")[-1]["Value"] == "dHdv", what="the watch that stayed")
+        assert len(read_json_lines(tmp_path, "key")) == before + 1
+        wait_for(lambda: read_numbers(tmp_path / "pid"), what="a child of the endless check")
     finally:
         agent.close()
         silent.close()
-    wait_for(lambda: not any(map(is_running, numbers(tmp_path / "pid"))), what="the end of the checks' children")
+    wait_for(lambda: not any(map(is_running, read_numbers(tmp_path / "pid"))), what="the end of the checks' children")
     agent.assert_clean()

@@ -27,7 +27,7 @@ PATIENCE_S = 30.0
 
 
 @contextlib.asynccontextmanager
-async def ours(folder, **config):
+async def run_our_agent(folder, **config):
     async with Agent(bind_addr=HOST, client_addr=HOST, **config):
         yield
 
@@ -63,7 +63,7 @@ def _is_ready(agent):
         return False
 
 
-@pytest.fixture(params=[ours, pytest.param(real, marks=pytest.mark.process)])
+@pytest.fixture(params=[run_our_agent, pytest.param(real, marks=pytest.mark.process)])
 def running(request, tmp_path):
     """Runs an agent for as long as its block lasts; each is a new one at the same address."""
     return lambda **config: request.param(tmp_path, **config)
@@ -86,13 +86,13 @@ async def test_kv_watches_continue_across_agent_restart(running):
             entry = await consul.kv.entry("color")
             assert not await consul.kv.put("color", "late", cas=entry.index - 1)
             assert await consul.kv.put("color", "blue", cas=entry.index)
-            one, all_of_them = consul.kv.watch("color"), consul.kv.watch_entries("co")
-            assert (await anext(one)).text == "blue"
+            key_watch, all_of_them = consul.kv.watch("color"), consul.kv.watch_entries("co")
+            assert (await anext(key_watch)).text == "blue"
             assert [entry.key for entry in await anext(all_of_them)] == ["color"]
-            following = asyncio.create_task(soon(one, lambda entry: entry and entry.text == "red"))
+            next_entry = asyncio.create_task(soon(key_watch, lambda entry: entry and entry.text == "red"))
         async with running():
             assert await consul.kv.put("color", "red")
-            assert (await following).index < entry.index
+            assert (await next_entry).index < entry.index
             assert (await soon(all_of_them, lambda entries: entries))[0].text == "red"
 
 
@@ -158,13 +158,13 @@ async def test_registered_service_is_discoverable(running, web):
         connector = consul.connector()
         async with aiohttp.ClientSession(connector=connector) as client:
             async with consul.registered("web", port=web, address=HOST, tags=["v2"], ttl=3) as registration:
-                (found,) = await soon(watching, lambda instances: instances)
-                assert (found.address, found.port, found.tags) == (HOST, web, ("v2",))
+                (instance,) = await soon(watching, lambda instances: instances)
+                assert (instance.address, instance.port, instance.tags) == (HOST, web, ("v2",))
                 for name in ("web.service.consul", "v2.web.service.dc1.consul"):
                     async with client.get(f"http://{name}/") as answer:
                         assert await answer.text() == name
                 await asyncio.sleep(4)  # longer than its TTL
-                assert await consul.instances("web", tag="v2") == [found]
+                assert await consul.instances("web", tag="v2") == [instance]
                 await registration.set_status("critical", "disk full")
                 assert await soon(watching, lambda instances: not instances) == []
             with pytest.raises(aiohttp.ClientConnectorError, match=r"web\.service\.consul: no instance is passing"):
@@ -278,13 +278,13 @@ async def test_client_configures_mutual_tls_from_environment(running, tmp_path, 
     keys = {"ca_file": files.ca, "cert_file": files.certificate, "key_file": files.key}
     async with running(**keys, verify_incoming_https=True, ports={"https": 8501}):
         monkeypatch.setenv("CONSUL_HTTP_SSL_VERIFY", "")  # as good as not set
-        for name, value, lack in (
+        for name, value, expected_error in (
             ("CONSUL_CACERT", files.ca, "certificate verify failed"),
             ("CONSUL_TLS_SERVER_NAME", SERVER, "mismatch"),
             ("CONSUL_CLIENT_CERT", files.certificate, "did not respond"),
             ("CONSUL_CLIENT_KEY", files.key, "CONSUL_CLIENT_KEY"),
         ):
-            with pytest.raises(ConsulError, match=lack):
+            with pytest.raises(ConsulError, match=expected_error):
                 await put()
             monkeypatch.setenv(name, str(value))
         assert await put()
@@ -307,10 +307,10 @@ async def test_token_permits_write_and_anonymous_watch_raises_permission_denied(
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": TOKEN}}
     async with (
         real(tmp_path, acl=acl, primary_datacenter="dc1"),
-        Consul(URL, token=TOKEN) as known,
+        Consul(URL, token=TOKEN) as authorized,
         Consul(URL) as anonymous,
     ):
-        assert await known.kv.put("a", "1")
+        assert await authorized.kv.put("a", "1")
         with pytest.raises(APIError, match="Permission denied"):
             await anext(anonymous.kv.watch("a"))
 
@@ -324,5 +324,5 @@ async def test_client_connects_over_unix_socket(tmp_path_factory):
 
 async def test_instance_without_port_has_port_0(running):
     async with running(), Consul(URL) as consul, consul.registered("worker"), consul.registered("worker", port=81):
-        found = await soon(consul.watch_instances("worker"), lambda instances: len(instances) == 2)
-        assert sorted(instance.port for instance in found) == [0, 81]
+        discovered = await soon(consul.watch_instances("worker"), lambda instances: len(instances) == 2)
+        assert sorted(instance.port for instance in discovered) == [0, 81]

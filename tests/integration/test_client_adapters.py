@@ -21,7 +21,7 @@ from pyconsul_agent.api import discovery
 from pyconsul_agent.env.loop_thread import LoopThread
 
 URL = "http://web.service.consul"
-UNREACHED = (httpx.ConnectError, requests.ConnectionError)
+CONNECT_ERRORS = (httpx.ConnectError, requests.ConnectionError)
 BROKEN = (httpx.RemoteProtocolError, httpx.ReadError, requests.ConnectionError)
 
 
@@ -82,7 +82,9 @@ def instance(client, monkeypatch):
 @pytest.fixture(params=["httpx", "async httpx", "requests"])
 def send(request, client):
     def by_httpx(method, url, body=None, ca=None):
-        with httpx.Client(transport=client.httpx_transport(verify=trusting(ca)), follow_redirects=True) as http:
+        with httpx.Client(
+            transport=client.httpx_transport(verify=make_client_context(ca)), follow_redirects=True
+        ) as http:
             return http.request(method, url, content=body, timeout=30)
 
     async def by_async_httpx(method, url, body=None, ca=None):
@@ -92,7 +94,7 @@ def send(request, client):
 
         content = body if isinstance(body, bytes | None) else chunks()
         async with Consul(client.url) as consul:
-            transport = consul.httpx_transport(verify=trusting(ca))
+            transport = consul.httpx_transport(verify=make_client_context(ca))
             async with httpx.AsyncClient(transport=transport, follow_redirects=True) as http:
                 return await http.request(method, url, content=content, timeout=30)
 
@@ -105,10 +107,10 @@ def send(request, client):
         yield by_httpx if request.param == "httpx" else by_requests
         return
     with closing(LoopThread("httpx")) as thread:
-        yield lambda *arguments, **named: thread.run(by_async_httpx(*arguments, **named))
+        yield lambda *arguments, **kwargs: thread.run(by_async_httpx(*arguments, **kwargs))
 
 
-def trusting(ca):
+def make_client_context(ca):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if ca:
         context.load_verify_locations(ca)
@@ -128,13 +130,13 @@ def test_tag_may_contain_dots(send, instance):
 
 
 def test_locality_names_work_as_hosts(send, instance, client):
-    other, both = instance(tags=["a"]), instance(tags=["a", "b"])
+    other, fully_tagged = instance(tags=["a"]), instance(tags=["a", "b"])
     client.catalog.register("aaa", "127.0.0.1", service="far", port=1)
     for host in ("b.a.web.tagged", "b.a.web.tagged.dc1", "b.web.local", "b.web.nearest"):
         assert send("GET", f"http://{host}.consul/").status_code == 200
-    assert (len(other), len(both)) == (0, 4)
+    assert (len(other), len(fully_tagged)) == (0, 4)
     for host in ("far.local", "none.nearest"):
-        with pytest.raises(UNREACHED, match="no instance is passing"):
+        with pytest.raises(CONNECT_ERRORS, match="no instance is passing"):
             send("GET", f"http://{host}.consul/")
     assert not discovery.is_service("db.node.local.consul")
 
@@ -152,36 +154,36 @@ def test_connect_failure_retries_any_request(send, instance):
     instance("refuses", address="not:an:address" + "x" * 64)
     for _ in range(discovery.SENDS_MAX):
         instance("refuses")
-    good = instance()
+    healthy = instance()
     assert send("POST", URL, b"order").status_code == 200
-    assert good == [("POST", "web.service.consul", "/", b"order")]
+    assert healthy == [("POST", "web.service.consul", "/", b"order")]
 
 
 def test_only_idempotent_replayable_requests_are_resent(send, instance):
-    broken, good = instance("hangs up"), instance()
+    broken, healthy = instance("hangs up"), instance()
     for method, body in (("POST", b"order"), ("PUT", iter([b"stream"]))):
         with pytest.raises(BROKEN):
             send(method, URL, body)
-    assert (len(broken), good) == (2, [])
+    assert (len(broken), healthy) == (2, [])
     assert send("PUT", URL, b"state").status_code == 200
-    assert good == [("PUT", "web.service.consul", "/", b"state")]
+    assert healthy == [("PUT", "web.service.consul", "/", b"state")]
 
 
 def test_failing_request_tries_three_instances(send, instance):
-    seen = [instance("hangs up") for _ in range(4)]
+    request_logs = [instance("hangs up") for _ in range(4)]
     with pytest.raises(BROKEN):
         send("GET", URL)
-    assert [len(each) for each in seen] == [1, 1, 1, 0]
+    assert [len(request_log) for request_log in request_logs] == [1, 1, 1, 0]
 
 
 def test_discovery_failure_raises_library_error_with_cause(send, consul):
     assert send("GET", f"{consul.url}/v1/status/leader").status_code == 200
-    with pytest.raises(UNREACHED, match=r"web\.service\.consul: no instance is passing"):
+    with pytest.raises(CONNECT_ERRORS, match=r"web\.service\.consul: no instance is passing"):
         send("GET", URL)
     consul.kill()
-    with pytest.raises(UNREACHED) as raised:
+    with pytest.raises(CONNECT_ERRORS) as exc_info:
         send("GET", URL)
-    assert isinstance(raised.value.__cause__, NoAnswer)
+    assert isinstance(exc_info.value.__cause__, NoAnswer)
 
 
 def test_requests_bypasses_environment_proxy(client, instance, monkeypatch):
@@ -198,12 +200,12 @@ def test_redirect_does_not_leak_proxy_password(client, instance, monkeypatch):
     monkeypatch.setenv("http_proxy", "http://user:password@127.0.0.1:1")
     for name in ("no_proxy", "NO_PROXY"):
         monkeypatch.delenv(name, raising=False)
-    with session_of(client) as http:
+    with make_session(client) as http:
         assert http.get(f"{URL}/old").status_code == 200
     assert instance.credentials == [None, None]
 
 
-def session_of(client, **options):
+def make_session(client, **options):
     session = requests.Session()
     for scheme in ("http://", "https://"):
         session.mount(scheme, client.requests_adapter(**options))
@@ -213,25 +215,25 @@ def session_of(client, **options):
 @pytest.mark.parametrize(("method", "count", "sends"), [("GET", 6, [1, 1, 1]), ("GET", 1, [3]), ("POST", 2, [1])])
 @pytest.mark.parametrize("retries", [2, 10])
 def test_attempt_limit_overrides_max_retries(client, instance, retries, method, count, sends):
-    seen = [instance("hangs up") for _ in range(count)]
-    with session_of(client, max_retries=retries) as http, pytest.raises(BROKEN):
+    request_logs = [instance("hangs up") for _ in range(count)]
+    with make_session(client, max_retries=retries) as http, pytest.raises(BROKEN):
         http.request(method, URL)
-    assert [len(each) for each in seen if each] == sends
+    assert [len(request_log) for request_log in request_logs if request_log] == sends
 
 
 def test_status_retry_uses_next_instance_within_limit(client, instance):
-    seen = [instance() for _ in range(4)]
+    request_logs = [instance() for _ in range(4)]
     retries = Retry(10, status_forcelist=[503])
-    with session_of(client, max_retries=retries) as http, pytest.raises(requests.exceptions.RetryError):
+    with make_session(client, max_retries=retries) as http, pytest.raises(requests.exceptions.RetryError):
         http.get(f"{URL}/busy")
-    with session_of(client, max_retries=retries.new(total=1, raise_on_status=False)) as http:
+    with make_session(client, max_retries=retries.new(total=1, raise_on_status=False)) as http:
         assert http.get(f"{URL}/busy").status_code == 503
-    assert [len(each) for each in seen] == [2, 2, 1, 0]
+    assert [len(request_log) for request_log in request_logs] == [2, 2, 1, 0]
 
 
 def test_requests_tries_no_other_instance_after_a_read_timeout(client, instance):
     _, other = instance("stalls"), instance()
-    with session_of(client) as http, pytest.raises(requests.ReadTimeout):
+    with make_session(client) as http, pytest.raises(requests.ReadTimeout):
         http.get(URL, timeout=(30, 0.05))
     assert other == []
 
@@ -251,7 +253,7 @@ def test_certificate_is_verified_against_service_name(send, instance, certificat
     instance(tls=tls, tags=["v2"])
     ca = str(certificates / "consul-agent-ca.pem")
     assert send("GET", "https://web.service.consul", ca=ca).status_code == 200
-    with pytest.raises(UNREACHED, match=r"v2\.web\.service\.consul"):
+    with pytest.raises(CONNECT_ERRORS, match=r"v2\.web\.service\.consul"):
         send("GET", "https://v2.web.service.consul", ca=ca)
 
 
@@ -259,10 +261,10 @@ def test_certificate_is_verified_against_service_name(send, instance, certificat
 def test_requests_fails_over_after_hung_handshake(client, instance, certificates):
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificates / "dc1-server-consul-0.pem", certificates / "dc1-server-consul-0-key.pem")
-    _, good = instance("stalls"), instance(tls=tls)
-    with session_of(client) as http:
+    _, healthy = instance("stalls"), instance(tls=tls)
+    with make_session(client) as http:
         http.post("https://web.service.consul", verify=str(certificates / "consul-agent-ca.pem"), timeout=(2, 30))
-    assert len(good) == 1
+    assert len(healthy) == 1
 
 
 class Database(BaseModel):
@@ -270,7 +272,7 @@ class Database(BaseModel):
     port: int | None = 5432
 
 
-def settings_of(client, **config):
+def load_settings(client, **config):
     class Settings(BaseSettings, env_prefix="SHOP_", env_parse_none_str="null", **config):
         color: str = "none"
         debug: bool = False
@@ -286,36 +288,36 @@ def settings_of(client, **config):
 
 
 def test_settings_source_parses_nested_keys_and_environment_overrides_it(client, monkeypatch):
-    assert settings_of(client).color == "none"
+    assert load_settings(client).color == "none"
     keys = {"shop/": "", "shop/Color": "\ufeffblue", "shop/zones": '["a"]', "shop/database/host": "db", "shop/x": "1"}
     for key, value in {**keys, "shop/database/port": "null", "shopping/color": b"\xff"}.items():
         client.kv.put(key, value)
-    wanted = {"color": "blue", "zones": ("a",), "database": {"host": "db", "port": None}}
-    assert settings_of(client).model_dump(exclude_unset=True) == wanted
+    expected = {"color": "blue", "zones": ("a",), "database": {"host": "db", "port": None}}
+    assert load_settings(client).model_dump(exclude_unset=True) == expected
     monkeypatch.setenv("SHOP_COLOR", "red")
-    assert settings_of(client).color == "red"
+    assert load_settings(client).color == "red"
 
 
 def test_settings_source_reads_deep_keys_and_trims_single_line_values(client):
     keys = {"debug": "true\n", "color": "a\nb\n", "databases": "", "databases/a": "", "databases/a/host": "db\r\n"}
     for key, value in keys.items():
         client.kv.put(f"shop/{key}", value)
-    wanted = {"debug": True, "color": "a\nb\n", "databases": {"a": {"host": "db"}}}
+    expected = {"debug": True, "color": "a\nb\n", "databases": {"a": {"host": "db"}}}
     knows_depth = "env_nested_max_split" in BaseSettings.model_config
-    found = settings_of(client, **({"env_nested_max_split": 1} if knows_depth else {}))
-    assert found.model_dump(exclude_unset=True) == wanted
+    settings = load_settings(client, **({"env_nested_max_split": 1} if knows_depth else {}))
+    assert settings.model_dump(exclude_unset=True) == expected
 
 
 def test_unreadable_settings_error_names_key(client, consul):
     client.kv.put("shop/color", "blue".encode("utf-16"))
     with pytest.raises(ConfigError, match="shop/color is not UTF-8"):
-        settings_of(client)
+        load_settings(client)
     client.kv.put("shop/COLOR", "red")
     with pytest.raises(ConfigError, match="shop/COLOR and shop/color are the same setting"):
-        settings_of(client)
+        load_settings(client)
     consul.kill()
     with pytest.raises(NoAnswer):
-        settings_of(client)
+        load_settings(client)
 
 
 @pytest.mark.parametrize(
@@ -335,5 +337,5 @@ def test_missing_library_error_names_extra(module, extra, call, monkeypatch):
 
 def test_libraries_are_imported_lazily():
     code = "import sys; from pyconsul_agent import WebService, sync; sync.Consul; print(*sys.modules)"
-    imported = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
-    assert not {"aiohttp", "httpx", "requests", "pydantic"} & set(imported)
+    modules = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()
+    assert not {"aiohttp", "httpx", "requests", "pydantic"} & set(modules)

@@ -82,39 +82,43 @@ def url(request, shared):
     return shared or request.getfixturevalue("ours")
 
 
-class Waited:
+class SyncProxy:
     """An object of the async client, used as that of the blocking one."""
 
     def __init__(self, thread, inner):
         self._thread, self.inner = thread, inner
 
-    def _waited(self, value):
+    def _resolve(self, value):
         if inspect.isawaitable(value):
-            return self._thread.run(_awaited(value))
+            return self._thread.run(_await_result(value))
         is_wrapped = isinstance(value, Group | api.Lock | api.Registration) or inspect.ismethod(value)
-        return Waited(self._thread, value) if is_wrapped or inspect.isasyncgen(value) else value
+        return SyncProxy(self._thread, value) if is_wrapped or inspect.isasyncgen(value) else value
 
     def __getattr__(self, name):
-        return self._waited(getattr(self.inner, name))
+        return self._resolve(getattr(self.inner, name))
 
-    def __call__(self, *arguments, **named):
-        return self._waited(self.inner(*(each.inner if type(each) is Waited else each for each in arguments), **named))
+    def __call__(self, *arguments, **kwargs):
+        return self._resolve(
+            self.inner(
+                *(argument.inner if type(argument) is SyncProxy else argument for argument in arguments), **kwargs
+            )
+        )
 
     def __iter__(self):
         return self
 
     def __next__(self):
-        return self._waited(anext(self.inner))
+        return self._resolve(anext(self.inner))
 
     def __enter__(self):
-        self._waited(self.inner.__aenter__())
+        self._resolve(self.inner.__aenter__())
         return self
 
-    def __exit__(self, *how):
-        self._waited(self.inner.__aexit__(None, None, None))
+    def __exit__(self, *exc_info):
+        self._resolve(self.inner.__aexit__(None, None, None))
 
 
-async def _awaited(work):
+async def _await_result(work):
     return await work
 
 
@@ -124,7 +128,7 @@ def connect(request, url):
         yield lambda token: sync.Consul(url, token=token)
         return
     with closing(LoopThread("client")) as thread:
-        yield lambda token: Waited(thread, api.Consul(url, token=token))
+        yield lambda token: SyncProxy(thread, api.Consul(url, token=token))
 
 
 @pytest.fixture
@@ -134,8 +138,8 @@ def client(connect):
         consul.kv.clear()
 
 
-def until(client, read, *arguments, wanted=bool, **named):
-    return next(value for value in client.watch(read, *arguments, timeout=PATIENCE_S, **named) if wanted(value))
+def until(client, read, *arguments, wanted=bool, **kwargs):
+    return next(value for value in client.watch(read, *arguments, timeout=PATIENCE_S, **kwargs) if wanted(value))
 
 
 def is_consul_1_8(client):
@@ -163,16 +167,16 @@ def test_special_character_keys_round_trip_and_unsafe_keys_are_rejected(client):
 def test_transaction_is_atomic(client):
     result = client.txn([Txn.put("a", "1"), Txn.check("b", index=0), Txn.get("a")])
     assert result.entries[-1].text == "1" and is_a_value(result)
-    with pytest.raises(api.TransactionFailed) as failed:
+    with pytest.raises(api.TransactionFailed) as exc_info:
         client.txn([Txn.delete("a"), Txn.put("b", "2", cas=1)])
-    assert ([position for position, _ in failed.value.failures], client.kv.keys()) == ([1], ["a"])
+    assert ([position for position, _ in exc_info.value.failures], client.kv.keys()) == ([1], ["a"])
 
 
 def test_session_holds_keys_until_destroyed(client):
     session = client.sessions.create("mine", ttl=timedelta(minutes=1), lock_delay=0, behavior="delete")
-    found = client.sessions.renew(session)
-    assert (found.ttl, found.lock_delay) == (timedelta(minutes=1), timedelta(0)) and is_a_value(found)
-    assert client.sessions.all(node=found.node) == [client.sessions.get(session)] == [found]
+    renewed = client.sessions.renew(session)
+    assert (renewed.ttl, renewed.lock_delay) == (timedelta(minutes=1), timedelta(0)) and is_a_value(renewed)
+    assert client.sessions.all(node=renewed.node) == [client.sessions.get(session)] == [renewed]
     assert client.kv.acquire("a", session) and client.kv.release("a", session) and client.kv.acquire("a", session)
     client.sessions.destroy(session)
     assert (client.kv.get("a"), client.sessions.get(session)) == (None, None)
@@ -205,8 +209,8 @@ def test_locks_have_timeout_and_increasing_fencing_tokens(client, places):
 def test_client_manages_services_checks_and_maintenance(client):
     checks = [Check.ttl(60, id="alive", status="passing"), Check.tcp(f"{HOST}:1", interval=timedelta(hours=1))]
     client.agent.register("web", tags=["v1"], meta={"a": "b"}, checks=checks)
-    (found,) = until(client, client.instances, "web", passing=False, wanted=lambda rows: rows and rows[0].checks[2:])
-    assert (found.port, found.status, found.meta) == (0, "critical", {"a": "b"}) and is_a_value(found)
+    (instance,) = until(client, client.instances, "web", passing=False, wanted=lambda rows: rows and rows[0].checks[2:])
+    assert (instance.port, instance.status, instance.meta) == (0, "critical", {"a": "b"}) and is_a_value(instance)
     assert client.agent.health("web").status == "critical" and is_a_value(client.agent.service("web"))
     client.agent.deregister_check("service:web:2")
     until(client, client.instances, "web", tag="v1", filter='Service.Meta.a == "b"')
@@ -239,8 +243,10 @@ def test_client_manages_catalog_and_prepared_queries(client):
 
 
 def test_client_supports_event_config_and_cluster_calls(client):
-    fired = client.events.fire("deploy", "v2")
-    until(client, client.events.recent, "deploy", wanted=lambda events: fired.id in [event.id for event in events])
+    fired_event = client.events.fire("deploy", "v2")
+    until(
+        client, client.events.recent, "deploy", wanted=lambda events: fired_event.id in [event.id for event in events]
+    )
     assert client.config.put({"Kind": "service-defaults", "Name": "web", "Protocol": "http"}, cas=0)
     entry = client.config.get("service-defaults", "web")
     assert client.config.all("service-defaults") == [entry] and is_a_value(entry)
@@ -293,13 +299,13 @@ def issuer():
 
 def test_login_applies_binding_rules(client, connect, issuer):
     acl = client.acl
-    created = acl.create_auth_method("ci", "jwt", issuer.config)
-    assert (created.max_token_ttl, created.config["BoundIssuer"]) == (timedelta(0), "test")
+    created_method = acl.create_auth_method("ci", "jwt", issuer.config)
+    assert (created_method.max_token_ttl, created_method.config["BoundIssuer"]) == (timedelta(0), "test")
     method = acl.replace_auth_method("ci", "jwt", issuer.config, description="builds", max_token_ttl=600)
     assert acl.auth_method("ci") == method and method.max_token_ttl == timedelta(minutes=10) and is_a_value(method)
-    (listed,) = acl.auth_methods()
-    assert (listed.name, listed.description, listed.config) == ("ci", "builds", {})
-    assert listed.max_token_ttl == (timedelta(0) if is_consul_1_8(client) else method.max_token_ttl)
+    (listed_method,) = acl.auth_methods()
+    assert (listed_method.name, listed_method.description, listed_method.config) == ("ci", "builds", {})
+    assert listed_method.max_token_ttl == (timedelta(0) if is_consul_1_8(client) else method.max_token_ttl)
     rule = acl.create_binding_rule("ci", "node", "any")
     rule = acl.replace_binding_rule(rule.id, "ci", "service", "${value.user}", selector='value.user == "web"')
     assert [acl.binding_rule(rule.id)] == acl.binding_rules("ci") == acl.binding_rules() == [rule]
@@ -344,27 +350,27 @@ def test_node_in_maintenance_has_no_passing_instance(client):
 
 
 def test_every_kind_of_check_is_registered_alone_and_with_a_service(client, url):
-    own = url.removeprefix("http://")
+    agent_address = url.removeprefix("http://")
     rarely = {"interval": "1h", "timeout": 1.5, "failures_before_critical": 2}
     kinds = {
         "ttl": Check.ttl(timedelta(hours=1), status="warning", notes="by hand", deregister_after="1h"),
         "alias": Check.alias("other"),
         "http": Check.http(f"{url}/v1/status/leader", method="GET", headers={"A": "b"}, verify=False, **rarely),
-        "tcp": Check.tcp(own, success_before_passing=2, **rarely),
-        "grpc": Check.grpc(f"{own}/health", tls=True, **rarely),
+        "tcp": Check.tcp(agent_address, success_before_passing=2, **rarely),
+        "grpc": Check.grpc(f"{agent_address}/health", tls=True, **rarely),
         "script": Check.script(["true"], **rarely),
     }
     if not is_consul_1_8(client):
-        kinds["udp"] = Check.udp(own, failures_before_warning=1, **rarely)
-        kinds["h2ping"] = Check.h2ping(own, server_name="web", **rarely)
+        kinds["udp"] = Check.udp(agent_address, failures_before_warning=1, **rarely)
+        kinds["h2ping"] = Check.h2ping(agent_address, server_name="web", **rarely)
     client.agent.register("kinds", checks=list(kinds.values()))
     for kind, check in kinds.items():
         client.agent.register_check(kind, check)
-    found = client.agent.checks()
+    registered_checks = client.agent.checks()
     for number, kind in enumerate(kinds, 1):
-        assert (found[kind].type, found[f"service:kinds:{number}"].type) == (kind, kind)
+        assert (registered_checks[kind].type, registered_checks[f"service:kinds:{number}"].type) == (kind, kind)
         client.agent.deregister_check(kind)
-    assert (found["ttl"].status, found["ttl"].notes) == ("warning", "by hand")
+    assert (registered_checks["ttl"].status, registered_checks["ttl"].notes) == ("warning", "by hand")
     client.agent.deregister("kinds")
 
 
@@ -382,9 +388,9 @@ def test_docker_and_os_service_checks_can_be_registered(client, shared, kind, ch
             client.agent.register_check(kind, check)
         return
     client.agent.register_check(kind, check)
-    found = client.agent.checks()[kind]
+    registered_check = client.agent.checks()[kind]
     client.agent.deregister_check(kind)
-    assert found.type == kind
+    assert registered_check.type == kind
 
 
 def test_errors_map_to_python_exception_classes(client):

@@ -26,7 +26,7 @@ from pyconsul_agent.env import boot_clock
 HOST = "web.service.consul"
 URL = f"http://{HOST}/"
 PATIENCE_S = 30.0
-UNREACHED = (aiohttp.ClientConnectorError, httpx.ConnectError, requests.ConnectionError)
+CONNECT_ERRORS = (aiohttp.ClientConnectorError, httpx.ConnectError, requests.ConnectionError)
 ACL = {
     "enabled": True,
     "default_policy": "deny",
@@ -92,36 +92,36 @@ def calling(request):
 @pytest.fixture
 def clock(monkeypatch):
     """Turns the client's clock forward."""
-    ahead, now = [], boot_clock.now
-    monkeypatch.setattr(boot_clock, "now", lambda: now() + sum(ahead))
-    return ahead.append
+    offsets, now = [], boot_clock.now
+    monkeypatch.setattr(boot_clock, "now", lambda: now() + sum(offsets))
+    return offsets.append
 
 
-def reads(agent):
+def count_health_reads(agent):
     return sum("passing=true" in str(request) for request in agent.requests)
 
 
 async def until(holds):
     async with asyncio.timeout(PATIENCE_S):
-        while not (await found if asyncio.iscoroutine(found := holds()) else found):
+        while not (await result if asyncio.iscoroutine(result := holds()) else result):
             await asyncio.sleep(0.005)
 
 
-async def fails(call):
+async def catch_connect_error(call):
     try:
         await call()
-    except UNREACHED as error:
+    except CONNECT_ERRORS as error:
         return error
     return None
 
 
 async def test_clients_share_one_service_watch_until_closed(consul, calling, port):
     await consul.service("web", port=port)
-    async with calling(consul.url) as one, calling(consul.url) as other:
-        await one()
-        assert await asyncio.gather(*(call() for call in (one, other) * 10)) == [200] * 20
-        await until(lambda: reads(consul) >= 2)
-        assert reads(consul) == 2
+    async with calling(consul.url) as first, calling(consul.url) as other:
+        await first()
+        assert await asyncio.gather(*(call() for call in (first, other) * 10)) == [200] * 20
+        await until(lambda: count_health_reads(consul) >= 2)
+        assert count_health_reads(consul) == 2
     names = [task.get_name() for task in asyncio.all_tasks()] + [thread.name for thread in threading.enumerate()]
     assert "watch of a service" not in names
 
@@ -134,7 +134,7 @@ async def test_client_takes_over_watch_of_closed_client(consul, port, monkeypatc
         assert await staying() == 200
         monkeypatch.setattr(SEEN_CHANGES, "outdates", lambda *_: False)
         await service.set_status("critical")
-        await until(lambda: fails(staying))
+        await until(lambda: catch_connect_error(staying))
 
 
 async def test_watch_sees_changes_by_other_processes(consul, calling, port, monkeypatch):
@@ -143,7 +143,7 @@ async def test_watch_sees_changes_by_other_processes(consul, calling, port, monk
     async with calling(consul.url) as call:
         assert await call() == 200
         await service.set_status("critical")
-        await until(lambda: fails(call))
+        await until(lambda: catch_connect_error(call))
 
 
 async def test_own_changes_are_visible_before_watch_fires(consul, calling, port, monkeypatch):
@@ -156,18 +156,18 @@ async def test_own_changes_are_visible_before_watch_fires(consul, calling, port,
     async with calling(consul.url) as call:
         for status in ("passing", "critical", "passing"):
             await service.set_status(status)
-            assert bool(await fails(call)) == (status == "critical")
+            assert bool(await catch_connect_error(call)) == (status == "critical")
         await consul.advance("31s")
-        assert "no instance is passing" in str(await fails(call))
+        assert "no instance is passing" in str(await catch_connect_error(call))
 
 
 def test_only_service_writes_invalidate_tables():
-    news = SeenChanges()
+    changes = SeenChanges()
 
     def is_news(method, target, body=b"", index=0):
-        known = news.latest
-        news.note(method, target, body, Reply(200, index, b""))
-        return news.outdates(known, "web", "", 7)
+        version = changes.latest
+        changes.note(method, target, body, Reply(200, index, b""))
+        return changes.outdates(version, "web", "", 7)
 
     updates = (b'{"Status": "%s", "Output": "%d"}' % (status, n) for n, status in enumerate([b"a", b"a", b"b", b"a"]))
     assert [is_news("PUT", "/v1/agent/check/update/c", body) for body in updates] == [True, False, True, True]
@@ -182,8 +182,8 @@ async def test_empty_table_refresh_is_throttled(consul, monkeypatch):
     monkeypatch.setattr(boot_clock, "now", lambda: now)
     async with library("aiohttp", consul.url) as call:
         for _ in range(20):
-            assert await fails(call)
-        assert sum("stale" not in str(each) for each in consul.requests if "passing=true" in str(each)) == (
+            assert await catch_connect_error(call)
+        assert sum("stale" not in str(request) for request in consul.requests if "passing=true" in str(request)) == (
             1 + tables.EMPTY_READS_MAX
         )
 
@@ -197,7 +197,7 @@ async def test_cached_instances_are_used_for_one_hour_with_one_warning(consul, c
         clock(tables.USABLE_IN_OUTAGE_S - 10 * PATIENCE_S)
         assert [await call() for _ in range(3)] == [200] * 3
         clock(10 * PATIENCE_S)
-        assert "did not respond" in str(await fails(call))
+        assert "did not respond" in str(await catch_connect_error(call))
         assert ["for up to 60 minutes" in record.getMessage() for record in caplog.records] == [True]
         await consul.restart()
         await consul.service("web", port=port)
@@ -210,16 +210,18 @@ async def test_discovery_survives_quorum_loss_with_few_requests(port, monkeypatc
         return [await call() for _ in range(5)]
 
     async with Cluster(servers=3) as cluster:
-        agent, *others = cluster.servers
+        agent, *peers = cluster.servers
         await agent.service("web", port=port)
         async with library("aiohttp", agent.url) as call:
             statuses = await asyncio.gather(*(client() for _ in range(200)))
-            for other in others:
+            for other in peers:
                 await other.kill()
             await until(lambda: has_no_leader(agent))
             statuses += await asyncio.gather(*(client() for _ in range(200)))
-            assert Counter(status for each in statuses for status in each) == {200: 2000}
-            assert reads(agent) <= 3  # the table, its watch, and one more watch if the server's health changed
+            assert Counter(status for batch in statuses for status in batch) == {200: 2000}
+            assert (
+                count_health_reads(agent) <= 3
+            )  # the table, its watch, and one more watch if the server's health changed
         monkeypatch.setattr(tables, "LEADER_READ_TIMEOUT_S", 0.05)
         async with library("requests", agent.url) as newcomer:
             assert await newcomer() == 200
@@ -270,13 +272,13 @@ def test_failing_watch_backs_off_and_warns_once(caplog):
 async def test_denied_token_cannot_use_instances_discovered_with_another_token(port, version, is_told):
     async with Agent(acl=ACL, present_version=version) as agent:
         await agent.service("web", port=port)
-        blind = await agent.client.acl.create_token()
+        empty_token = await agent.client.acl.create_token()
         async with (
             library("async httpx", agent.url, token=agent.token) as allowed,
-            library("async httpx", agent.url, token=blind.secret) as refused,
+            library("async httpx", agent.url, token=empty_token.secret) as denied_call,
         ):
             assert await allowed() == 200
-            error = await fails(refused)
+            error = await catch_connect_error(denied_call)
             assert "the token may not read" in str(error)
             assert isinstance(error.__cause__, PermissionDenied) == is_told
 
@@ -289,7 +291,7 @@ async def test_deleted_token_is_not_treated_as_outage(port):
             assert await call() == 200
             await agent.client.acl.delete_token(token.accessor)
             await service.set_status("passing")
-            assert isinstance((await fails(call)).__cause__, TokenNotFound)
+            assert isinstance((await catch_connect_error(call)).__cause__, TokenNotFound)
 
 
 async def test_tables_and_their_watches_are_bounded(consul, monkeypatch):
@@ -306,16 +308,18 @@ async def test_selection_honors_weights(consul, monkeypatch):
     for port, weight in ((1, 1), (2, 99)):
         body = b'{"Name": "web", "ID": "%d", "Port": %d, "Weights": {"Passing": %d}}' % (port, port, weight)
         await consul.send("PUT", "/v1/agent/service/register", body)
-    await anext(found async for found in consul.client.watch_instances("web") if len(found) == 2)
+    await anext(instances async for instances in consul.client.watch_instances("web") if len(instances) == 2)
     async with Consul(consul.url) as client:
         firsts = Counter([(await client.resolver().resolve(HOST))[0]["port"] for _ in range(1000)])
     assert 1 <= firsts[1] <= 30
 
 
 async def test_refusing_instance_is_avoided(consul, calling, port, monkeypatch):
-    avoided, avoid = [], Destinations.avoid
+    avoided_ports, avoid = [], Destinations.avoid
     monkeypatch.setattr(discovery, "AVOID_AFTER_FAILURE_S", 10 * PATIENCE_S)
-    monkeypatch.setattr(Destinations, "avoid", lambda found, place: (avoided.append(place[1]), avoid(found, place)))
+    monkeypatch.setattr(
+        Destinations, "avoid", lambda found, place: (avoided_ports.append(place[1]), avoid(found, place))
+    )
     monkeypatch.setattr(
         Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] == port)
     )
@@ -327,15 +331,15 @@ async def test_refusing_instance_is_avoided(consul, calling, port, monkeypatch):
             assert [await call() for _ in range(3)] == [200] * 3
             await service.set_status("passing")  # a new read keeps what is known
             assert await call() == 200
-        assert avoided == [refusing.getsockname()[1]]
+        assert avoided_ports == [refusing.getsockname()[1]]
 
 
 def test_avoided_instance_is_last_resort_and_recovers(clock):
-    found = Destinations([(("a", 1), 1), (("b", 1), 1)], is_ordered=True)
-    assert Attempts(found, "POST", is_replayable=False).advance(was_connected=False)
-    assert list(found) == [("b", 1), ("a", 1)]
+    destinations = Destinations([(("a", 1), 1), (("b", 1), 1)], is_ordered=True)
+    assert Attempts(destinations, "POST", is_replayable=False).advance(was_connected=False)
+    assert list(destinations) == [("b", 1), ("a", 1)]
     clock(discovery.AVOID_AFTER_FAILURE_S)
-    assert list(found) == [("a", 1), ("b", 1)]
+    assert list(destinations) == [("a", 1), ("b", 1)]
 
 
 def test_sync_change_watch_starts_on_creation():

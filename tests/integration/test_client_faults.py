@@ -213,11 +213,11 @@ class Run:
         thrown = None
         with suppress(StopIteration):
             while True:
-                awaited = work.send(None) if thrown is None else work.throw(thrown)
+                future = work.send(None) if thrown is None else work.throw(thrown)
                 if self.fault == CANCELLED and self.step():
                     asyncio.current_task().cancel()
                 try:
-                    thrown = yield awaited
+                    thrown = yield future
                 except BaseException as error:
                     thrown = error
 
@@ -239,8 +239,8 @@ class Run:
 def made_in(agent, name):
     """The keys, sessions and services whose names begin so."""
     client = agent.client
-    names = [*client.kv.keys(), *(each.name for each in client.sessions.all()), *client.agent.services()]
-    return [each for each in names if each.startswith(name)]
+    names = [*client.kv.keys(), *(entry.name for entry in client.sessions.all()), *client.agent.services()]
+    return [entry for entry in names if entry.startswith(name)]
 
 
 def assert_outcome(run):
@@ -259,15 +259,15 @@ def assert_outcome(run):
 
 def assert_applied_once(run):
     if run.kind in BLOCKS:
-        sent = Counter(request for request in run.delivered if not re.search(REPEATABLE, request[0]))
-        assert max(sent.values(), default=0) <= 1
+        send_counts = Counter(request for request in run.delivered if not re.search(REPEATABLE, request[0]))
+        assert max(send_counts.values(), default=0) <= 1
         return
-    made = made_in(run.agent, run.name)
-    assert len(run.delivered) <= len(made) <= 1
+    created_names = made_in(run.agent, run.name)
+    assert len(run.delivered) <= len(created_names) <= 1
     if run.error is None:
-        assert len(made) == (run.kind in WRITES)
+        assert len(created_names) == (run.kind in WRITES)
     elif isinstance(run.error, ConsulError):
-        assert run.error.outcome_unknown or not made
+        assert run.error.outcome_unknown or not created_names
 
 
 def is_left_to_the_ttl(run):
@@ -277,14 +277,14 @@ def is_left_to_the_ttl(run):
 
 def assert_nothing_left(agent, runs):
     """At once, or else after the TTL. Only in that case a key may stay, which is free."""
-    late = [run for run in runs if made_in(agent, run.name)]
-    assert [run.name for run in late if not is_left_to_the_ttl(run)] == []
-    if late:
-        agent.advance(TTL_S + FORGOTTEN_S if late[0].kind is registered else 2 * TTL_S + 1)
-    for run in late:
+    leftover_runs = [run for run in runs if made_in(agent, run.name)]
+    assert [run.name for run in leftover_runs if not is_left_to_the_ttl(run)] == []
+    if leftover_runs:
+        agent.advance(TTL_S + FORGOTTEN_S if leftover_runs[0].kind is registered else 2 * TTL_S + 1)
+    for run in leftover_runs:
         assert made_in(agent, run.name) in ([], [run.name] if run.kind is lock else [f"{run.name}/.lock"])
         assert not any(entry.session for entry in agent.kv.entries(run.name))
-        assert not any(each.name.startswith(run.name) for each in agent.client.sessions.all())
+        assert not any(session.name.startswith(run.name) for session in agent.client.sessions.all())
 
 
 @pytest.fixture(autouse=True)
@@ -322,12 +322,12 @@ async def test_faults_cause_no_duplicate_writes_or_leftovers(agent, kind, transp
 @pytest.mark.parametrize("transport", ["asyncio", "blocking", "embedded"])
 async def test_calls_leave_leaderless_cluster_unchanged(transport):
     with sync.Cluster(limits=LIMITS, performance={"rpc_hold_timeout": "1ms"}) as cluster:
-        alone = next(server for server in cluster.servers if not server.is_leader)
-        cluster.partition(alone)
+        isolated = next(server for server in cluster.servers if not server.is_leader)
+        cluster.partition(isolated)
         cluster.advance("30s")
         errors = {}
         for kind in (read, *WRITES, *BLOCKS):
-            run = Run(alone, kind, timeout=0)
+            run = Run(isolated, kind, timeout=0)
             await run.perform(transport)
             errors[kind] = type(run.error)
         cluster.heal()
@@ -337,4 +337,4 @@ async def test_calls_leave_leaderless_cluster_unchanged(transport):
             **dict.fromkeys((lock, semaphore), LockTimeout),
             registered: type(None),
         }
-        assert made_in(alone, "run-") == []
+        assert made_in(isolated, "run-") == []

@@ -26,7 +26,7 @@ async def agents():
         yield cluster.clients[0], cluster.servers[0]
 
 
-def client_of(agents, token=ROOT_TOKEN, kind=Consul):
+def make_client(agents, token=ROOT_TOKEN, kind=Consul):
     return kind([agent.url for agent in agents], token=token)
 
 
@@ -39,16 +39,16 @@ async def test_both_clients_read_from_the_next_agent_while_the_first_is_frozen(a
     home, other = agents
     await other.kv.put("color", "blue")
     await home.hang()
-    async with client_of(agents) as client:
+    async with make_client(agents) as client:
         assert await client.kv.get("color", timeout=PATIENCE_S) == "blue"
-    with client_of(agents, kind=sync.Consul) as blocking:
+    with make_client(agents, kind=sync.Consul) as blocking:
         assert await asyncio.to_thread(blocking.kv.get, "color", timeout=PATIENCE_S) == "blue"
     await home.heal()
 
 
 async def test_registration_returns_to_home_agent_and_removes_copy(agents):
     home, other = agents
-    async with client_of(agents) as client, client.registered("web", address="10.0.0.1", port=80, ttl=3):
+    async with make_client(agents) as client, client.registered("web", address="10.0.0.1", port=80, ttl=3):
         await home.kill()
         assert await eventually(other.client.agent.services)
         await home.restart()
@@ -60,14 +60,14 @@ async def test_registration_returns_to_home_agent_and_removes_copy(agents):
 async def test_stale_registration_copy_is_removed(agents):
     _, other = agents
     await other.service("web", id="web", address="10.0.0.1", port=80)
-    async with client_of(agents) as client, client.registered("web", id="web", address="10.0.0.1", port=80, ttl=3):
+    async with make_client(agents) as client, client.registered("web", id="web", address="10.0.0.1", port=80, ttl=3):
         assert await eventually(lambda: has_no_services(other))
 
 
 async def test_service_with_same_id_on_other_host_is_left_unchanged(agents):
     home, other = agents
     await other.service("web", id="web", address="10.0.0.2", port=80)
-    async with client_of(agents) as client:
+    async with make_client(agents) as client:
         async with client.registered("web", id="web", address="10.0.0.1", port=80):
             pass
         await home.kill()
@@ -81,7 +81,7 @@ async def test_lock_waits_for_node_where_sessions_are_permitted(agents):
     rules = f'key "job" {{ policy = "write" }} session "{home.name}" {{ policy = "write" }}'
     await other.client.acl.create_policy("job", rules)
     token = await other.client.acl.create_token(policies=["job"])
-    async with client_of(agents, token.secret) as client:
+    async with make_client(agents, token.secret) as client:
         await home.kill()
         with pytest.raises(LockTimeout):
             await client.lock("job", timeout=0).acquire()

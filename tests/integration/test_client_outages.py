@@ -63,8 +63,8 @@ async def serve(stack, handler, port=0, tls=None):
 
 @pytest.fixture
 async def stack():
-    async with AsyncExitStack() as opened:
-        yield opened
+    async with AsyncExitStack() as exit_stack:
+        yield exit_stack
 
 
 # --- a start without Consul -------------------------------------------------------------------------------------------
@@ -95,10 +95,10 @@ def test_hung_agent_does_not_block_startup(monkeypatch, caplog):
 
 @pytest.mark.consul(acl=ACL)
 def test_denied_registration_raises_in_first_worker_but_only_logs_in_others(consul, caplog):
-    denied = WebService("web", url=consul.url, token=consul.client.acl.create_token().secret)
-    with pytest.raises(PermissionDenied), denied.running():
+    denied_service = WebService("web", url=consul.url, token=consul.client.acl.create_token().secret)
+    with pytest.raises(PermissionDenied), denied_service.running():
         pass
-    with WebService("web", url=consul.url, token=ROOT_TOKEN).running(), denied.running():
+    with WebService("web", url=consul.url, token=ROOT_TOKEN).running(), denied_service.running():
         assert "cannot register web" in caplog.text
 
 
@@ -111,7 +111,7 @@ async def test_replacement_worker_inherits_registration_and_instances(consul, mo
     assert "web" in await consul.client.agent.services()
     await consul.kill()
     async with (new := WebService("web", url=consul.url)).lifespan():
-        assert [found["port"] for found in await new.consul.resolver().resolve(HOST)] == [81]
+        assert [host["port"] for host in await new.consul.resolver().resolve(HOST)] == [81]
     assert not list(tmp_path.glob("pyconsul-*.lock*"))
 
 
@@ -182,12 +182,12 @@ async def test_pending_watch_switches_to_new_token(consul, token_file):
     async with Consul(consul.url) as client:
         values = client.kv.watch("a")
         assert await anext(values) is None
-        following = asyncio.ensure_future(anext(values))
-        assert await eventually(lambda: any("index=" in str(each) for each in consul.requests))
+        next_value = asyncio.ensure_future(anext(values))
+        assert await eventually(lambda: any("index=" in str(request) for request in consul.requests))
         token_file.write_text(ROOT_TOKEN)
         await consul.client.acl.delete_token(old.accessor)
         await consul.kv.put("a", "1")
-        assert (await following).text == "1"
+        assert (await next_value).text == "1"
 
 
 def test_invalid_token_file_keeps_last_token_and_logs_once(tmp_path, monkeypatch, caplog):
@@ -222,11 +222,11 @@ async def test_new_certificate_files_are_used_by_both_clients(tmp_path, monkeypa
     async with AsyncExitStack() as clients:
         async with AsyncExitStack() as first:
             port = await serve(first, leader, tls=rotate())
-            awaited = await clients.enter_async_context(Consul(f"https://127.0.0.1:{port}"))
-            blocking = clients.enter_context(sync.Consul(awaited.url))
-            assert (await awaited.send("GET", "/")).status == 200
+            async_client = await clients.enter_async_context(Consul(f"https://127.0.0.1:{port}"))
+            blocking = clients.enter_context(sync.Consul(async_client.url))
+            assert (await async_client.send("GET", "/")).status == 200
         await serve(clients, leader, port, rotate())
-        assert (await awaited.send("GET", "/")).status == 200
+        assert (await async_client.send("GET", "/")).status == 200
         assert (await asyncio.to_thread(blocking.send, "GET", "/")).status == 200
         blocking.close()
 
@@ -244,7 +244,7 @@ async def test_new_certificate_files_are_used_by_both_clients(tmp_path, monkeypa
 )
 def test_addresses_are_separated_by_commas(text, urls):
     connection = with_fallbacks({"CONSUL_HTTP_ADDR": text})
-    assert [each.url for each in (connection, *connection.fallbacks)] == urls
+    assert [candidate.url for candidate in (connection, *connection.fallbacks)] == urls
 
 
 @pytest.mark.parametrize("url", ["a:1,", ["a:1", ""], "https://a:1,b:2"])
@@ -273,26 +273,26 @@ def test_watches_and_instance_tables_fail_over_from_frozen_agent(start, net, con
     monkeypatch.setattr(watching, "FAILOVER_WAIT_S", 0.1)
     for module in (watching, tables):
         monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 1.0)
-    frozen = start(OURS, "frozen", f"{net}.1", "-dev")
-    wait_for(lambda: leader_known(frozen), "a leader")
+    frozen_agent = start(OURS, "frozen", f"{net}.1", "-dev")
+    wait_for(lambda: leader_known(frozen_agent), "a leader")
     consul.service("db", address="10.0.0.2", port=2)
     consul.kv.put("color", "blue")
-    addresses = [f"{frozen.ip}:8500", consul.url]
+    addresses = [f"{frozen_agent.ip}:8500", consul.url]
     with sync.Consul(addresses) as picker, sync.Consul(addresses) as watcher:
         picker.agent.register("db", address="10.0.0.1", port=1)
         assert picker.pick("db", timeout=PATIENCE_S) == ("10.0.0.1", 1)
         colors = watcher.kv.watch("color")
         assert next(colors) is None
-        freezer = threading.Timer(0.3, frozen.signal, [signal.SIGSTOP])  # both wait in a blocking query by then
+        freezer = threading.Timer(0.3, frozen_agent.signal, [signal.SIGSTOP])  # both wait in a blocking query by then
         freezer.start()
-        began = boot_clock.now()
+        started_at = boot_clock.now()
         try:
             assert next(colors).text == "blue"
             wait_for(lambda: picker.pick("db") == ("10.0.0.2", 2), "the other agent's instance")
         finally:
             freezer.join()
-            frozen.signal(signal.SIGCONT)
-        assert boot_clock.now() - began < watching.WAIT_S
+            frozen_agent.signal(signal.SIGCONT)
+        assert boot_clock.now() - started_at < watching.WAIT_S
 
 
 async def test_registration_fails_over_only_with_explicit_address():
@@ -314,10 +314,10 @@ async def test_registration_fails_over_only_with_explicit_address():
 
 async def getter(library, url, stack):
     """Return a function that calls the service with a timeout."""
-    awaited = await stack.enter_async_context(Consul(url))
+    async_consul = await stack.enter_async_context(Consul(url))
     blocking = stack.enter_context(sync.Consul(url))
     if library == "aiohttp":
-        session = await stack.enter_async_context(aiohttp.ClientSession(connector=awaited.connector()))
+        session = await stack.enter_async_context(aiohttp.ClientSession(connector=async_consul.connector()))
 
         async def get(timeout_s):
             async with session.get(URL, timeout=aiohttp.ClientTimeout(total=timeout_s)) as response:
@@ -325,7 +325,9 @@ async def getter(library, url, stack):
 
         return get
     if library == "async httpx":
-        client = await stack.enter_async_context(httpx.AsyncClient(transport=awaited.httpx_transport(verify=False)))
+        client = await stack.enter_async_context(
+            httpx.AsyncClient(transport=async_consul.httpx_transport(verify=False))
+        )
         return lambda timeout_s: client.get(URL, timeout=timeout_s)
     if library == "httpx":
         client = stack.enter_context(httpx.Client(transport=blocking.httpx_transport(verify=False)))
@@ -361,18 +363,18 @@ def test_hung_instances_are_last_resort_and_retried_later(monkeypatch):
     now = 0
     monkeypatch.setattr(boot_clock, "now", lambda: now)
     a, b = ("a", 1), ("b", 1)
-    found = Destinations([(a, 1), (b, 1)], is_ordered=True)
+    destinations = Destinations([(a, 1), (b, 1)], is_ordered=True)
     for _ in range(10):
-        found.note_timeout(a)
-        found.note_timeout(b)
-    assert list(found) == [a, b]
-    found.note_response(b)
-    assert list(found) == [b, a]
+        destinations.note_timeout(a)
+        destinations.note_timeout(b)
+    assert list(destinations) == [a, b]
+    destinations.note_response(b)
+    assert list(destinations) == [b, a]
     now = discovery.HANGING_S
-    assert list(found) == [a, b]
-    found.note_timeout(a)
+    assert list(destinations) == [a, b]
+    destinations.note_timeout(a)
     now += 2 * discovery.HANGING_S - 1
-    assert list(found) == [b, a]
+    assert list(destinations) == [b, a]
 
 
 async def test_connector_reuses_connections_except_for_post(consul, stack):

@@ -29,7 +29,7 @@ READS = {
 
 
 @contextmanager
-def serving(text):
+def serve_text(text):
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
             self.send_response(200)
@@ -59,8 +59,8 @@ def free_port():
 @pytest.fixture
 def sites():
     with (
-        serving("office") as office_port,
-        serving("shop") as shop_port,
+        serve_text("office") as office_port,
+        serve_text("shop") as shop_port,
         sync.Agent(ports={"grpc_tls": free_port()}) as acceptor,
         sync.Agent() as dialer,
         sync.Consul(acceptor.url) as office,
@@ -155,7 +155,7 @@ def test_watch_and_prepared_query_support_peers(sites):
         assert next(watch) == []
         for status in ("critical", "passing"):
             register(sites.office, "cache", 1, status)
-            assert [(each.peer, each.status) for each in next(watch)] == [("office", status)]
+            assert [(row.peer, row.status) for row in next(watch)] == [("office", status)]
         sites.shop.queries.create("cache", "cache", extra={"Service": {"Failover": {"Targets": [{"Peer": "office"}]}}})
         result = sites.shop.queries.execute("cache")
         assert (result.peer, result.instances[0].peer) == ("office", "office")
@@ -188,7 +188,7 @@ def test_host_parsing_matches_dns(host, name):
 
 
 def test_peer_read_invalidates_only_that_peers_table():
-    seen = SeenChanges()
-    seen.note("GET", "/v1/health/service/db?peer=office", b"", Reply(200, 9, b"[]"))
-    assert seen.outdates(0, "db", "", 7, "office")
-    assert not seen.outdates(0, "db", "", 7)
+    changes = SeenChanges()
+    changes.note("GET", "/v1/health/service/db?peer=office", b"", Reply(200, 9, b"[]"))
+    assert changes.outdates(0, "db", "", 7, "office")
+    assert not changes.outdates(0, "db", "", 7)

@@ -42,8 +42,8 @@ async def connect(request):
         await client.aclose() if request.param == "asyncio" else client.close()
 
 
-async def done(call, *arguments, **named):
-    result = await asyncio.to_thread(call, *arguments, **named)
+async def done(call, *arguments, **kwargs):
+    result = await asyncio.to_thread(call, *arguments, **kwargs)
     return await result if inspect.isawaitable(result) else result
 
 
@@ -81,10 +81,10 @@ async def test_errors_do_not_reveal_token(connect, caplog):
             writer.write(b"nonsense\r\n\r\n")
 
     async with await asyncio.start_server(answer_nonsense, "127.0.0.1", 0) as listener:
-        with pytest.raises(NoAnswer) as raised:
+        with pytest.raises(NoAnswer) as exc_info:
             await done(connect(f"127.0.0.1:{listener.sockets[0].getsockname()[1]}").kv.get, "a", token=ROOT)
     assert [line for line in heads[0].splitlines() if ROOT in line or UNKNOWN in line] == [f"X-Consul-Token: {ROOT}"]
-    assert ROOT not in "".join(traceback.format_exception(raised.value)) + repr(raised.value) + caplog.text
+    assert ROOT not in "".join(traceback.format_exception(exc_info.value)) + repr(exc_info.value) + caplog.text
 
 
 @pytest.mark.parametrize(
@@ -93,6 +93,6 @@ async def test_errors_do_not_reveal_token(connect, caplog):
 def test_invalid_token_is_rejected_without_being_shown(agent, token):
     with sync.Consul(agent.url, token=ROOT) as client:
         for call in (lambda: client.kv.get("a", token=token), lambda: client.send("GET", "/v1/kv/a", token=token)):
-            with pytest.raises((TypeError, ValueError), match="token") as raised:
+            with pytest.raises((TypeError, ValueError), match="token") as exc_info:
                 call()
-            assert ROOT not in str(raised.value)
+            assert ROOT not in str(exc_info.value)

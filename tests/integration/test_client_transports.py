@@ -74,10 +74,10 @@ async def connect(request, server):
     """Makes clients. `client.run(client.send, ...)` is a future for either kind."""
     loop = asyncio.get_running_loop()
 
-    def run(call, *arguments, **named):
+    def run(call, *arguments, **kwargs):
         if inspect.iscoroutinefunction(call):
-            return asyncio.ensure_future(call(*arguments, **named))
-        return loop.run_in_executor(pool, partial(call, *arguments, **named))
+            return asyncio.ensure_future(call(*arguments, **kwargs))
+        return loop.run_in_executor(pool, partial(call, *arguments, **kwargs))
 
     def connect(url=server.url, **options):
         client = request.param(url, **options)
@@ -97,9 +97,9 @@ async def test_write_with_lost_response_is_not_resent(connect, server, method, a
     client = connect()
     await client.ask("GET", "/first")
     server.answers = [answer]
-    with pytest.raises(NoAnswer, match="the write may have been applied") as raised:
+    with pytest.raises(NoAnswer, match="the write may have been applied") as exc_info:
         await client.ask(method, "/write")
-    assert raised.value.outcome_unknown and is_passing(raised.value)
+    assert exc_info.value.outcome_unknown and is_passing(exc_info.value)
     assert server.seen == ["/first", "/write"]
 
 
@@ -110,10 +110,10 @@ async def test_read_is_retried_when_pooled_connection_breaks(connect, server):
 
 
 async def test_connect_failure_marks_write_as_unsent(connect):
-    with socket.socket() as refusing, pytest.raises(NoAnswer) as raised:
+    with socket.socket() as refusing, pytest.raises(NoAnswer) as exc_info:
         refusing.bind(("127.0.0.1", 0))
         await connect(f"127.0.0.1:{refusing.getsockname()[1]}").ask("PUT", "/write")
-    assert not raised.value.outcome_unknown
+    assert not exc_info.value.outcome_unknown
 
 
 async def test_write_skips_connection_closed_while_loop_was_busy():
@@ -125,16 +125,16 @@ async def test_write_skips_connection_closed_while_loop_was_busy():
 
 
 async def test_burst_shares_connection_limit_without_delaying_renewals(connect, server):
-    one, other = connect(), connect()
-    burst = [client.ask("GET", "/v1/kv/held") for client in (one, other) for _ in range(20)]
+    first, other = connect(), connect()
+    burst = [client.ask("GET", "/v1/kv/held") for client in (first, other) for _ in range(20)]
     await until(lambda: len(server.seen) >= Limits().calls)
     urgent = ["/v1/session/renew/a", "/v1/session/destroy/a", "/v1/kv/a?flags=1&release=a", "/v1/agent/check/update/a"]
     for target in urgent:
-        await one.ask("PUT", target)
-    await one.ask("GET", "/v1/kv/a?index=1")
-    with pytest.raises(RequestTimeout, match="before sending because all 16 connections") as raised:
-        await one.ask("PUT", "/v1/kv/release=a", timeout=0.05)
-    assert not raised.value.outcome_unknown
+        await first.ask("PUT", target)
+    await first.ask("GET", "/v1/kv/a?index=1")
+    with pytest.raises(RequestTimeout, match="before sending because all 16 connections") as exc_info:
+        await first.ask("PUT", "/v1/kv/release=a", timeout=0.05)
+    assert not exc_info.value.outcome_unknown
     assert server.seen[Limits().calls :] == [*urgent, "/v1/kv/a?index=1"]
     server.released.set()
     assert {reply.status for reply in await asyncio.gather(*burst)} == {200}
@@ -153,41 +153,41 @@ async def test_connections_are_released_after_burst(connect, server, monkeypatch
 async def test_watches_beyond_the_limit_poll_with_one_warning(connect, server, monkeypatch, caplog):
     monkeypatch.setattr(delivery, "POLL_S", 0.01)
     client = connect(limits=Limits(watches=2))
-    waiting = [client.ask("GET", WATCH) for _ in range(2)]
+    watches = [client.ask("GET", WATCH) for _ in range(2)]
     await until(lambda: len(server.seen) == 2)
     for _ in range(2):
         await client.ask("GET", WATCH)
     assert server.seen == [WATCH] * 2 + ["/v1/kv/held?index=5&wait=1ms"] * 2
     assert [record.getMessage()[:19] for record in caplog.records] == ["more than 2 watches"]
     server.released.set()
-    await asyncio.gather(*waiting)
+    await asyncio.gather(*watches)
 
 
 async def test_agent_connection_limit_halves_watch_limit(connect, server, monkeypatch, caplog):
     monkeypatch.setattr(delivery, "POLL_S", 0.01)
     monkeypatch.setattr(lanes, "WATCHES_MIN", 1)
     client = connect()
-    waiting = [client.ask("GET", WATCH) for _ in range(4)]
+    watches = [client.ask("GET", WATCH) for _ in range(4)]
     await until(lambda: len(server.seen) == 4)
     server.answers = [TOO_MANY_REQUESTS_RESPONSE]
     await client.ask("PUT", "/write")
-    waiting.append(client.ask("GET", WATCH))
+    watches.append(client.ask("GET", WATCH))
     await until(lambda: len(server.seen) == 7)
     server.released.set()
-    await asyncio.gather(*waiting)
+    await asyncio.gather(*watches)
     assert server.seen[-1] == "/v1/kv/held?index=5&wait=1ms"
     assert "for 60 minutes, this process is limited to 2 watches" in caplog.records[0].getMessage()
 
 
 def test_watch_limit_halves_to_minimum_and_recovers():
-    shared = lanes.Lanes(Limits(watches=64))
-    shared.watches.turns += [asyncio.Event() for _ in range(40)]
+    shared_lanes = lanes.Lanes(Limits(watches=64))
+    shared_lanes.watches.turns += [asyncio.Event() for _ in range(40)]
     limits = []
     for now in (0, 69, 70, 140, 210):
-        shared.halve_watches(now)
-        limits.append(shared.watches_max(now))
+        shared_lanes.halve_watches(now)
+        limits.append(shared_lanes.watches_max(now))
     assert limits == [20, 20, 10, 8, 8]
-    assert (shared.watches_max(3739), shared.watches_max(3740)) == (8, 64)
+    assert (shared_lanes.watches_max(3739), shared_lanes.watches_max(3740)) == (8, 64)
 
 
 async def test_rate_limit_429_is_retried_until_timeout(connect, server):
@@ -222,9 +222,9 @@ async def test_handshake_dropped_by_overloaded_agent_is_retried(connect, monkeyp
 
     monkeypatch.setattr(delivery, "CONNECT_TIMEOUT_S", PATIENCE_S)
     async with await asyncio.start_server(turn_away, "127.0.0.1", 0) as listener:
-        with pytest.raises(NoAnswer) as raised:
+        with pytest.raises(NoAnswer) as exc_info:
             await connect(f"https://127.0.0.1:{listener.sockets[0].getsockname()[1]}").ask("PUT", "/write")
-    assert (len(hellos), raised.value.outcome_unknown) == (3, False)
+    assert (len(hellos), exc_info.value.outcome_unknown) == (3, False)
 
 
 async def test_trickling_response_times_out(connect):
@@ -234,8 +234,8 @@ async def test_trickling_response_times_out(connect):
 
 
 async def test_close_aborts_queued_calls(connect, server):
-    one, other = (connect(limits=Limits(calls=1)) for _ in range(2))
-    first = one.ask("GET", "/held")
+    client, other = (connect(limits=Limits(calls=1)) for _ in range(2))
+    first = client.ask("GET", "/held")
     await until(lambda: server.seen)
     second = other.ask("GET", "/second")
     await asyncio.sleep(0.01)

@@ -12,20 +12,20 @@ from pyconsul_agent.api.extras import DEPENDENCIES
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def alone(*arguments):
+def run_isolated(*arguments):
     command = [sys.executable, "-S", "-P", *arguments]
     return subprocess.run(command, env={"PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=120)
 
 
 @pytest.mark.process
 def test_sync_client_works_and_other_apis_name_missing_dependencies(consul):
-    done = alone(ROOT / "tests" / "support" / "client_alone.py", consul.url)
+    done = run_isolated(ROOT / "tests" / "support" / "client_alone.py", consul.url)
     assert (done.stdout, done.stderr) == ("the blocking client works alone\n", "")
 
 
 @pytest.mark.process
 def test_agent_command_names_missing_dependencies():
-    done = alone("-m", "pyconsul_agent", "agent", "-dev")
+    done = run_isolated("-m", "pyconsul_agent", "agent", "-dev")
     assert done.returncode == 1 and done.stderr.startswith("Error: this command needs ")
 
 

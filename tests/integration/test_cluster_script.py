@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.waiting import SLOWNESS, until
 
 pytestmark = pytest.mark.process
@@ -27,32 +27,34 @@ class Terminal:
 
     def __init__(self, net, folder, *flags):
         self.net = net
-        self._near, far = pty.openpty()
+        self._master_fd, slave_fd = pty.openpty()
         command = [sys.executable, "scripts/cluster", "--python", sys.executable, "--net", net, "--data", str(folder)]
         command += flags
-        self.process = subprocess.Popen(command, cwd=ROOT, stdin=far, stdout=far, stderr=far, start_new_session=True)
-        os.close(far)
-        os.set_blocking(self._near, False)
+        self.process = subprocess.Popen(
+            command, cwd=ROOT, stdin=slave_fd, stdout=slave_fd, stderr=slave_fd, start_new_session=True
+        )
+        os.close(slave_fd)
+        os.set_blocking(self._master_fd, False)
         self.text = ""
 
     def shows(self, pattern):
         def look():
             with contextlib.suppress(OSError):  # nothing new, or the program has closed its side
-                self.text += os.read(self._near, 1 << 20).decode(errors="replace")
+                self.text += os.read(self._master_fd, 1 << 20).decode(errors="replace")
             return re.search(pattern, self.text)
 
-        found = until(look, PATIENCE_S, every_s=0.05)
-        assert found, f"no {pattern!r} in:\n{self.text[-3000:]}"
+        match = until(look, PATIENCE_S, every_s=0.05)
+        assert match, f"no {pattern!r} in:\n{self.text[-3000:]}"
 
     def agents(self):
         """Processes of this cluster."""
-        listed = subprocess.run(["ps", "-ww", "-eo", "args"], capture_output=True, text=True, check=True).stdout
-        return [line for line in listed.splitlines() if f"-bind {self.net}." in line]
+        ps_output = subprocess.run(["ps", "-ww", "-eo", "args"], capture_output=True, text=True, check=True).stdout
+        return [line for line in ps_output.splitlines() if f"-bind {self.net}." in line]
 
     def close(self):
-        if self._near >= 0:
-            os.close(self._near)
-            self._near = -1
+        if self._master_fd >= 0:
+            os.close(self._master_fd)
+            self._master_fd = -1
 
     def end(self):
         self.close()
@@ -63,14 +65,14 @@ class Terminal:
 
 @pytest.fixture
 def terminal(request, tmp_path):
-    made = Terminal(own(f"127.0.{request.param}"), tmp_path)
+    instance = Terminal(worker_ip(f"127.0.{request.param}"), tmp_path)
     try:
-        made.shows("ready: web interface")
-        made.shows("agents: ")
-        assert len(made.agents()) == 4
-        yield made
+        instance.shows("ready: web interface")
+        instance.shows("agents: ")
+        assert len(instance.agents()) == 4
+        yield instance
     finally:
-        made.end()
+        instance.end()
 
 
 @pytest.mark.parametrize("terminal", [181], indirect=True)
@@ -103,16 +105,16 @@ def test_closing_terminal_stops_agents(terminal):
 
 
 def test_secure_cluster_denies_by_default_and_printed_hint_works(tmp_path):
-    terminal = Terminal(own("127.0.184"), tmp_path / "my cluster", "--secure")
+    terminal = Terminal(worker_ip("127.0.184"), tmp_path / "my cluster", "--secure")
     try:
         terminal.shows("to log in with a browser: .*\n")
         login = re.search(r"with a browser: (.*\S)", terminal.text)[1]
         assert "/ui/#login=" in subprocess.run(login, shell=True, cwd=tmp_path, capture_output=True, text=True).stdout
-        exported = dict(word.split("=") for word in shlex.split(re.search(r"export (.*)", terminal.text)[1]))
+        exported_vars = dict(word.split("=") for word in shlex.split(re.search(r"export (.*)", terminal.text)[1]))
         put = [sys.executable, "-m", "pyconsul_agent", "kv", "put", "a", "b"]
-        bare = os.environ | {"CONSUL_HTTP_ADDR": exported["CONSUL_HTTP_ADDR"]}
+        bare = os.environ | {"CONSUL_HTTP_ADDR": exported_vars["CONSUL_HTTP_ADDR"]}
         assert "Permission denied" in subprocess.run(put, env=bare, capture_output=True, text=True).stderr
-        subprocess.run(put, env=bare | exported, check=True)
+        subprocess.run(put, env=bare | exported_vars, check=True)
         terminal.process.send_signal(signal.SIGINT)
         terminal.shows("server3 has left")
     finally:
@@ -120,7 +122,7 @@ def test_secure_cluster_denies_by_default_and_printed_hint_works(tmp_path):
 
 
 def test_peered_cluster_hint_finds_remote_service(tmp_path):
-    terminal = Terminal(own("127.0.186"), tmp_path, "--peered")
+    terminal = Terminal(worker_ip("127.0.186"), tmp_path, "--peered")
     try:
         terminal.shows("an outage: ")
         assert len(terminal.agents()) == 5

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.certificates import ServerFiles
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import OURS, ROOT, AgentProcess
@@ -14,7 +14,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = needs_loopback_addresses
 
-ADDRESS = own("127.0.31.31")
+ADDRESS = worker_ip("127.0.31.31")
 
 
 @pytest.fixture(scope="module")
@@ -40,15 +40,17 @@ def command(*flags):
 
 @pytest.mark.heavy
 def test_bootstrap_uses_bound_port_and_xds_loads_lazily(agent):
-    printed = json.loads(command("-bootstrap", "-sidecar-for=web").stdout)
-    assert {"tag_name": "a", "fixed_value": "b"} in printed["stats_config"]["stats_tags"]
-    (cluster,) = printed["static_resources"]["clusters"]
-    at = cluster["loadAssignment"]["endpoints"][0]["lbEndpoints"][0]["endpoint"]["address"]["socket_address"]
-    assert at["address"] == ADDRESS
-    assert at["port_value"] != 8502
+    bootstrap = json.loads(command("-bootstrap", "-sidecar-for=web").stdout)
+    assert {"tag_name": "a", "fixed_value": "b"} in bootstrap["stats_config"]["stats_tags"]
+    (cluster,) = bootstrap["static_resources"]["clusters"]
+    socket_address = cluster["loadAssignment"]["endpoints"][0]["lbEndpoints"][0]["endpoint"]["address"][
+        "socket_address"
+    ]
+    assert socket_address["address"] == ADDRESS
+    assert socket_address["port_value"] != 8502
     modules = ("pyconsul_agent.xds", "pyconsul_agent.wire.xds", "h2.connection")
     assert not any(name in agent.log() for name in modules)
-    with socket.create_connection((ADDRESS, at["port_value"]), timeout=60) as connection:
+    with socket.create_connection((ADDRESS, socket_address["port_value"]), timeout=60) as connection:
         assert connection.recv(1)
     assert all(name in agent.log() for name in modules)
 
@@ -58,8 +60,10 @@ def test_client_certificate_is_inlined_for_envoy(agent, tmp_path):
     text = files.certificate.read_text()
     files.certificate.write_text(text, "utf-8-sig", newline="\r\n")
     flags = (f"-grpc-ca-file={files.ca}", f"-client-cert={files.certificate}", f"-client-key={files.key}")
-    printed = json.loads(command("-bootstrap", "-sidecar-for=web", f"-grpc-addr=https://{ADDRESS}:8503", *flags).stdout)
-    (cluster,) = printed["static_resources"]["clusters"]
+    bootstrap = json.loads(
+        command("-bootstrap", "-sidecar-for=web", f"-grpc-addr=https://{ADDRESS}:8503", *flags).stdout
+    )
+    (cluster,) = bootstrap["static_resources"]["clusters"]
     assert cluster["transport_socket"]["typed_config"]["common_tls_context"]["tls_certificates"] == [
         {"certificate_chain": {"inline_string": text}, "private_key": {"inline_string": files.key.read_text()}}
     ]
@@ -74,11 +78,11 @@ def test_socket_bootstrap_omits_scheduler_key(agent, tmp_path):
 
 def test_gateway_is_registered_with_readiness_check(agent):
     flags = ("-gateway=ingress", "-register", "-service=edge", f"-address={ADDRESS}:8888")
-    printed = json.loads(command("-bootstrap", *flags).stdout)
-    (listener,) = printed["static_resources"]["listeners"]
+    bootstrap = json.loads(command("-bootstrap", *flags).stdout)
+    (listener,) = bootstrap["static_resources"]["listeners"]
     assert listener["address"] == {"socket_address": {"address": ADDRESS, "port_value": 8888}}
     service = agent.call("GET", "/v1/agent/service/edge").json()
-    assert (service["Kind"], service["Port"], printed["node"]["id"]) == ("ingress-gateway", 8888, "edge")
+    assert (service["Kind"], service["Port"], bootstrap["node"]["id"]) == ("ingress-gateway", 8888, "edge")
     assert agent.call("GET", "/v1/agent/checks").json()["service:edge"]["Type"] == "tcp"
 
 
@@ -108,7 +112,7 @@ def test_usage_error_is_one_line(agent, flags, words):
 def test_only_mesh_gateway_defaults_to_short_drain_time(agent):
     def drain_time(*flags):
         words = command("-envoy-binary=echo", *flags).stdout.split()
-        return [words[place + 1] for place, word in enumerate(words) if word == "--drain-time-s"]
+        return [words[position + 1] for position, word in enumerate(words) if word == "--drain-time-s"]
 
     assert drain_time("-gateway=mesh", "-register") == ["30"]
     assert drain_time("-gateway=mesh", "--", "--drain-time-s", "5") == ["5"]

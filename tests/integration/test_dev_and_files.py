@@ -9,34 +9,34 @@ import socket
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.process
-IP = own("127.0.2.41")
+IP = worker_ip("127.0.2.41")
 ELECTION_S = 1.0 * SLOWNESS
 """The least that an agent without `-dev` waits for a leader before it stands itself."""
 
 
 @pytest.fixture
 def make(tmp_path):
-    made = []
+    agents = []
 
     def one(*arguments: str) -> Agent:
-        made.append(Agent(tmp_path, IP, "dev1", *arguments))
-        return made[-1]
+        agents.append(Agent(tmp_path, IP, "dev1", *arguments))
+        return agents[-1]
 
     yield one
-    for agent in made:
+    for agent in agents:
         agent.close()
 
 
-def stamps(out: str, text: str) -> float:
+def log_time_s(out: str, text: str) -> float:
     """The second of the minute at which a line was logged."""
-    found = re.search(r"T\d\d:(\d\d):(\d\d\.\d{3})Z .*" + re.escape(text), out)
-    assert found, out
-    return int(found[1]) * 60 + float(found[2])
+    match = re.search(r"T\d\d:(\d\d):(\d\d\.\d{3})Z .*" + re.escape(text), out)
+    assert match, out
+    return int(match[1]) * 60 + float(match[2])
 
 
 def test_dev_agent_leads_immediately_and_leaves_no_files(make, tmp_path):
@@ -45,16 +45,16 @@ def test_dev_agent_leads_immediately_and_leaves_no_files(make, tmp_path):
     for _ in range(2):
         status, body = agent.ask("GET", "/v1/agent/self")
     assert status == 200
-    shown = json.loads(body)
+    agent_info = json.loads(body)
     assert body.decode().startswith('{\n    "Config": {\n')
-    assert (shown["DebugConfig"]["DevMode"], shown["DebugConfig"]["EnableDebug"]) == (True, True)
-    assert shown["Member"]["Tags"]["bootstrap"] == "1"
+    assert (agent_info["DebugConfig"]["DevMode"], agent_info["DebugConfig"]["EnableDebug"]) == (True, True)
+    assert agent_info["Member"]["Tags"]["bootstrap"] == "1"
     nodes = wait_for(lambda: agent.get("/v1/catalog/nodes"), what="own node in the catalog")
     assert [node["Node"] for node in nodes] == ["dev1"]
     assert agent.ask("PUT", "/v1/kv/a", b"1")[0] == 200
     wait_for(lambda: "cluster leadership acquired" in agent.out, what="the line of its election")
     out = agent.out
-    assert stamps(out, "cluster leadership acquired") - stamps(out, "entering follower state") < ELECTION_S
+    assert log_time_s(out, "cluster leadership acquired") - log_time_s(out, "entering follower state") < ELECTION_S
     agent.signal(signal.SIGINT)
     assert agent.wait() in (0, 1)
     agent.assert_clean()
@@ -64,23 +64,23 @@ def test_dev_agent_leads_immediately_and_leaves_no_files(make, tmp_path):
 def test_pid_and_log_files_are_written_and_ignored_options_logged(make, tmp_path):
     pid, log = tmp_path / "agent.pid", tmp_path / "logs" / ""
     log.mkdir()
-    more = (
+    extra_config = (
         'ui_config { metrics_provider = "prometheus" } telemetry { statsd_address = "127.0.0.1:9" } '
         f'log_file = "{log}/"'
     )
-    agent = make("-server", "-bootstrap", "-pid-file", str(pid), "-hcl", more).start()
+    agent = make("-server", "-bootstrap", "-pid-file", str(pid), "-hcl", extra_config).start()
     agent.wait_leader()
     assert pid.read_text() == str(agent.process.pid)
     wait_for(lambda: "cluster leadership acquired" in agent.out, what="the line of its election")
     agent.signal(signal.SIGTERM)
     agent.wait()
     assert not pid.exists()
-    written = (log / "consul.log").read_text()
+    log_text = (log / "consul.log").read_text()
     for text in (
         "ui_config.metrics_provider is set, but has no effect in this version",
         "cluster leadership acquired",
     ):
-        assert text in written
+        assert text in log_text
         assert text in agent.out
     agent.assert_clean()
 

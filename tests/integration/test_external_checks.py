@@ -16,8 +16,8 @@ def test_agent_runs_external_checks_registered_by_client(consul):
     with sync.Consul(consul.url) as client:
         client.catalog.register("rds", "127.0.0.1", service="db", checks=checks)
         assert until(lambda: all(check.output for check in client.health.node_checks("rds")), 60)
-        found = [(each.id, each.service_id, each.status) for each in client.health.node_checks("rds")]
-        assert found == [("right", "db", "passing"), ("service:db:2", "db", "critical")]
-        for wrong in (Check.script(["true"]), Check.tcp("a:1", failures_before_critical=2)):
+        actual = [(row.id, row.service_id, row.status) for row in client.health.node_checks("rds")]
+        assert actual == [("right", "db", "passing"), ("service:db:2", "db", "critical")]
+        for invalid_check in (Check.script(["true"]), Check.tcp("a:1", failures_before_critical=2)):
             with pytest.raises(ValueError, match=r"only HTTP, TCP, UDP|do not support FailuresBeforeCritical"):
-                client.catalog.register("rds", "127.0.0.1", checks=[wrong])
+                client.catalog.register("rds", "127.0.0.1", checks=[invalid_check])

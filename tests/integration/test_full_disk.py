@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
@@ -34,19 +34,19 @@ def fill(disk):
 
 def test_full_disk_stops_server_without_data_loss(tmp_path, small_disk):
     subprocess.run(["mount", "-o", "remount,size=96m", str(small_disk)], check=True)
-    agent = Agent(tmp_path, own("127.0.185.1"), "n1", "-server", "-bootstrap").start()
+    agent = Agent(tmp_path, worker_ip("127.0.185.1"), "n1", "-server", "-bootstrap").start()
     try:
         wait_for(lambda: agent.put("/v1/kv/first", VALUE), what="a leader")
         assert agent.put("/v1/kv/busy", b"000" + VALUE)
         fill(small_disk)
-        acknowledged = 0
+        last_acknowledged = 0
         for number in range(1, 200):  # the quota would refuse new keys, but not values of the same size
             try:
                 if not agent.put("/v1/kv/busy", b"%03d" % number + VALUE):
                     break
             except OSError:
                 break
-            acknowledged = number
+            last_acknowledged = number
         assert agent.wait() == 1
         assert "fatal error, stopping" in agent.out + agent.err
         assert "full" in agent.out + agent.err
@@ -54,7 +54,7 @@ def test_full_disk_stops_server_without_data_loss(tmp_path, small_disk):
         agent.start()
         wait_for(lambda: agent.put("/v1/kv/after", b"1"), what="a leader again")
         assert agent.ask("GET", "/v1/kv/first?raw") == (200, VALUE)
-        possible = [(200, b"%03d" % number + VALUE) for number in (acknowledged, acknowledged + 1)]
+        possible = [(200, b"%03d" % number + VALUE) for number in (last_acknowledged, last_acknowledged + 1)]
         assert agent.ask("GET", "/v1/kv/busy?raw") in possible
     finally:
         agent.close()
@@ -62,7 +62,7 @@ def test_full_disk_stops_server_without_data_loss(tmp_path, small_disk):
 
 def test_agent_refuses_to_start_on_full_disk(tmp_path, small_disk):
     fill(small_disk)
-    agent = Agent(tmp_path, own("127.0.185.2"), "n1", "-server", "-bootstrap").start()
+    agent = Agent(tmp_path, worker_ip("127.0.185.2"), "n1", "-server", "-bootstrap").start()
     try:
         agent.assert_refused("no space left on device")
     finally:

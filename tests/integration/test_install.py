@@ -6,26 +6,26 @@ import shlex
 
 import pytest
 
-from tests.integration.machines_support import machines
+from tests.integration.machines_support import create_machines
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
 UNIT = "/etc/systemd/system/pyconsul.service"
-ODD = """a b%h 100% $HOME ${USER} $$ "c" 'd' \\n ; é\tx"""
+SPECIAL_CHARACTERS = """a b%h 100% $HOME ${USER} $$ "c" 'd' \\n ; é\tx"""
 PUT = "pyconsul kv put -token-file /var/lib/pyconsul/admin.token"
 
 
 @pytest.fixture(scope="module")
 def site():
     """A founder, a client and a machine without an agent; and the two commands that `install -init` printed."""
-    with machines(3) as (first, client, spare):
+    with create_machines(3) as (first, client, spare):
         lines = first.ok("sudo pyconsul install -init").splitlines()
         assert lines[0].startswith("Cluster dc1 is running, with TLS, ACLs and gossip encryption.")
         assert lines[3:] == ["Keep a copy of /var/lib/pyconsul/backup.key: you need it to restore backups."]
         commands = dict(re.fullmatch(r"  a (\w+):  (echo .*)", line).groups() for line in lines[1:3])
-        joined = client.ok(f"umask 077; {commands['client']}")
-        assert joined == "m2 is running as a client of dc1, a cluster of 2."
+        join_output = client.ok(f"umask 077; {commands['client']}")
+        assert join_output == "m2 is running as a client of dc1, a cluster of 2."
         yield first, client, spare, commands
 
 
@@ -43,9 +43,9 @@ def refusal(machine, line):
 def test_join_token_is_not_stored(site):
     _, client, _, commands = site
     places = "journalctl -o export; ps axeww; systemctl show pyconsul; grep -rah -D skip PYC1 /etc /run /var; true"
-    seen = client.ok(f"({places}) | tr -cd '[:print:]\\n'")
-    assert "pyconsul agent -config-dir=/etc/pyconsul.d" in seen
-    assert commands["client"].split()[1] not in seen
+    contents = client.ok(f"({places}) | tr -cd '[:print:]\\n'")
+    assert "pyconsul agent -config-dir=/etc/pyconsul.d" in contents
+    assert commands["client"].split()[1] not in contents
     assert client.ok("ps -o user= -p " + client.shown("MainPID")) == "pyconsul"
 
 
@@ -67,9 +67,9 @@ def test_repeated_install_restarts_nothing(site):
 
 def test_flags_reach_agent_verbatim(site):
     first, *_ = site
-    first.ok(f"pyconsul install -node-meta {shlex.quote('odd:' + ODD)}")
+    first.ok(f"pyconsul install -node-meta {shlex.quote('odd:' + SPECIAL_CHARACTERS)}")
     words = first.ok(f"cat /proc/{first.shown('MainPID')}/cmdline").split("\0")
-    assert f"-node-meta=odd:{ODD}" in words
+    assert f"-node-meta=odd:{SPECIAL_CHARACTERS}" in words
 
 
 def test_reloaded_script_check_sees_host_system(site):
@@ -131,12 +131,14 @@ def test_cluster_recovers_from_reboot(site):
 def test_failed_install_reports_cause_and_leaves_no_unit(site):
     first, _, spare, commands = site
     assert "needs root" in refusal(spare, "sudo -u nobody pyconsul install -init")
-    revoked = first.ok("pyconsul cluster token")
-    first.ok(f"pyconsul cluster token -revoke {revoked}")
-    assert "cluster token" in refusal(spare, f"pyconsul install -retry-join {first.address} -join-token {revoked}")
-    elsewhere = commands["client"].replace(first.address, spare.address)
-    assert "Cannot enroll yet" in refusal(spare, f"{elsewhere} -wait 7s")
-    assert spare.run(elsewhere.replace("sudo", "timeout 6")).returncode == 124
+    revoked_token = first.ok("pyconsul cluster token")
+    first.ok(f"pyconsul cluster token -revoke {revoked_token}")
+    assert "cluster token" in refusal(
+        spare, f"pyconsul install -retry-join {first.address} -join-token {revoked_token}"
+    )
+    misdirected_command = commands["client"].replace(first.address, spare.address)
+    assert "Cannot enroll yet" in refusal(spare, f"{misdirected_command} -wait 7s")
+    assert spare.run(misdirected_command.replace("sudo", "timeout 6")).returncode == 124
     spare.ok("chmod 700 /opt")
     assert "the user pyconsul cannot run" in refusal(spare, commands["client"])
     spare.ok(f"chmod 755 /opt && test ! -e {UNIT} && test ! -e /run/pyconsul-install")

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.machines_support import CHECKOUT, machines
+from tests.integration.machines_support import CHECKOUT, create_machines
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
@@ -36,8 +36,8 @@ class Site:
     def __init__(self, all_machines):
         *self.members, self.spare = all_machines
         self.first, second, self.third, self.client = self.members
-        printed = self.first.ok("sudo pyconsul install -init").splitlines()
-        for machine, line in ((second, printed[1]), (self.third, printed[1]), (self.client, printed[2])):
+        output_lines = self.first.ok("sudo pyconsul install -init").splitlines()
+        for machine, line in ((second, output_lines[1]), (self.third, output_lines[1]), (self.client, output_lines[2])):
             machine.ok(line.partition(":")[2])
         token = self.first.ok("cat /var/lib/pyconsul/admin.token")
         for machine in self.members:
@@ -57,44 +57,48 @@ class Site:
             return self.first.run(f"{ADMIN} pyconsul operator raft list-peers").stdout.count("true")
 
         def latest_lookups():
-            return [[line["result"] for line in results(each, "lookup")[-1:]] for each in self.members]
+            return [[line["result"] for line in read_results(machine, "lookup")[-1:]] for machine in self.members]
 
         wait_for(lambda: voters() == 3, "three voters", timeout_s=SETTLE_S, every_s=2)
         wait_for(lambda: latest_lookups() == [[self.instances]] * 4, "DNS", timeout_s=SETTLE_S, detail=latest_lookups)
         self.first.ok("pyconsul troubleshoot -wait 120s")
         rows = [row.split() for row in self.first.ok(f"{ADMIN} pyconsul catalog nodes").splitlines()[1:]]
-        assert [(row[0], row[2]) for row in rows] == [(each.name, each.address) for each in self.members]
+        assert [(row[0], row[2]) for row in rows] == [(machine.name, machine.address) for machine in self.members]
 
     @contextmanager
-    def unnoticed(self, what, changed):
+    def assert_no_disruption(self, description, changed_machine):
         """Within it, no lookup at another machine fails or lacks an instance, and no acknowledged write is lost."""
-        began = time.time()
+        started_at = time.time()
         yield
-        took_s = time.time() - began
+        took_s = time.time() - started_at
         time.sleep(AFTERMATH_S)
         self.until_well()
-        others = [each for each in self.members if each is not changed]
-        lookups = [line for each in others for line in results(each, "lookup", began)]
-        writes = [line for each in others for line in results(each, "write", began)]
+        other_machines = [each for each in self.members if each is not changed_machine]
+        lookups = [line for each in other_machines for line in read_results(each, "lookup", started_at)]
+        writes = [line for each in other_machines for line in read_results(each, "write", started_at)]
         bad_lookups = Counter(
             str(each["error"] or each["result"]) for each in lookups if each["result"] != self.instances
         )
         bad_writes = Counter(each["error"] for each in writes if each["error"])
-        own = [each for each in results(changed, "lookup", began) if each["result"] != self.instances]
-        away_s = own[-1]["ended"] - own[0]["began"] if own else 0.0
+        own_failures = [
+            each for each in read_results(changed_machine, "lookup", started_at) if each["result"] != self.instances
+        ]
+        away_s = own_failures[-1]["ended"] - own_failures[0]["began"] if own_failures else 0.0
         print(
-            f"\n{what}, {changed.name}: {took_s:.0f} s;"
+            f"\n{description}, {changed_machine.name}: {took_s:.0f} s;"
             f" {len(lookups)} lookups, {bad_lookups.total()} failed, slowest {slowest_s(lookups):.1f} s;"
             f" {len(writes)} writes, {bad_writes.total()} failed, slowest {slowest_s(writes):.1f} s;"
             f" its own DNS was away for {away_s:.1f} s"
         )
         assert not bad_lookups
-        assert bad_writes.total() <= len(others), f"only a write that is under way at a stop may fail: {bad_writes}"
-        stored = self.first.ok(f"{ADMIN} pyconsul kv get -keys load/").split()
-        assert {each["result"] for each in writes if not each["error"]} <= set(stored)
+        assert bad_writes.total() <= len(other_machines), (
+            f"only a write that is under way at a stop may fail: {bad_writes}"
+        )
+        stored_keys = self.first.ok(f"{ADMIN} pyconsul kv get -keys load/").split()
+        assert {each["result"] for each in writes if not each["error"]} <= set(stored_keys)
 
 
-def results(machine, kind, since=0.0):
+def read_results(machine, kind, since=0.0):
     """Return what the machine's application has logged."""
     path = machine.root / LOAD_LOG
     whole_lines = path.read_text().split("\n")[:-1] if path.exists() else []
@@ -118,14 +122,14 @@ def files_of_the_first_release(machine):
 
 @pytest.fixture(scope="module")
 def site():
-    with machines(5, is_released=True, booted=4) as all_machines:
+    with create_machines(5, is_released=True, boot_count=4) as all_machines:
         yield Site(all_machines)
 
 
 def test_upgrade_from_0_3_0_does_not_disturb_other_machines(site):
     for machine in site.members:
         before = files_of_the_first_release(machine)
-        with site.unnoticed("upgrade", machine):
+        with site.assert_no_disruption("upgrade", machine):
             print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
         assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
         assert files_of_the_first_release(machine) == before
@@ -140,12 +144,12 @@ def test_repeated_upgrade_restarts_nothing(site):
 def test_client_keeps_address_and_services_after_new_bridges(site):
     for name, address in (("docker0", "172.17.0.1/16"), ("br0", "192.168.9.1/24")):
         site.client.ok(f"ip link add {name} up type bridge && ip address add {address} dev {name}")
-    with site.unnoticed("new bridges and a restart", site.client):
+    with site.assert_no_disruption("new bridges and a restart", site.client):
         site.client.ok("systemctl restart pyconsul")
 
 
 def test_renamed_server_keeps_enrolled_name(site):
-    with site.unnoticed("rename and reboot", site.third):
+    with site.assert_no_disruption("rename and reboot", site.third):
         site.third.power_off()
         site.third.write("/etc/hostname", "renamed\n")
         site.third.boot()
@@ -154,7 +158,7 @@ def test_renamed_server_keeps_enrolled_name(site):
 
 def test_server_waits_for_network_at_boot(site):
     machine = site.third
-    with site.unnoticed("late network", machine):
+    with site.assert_no_disruption("late network", machine):
         machine.ok("systemctl mask systemd-networkd systemd-networkd-wait-online")
         machine.power_off()
         machine.boot(until="journalctl -b -u pyconsul | grep 'Waiting for the network'")
@@ -167,7 +171,7 @@ def test_clone_gets_no_traffic_and_stays_stopped(site):
     clone = site.spare
     clone.copy_disk_of(site.client)
     (clone.root / "etc/systemd/system/multi-user.target.wants/load.service").unlink()
-    with site.unnoticed("clone", clone):
+    with site.assert_no_disruption("clone", clone):
         clone.boot()
         wait_for(lambda: clone.shown("ActiveState") == "failed", "the clone stops", timeout_s=SETTLE_S, every_s=1)
     assert (clone.shown("ExecMainStatus"), clone.shown("NRestarts")) == ("78", "0")
@@ -185,16 +189,16 @@ def test_server_needed_for_quorum_is_not_restarted(site):
         timeout_s=SETTLE_S,
         every_s=1,
     )
-    refused = site.first.run("sudo pyconsul upgrade -rollback -wait 2s")
+    result = site.first.run("sudo pyconsul upgrade -rollback -wait 2s")
     site.third.ok("systemctl start pyconsul")
     site.until_well()
-    assert "unhealthy: m3" in refused.stderr
-    assert (refused.returncode, site.first.shown("MainPID")) == (1, before)
+    assert "unhealthy: m3" in result.stderr
+    assert (result.returncode, site.first.shown("MainPID")) == (1, before)
 
 
 def test_rollback_to_0_3_0_works_on_changed_machines(site):
     for machine in reversed(site.members):
-        with site.unnoticed("rollback", machine):
+        with site.assert_no_disruption("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
 

@@ -8,15 +8,15 @@ import sys
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 
-LOADED = "Finished preloading all modules"
-TRACED = """
+PRELOADED_MESSAGE = "Finished preloading all modules"
+TRACE_SCRIPT = """
 import sys
 def trace(event, arguments):
     if event == "import":
@@ -26,7 +26,7 @@ from pyconsul_agent.__main__ import main
 sys.exit(main())
 """
 """The agent, with a line in its log for each module that it loads."""
-UNREACHED = """
+UNREACHED_SCRIPT = """
 import ast, asyncio, sys, types
 from pathlib import Path
 import pyconsul_agent.app.process
@@ -58,7 +58,7 @@ CHECKS = [
 
 
 def test_function_level_imports_are_preloaded():
-    done = subprocess.run([sys.executable, "-c", UNREACHED], cwd=ROOT, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-c", UNREACHED_SCRIPT], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert set(done.stdout.split()) == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
 
@@ -96,23 +96,25 @@ def test_preloaded_agents_keep_working_after_package_is_removed(tmp_path, is_enr
     package = tmp_path / "installed"
     shutil.copytree(ROOT / "pyconsul_agent", package / "pyconsul_agent")
     settings = 'connect { enabled = true } telemetry { prometheus_retention_time = "1m" }'
-    flags, program = ("-ui", "-enable-script-checks", f"-hcl={settings}"), (sys.executable, "-c", TRACED)
+    flags, program = ("-ui", "-enable-script-checks", f"-hcl={settings}"), (sys.executable, "-c", TRACE_SCRIPT)
     role = ["-init"] if is_enrolled else ["-server", "-bootstrap"]
-    agents = [Agent(tmp_path, own("127.0.187.1"), "a", *flags, *role, program=program)]
+    agents = [Agent(tmp_path, worker_ip("127.0.187.1"), "a", *flags, *role, program=program)]
     if not is_enrolled:
-        agents.append(Agent(tmp_path, own("127.0.187.2"), "b", *flags, f"-retry-join={agents[0].ip}", program=program))
+        agents.append(
+            Agent(tmp_path, worker_ip("127.0.187.2"), "b", *flags, f"-retry-join={agents[0].ip}", program=program)
+        )
     try:
         for agent in agents:
             agent.environ |= {"PYTHONPATH": str(package), "PYCONSUL_PRELOAD": "1"}
             agent.start()
         for agent in agents:
-            wait_for(lambda agent=agent: LOADED in agent.out, "the preload")
+            wait_for(lambda agent=agent: PRELOADED_MESSAGE in agent.out, "the preload")
             wait_for(lambda agent=agent: agent.call("GET", "/v1/status/leader").json(), "a leader")
         shutil.rmtree(package)
         token = wait_for((agents[0].data_dir / "admin.token").read_text, "the token").strip() if is_enrolled else ""
         for agent in agents:
             use_everything(agent, token)
-            assert re.findall(r"^imports (\S+)", agent.out.partition(LOADED)[2], re.MULTILINE) == []
+            assert re.findall(r"^imports (\S+)", agent.out.partition(PRELOADED_MESSAGE)[2], re.MULTILINE) == []
     finally:
         for agent in agents:
             agent.close()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
@@ -20,14 +20,14 @@ SERVER = ("-server", "-bootstrap")
 
 @pytest.fixture
 def make(tmp_path):
-    made = []
+    agents = []
 
     def one(ip: str, name: str, *arguments: str) -> Agent:
-        made.append(Agent(tmp_path, own(ip), name, *arguments))
-        return made[-1]
+        agents.append(Agent(tmp_path, worker_ip(ip), name, *arguments))
+        return agents[-1]
 
     yield one
-    for agent in made:
+    for agent in agents:
         agent.close()
 
 
@@ -90,11 +90,11 @@ def test_startup_error_names_file_and_line(make, tmp_path, line, text):
     [("tcp", 8300), ("tcp", 8301), ("udp", 8301), ("tcp", 8302), ("udp", 8302), ("tcp", 8500)],
 )
 def test_port_in_use_gives_one_line_error(make, kind, port):
-    ip = own("127.0.2.12")
-    with socket.socket(type=socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as taken:
-        taken.bind((ip, port))
+    ip = worker_ip("127.0.2.12")
+    with socket.socket(type=socket.SOCK_STREAM if kind == "tcp" else socket.SOCK_DGRAM) as occupant:
+        occupant.bind((ip, port))
         if kind == "tcp":
-            taken.listen()
+            occupant.listen()
         agent = make(ip, "n1", *SERVER).start()
         agent.assert_refused(f"listen {kind} {ip}:{port}: bind: address already in use")
 
@@ -118,7 +118,7 @@ def test_data_dir_lock_is_exclusive_and_released_on_kill(make, tmp_path):
     wait_for(lambda: first.ask("GET", "/v1/kv/x?raw") == (200, b"1"), what="value after kill -9")
 
 
-SPOILED = [
+CORRUPT_FILES = [
     ("raft/log.sqlite", b"garbage " * 1000, "file is not a database"),
     ("node-id", b"no uuid", "specified NodeID is invalid"),
     ("raft", b"a file where a folder should be", "/raft: file exists"),
@@ -126,7 +126,7 @@ SPOILED = [
 ]
 
 
-@pytest.mark.parametrize(("name", "content", "text"), SPOILED, ids=[name for name, _, _ in SPOILED])
+@pytest.mark.parametrize(("name", "content", "text"), CORRUPT_FILES, ids=[name for name, _, _ in CORRUPT_FILES])
 def test_corrupt_data_dir_gives_one_line_error(make, name, content, text):
     agent = make("127.0.2.11", "n1", *SERVER)
     path = agent.data_dir / name
@@ -191,18 +191,20 @@ def test_moved_server_keeps_data(make, tmp_path):
     assert agent.put("/v1/kv/x", b"1")
     agent.signal(signal.SIGTERM)
     agent.wait()
-    moved = make("127.0.2.17", "n1", *SERVER).start()
-    assert wait_for(lambda: moved.put("/v1/kv/y", b"2"), what="write at the new address")
-    assert moved.ask("GET", "/v1/kv/x?raw") == (200, b"1")
-    wait_for(lambda: moved.get("/v1/status/leader") == f"{moved.ip}:8300", what="new address of the leader")
-    moved.assert_clean()
+    moved_server = make("127.0.2.17", "n1", *SERVER).start()
+    assert wait_for(lambda: moved_server.put("/v1/kv/y", b"2"), what="write at the new address")
+    assert moved_server.ask("GET", "/v1/kv/x?raw") == (200, b"1")
+    wait_for(
+        lambda: moved_server.get("/v1/status/leader") == f"{moved_server.ip}:8300", what="new address of the leader"
+    )
+    moved_server.assert_clean()
 
 
 def test_duplicate_server_name_is_rejected(make):
     first = make("127.0.2.18", "n1", *SERVER).start()
     first.wait_leader()
     folder, name = first.folder / "..", first.folder.name + "-other"
-    second = Agent(folder, own("127.0.2.19"), name, "-node", "n1", "-join", first.ip)
+    second = Agent(folder, worker_ip("127.0.2.19"), name, "-node", "n1", "-join", first.ip)
     second.start()
     try:
         second.assert_refused("n1")

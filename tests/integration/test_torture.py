@@ -8,7 +8,7 @@ import pytest
 from scripts.lib.torture.inside import why_not
 from tests.support.processes import ROOT
 from tests.support.programs import Missing
-from tests.support.tiers import fresh, in_ci, in_full
+from tests.support.tiers import fresh_seeds, in_ci, in_full
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from tests.support.tiers import fresh, in_ci, in_full
         in_full("--seconds 60 --seed 7", id="short"),
         in_ci("--seconds 40 --seed 9 --tls", id="tls"),
         in_full("--seconds 600 --slow-disks 0.5", id="slow-disks"),
-        in_full(f"--seconds 1200 --seed {fresh(1)[0]}"),
+        in_full(f"--seconds 1200 --seed {fresh_seeds(1)[0]}"),
     ],
 )
 def test_client_history_is_consistent_under_faults(options):

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.support.acl import MANAGEMENT
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
@@ -23,8 +23,8 @@ ACLS = (
 
 @pytest.mark.parametrize("pairs", [in_ci(100), in_full(2000)])
 def test_watchers_do_not_miss_second_of_two_rapid_changes(pairs, tmp_path):
-    server = Agent(tmp_path, own("127.0.2.71"), "server", "-server", "-bootstrap", ACLS, "-log-level=info")
-    client = Agent(tmp_path, own("127.0.2.72"), "client", f"-retry-join={server.ip}", "-retry-interval=1s", ACLS)
+    server = Agent(tmp_path, worker_ip("127.0.2.71"), "server", "-server", "-bootstrap", ACLS, "-log-level=info")
+    client = Agent(tmp_path, worker_ip("127.0.2.72"), "client", f"-retry-join={server.ip}", "-retry-interval=1s", ACLS)
     ports, draw, stopped = [0] * WATCHERS, random.Random(1), threading.Event()
 
     def change(port):

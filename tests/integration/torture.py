@@ -15,7 +15,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import wait_for
 
@@ -46,7 +46,7 @@ class Cluster:
     """Three servers on `127.0.2.<first_ip>` and the next two."""
 
     def __init__(self, folder: Path, *, first_ip: int, multiplier: int = 1) -> None:
-        ips = [own(f"127.0.2.{first_ip + number}") for number in range(3)]
+        ips = [worker_ip(f"127.0.2.{first_ip + number}") for number in range(3)]
         self.agents = [
             Agent(
                 folder, ip, f"s{number + 1}", "-server", "-bootstrap-expect", "3",
@@ -121,7 +121,7 @@ class Torture:
         self._seed = seed
         self._fault_count = faults
         self._write_count = writes
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._history: list[Write] = []
         self._errors: list[str] = []
 
@@ -134,7 +134,7 @@ class Torture:
             self._faults()
             wait_for(lambda: sum(write.ok for write in self._history) > self._write_count, what="enough writes")
         finally:
-            self._over.set()
+            self._stop_event.set()
             for writer in writers:
                 writer.join()
         assert not self._errors, self._errors
@@ -144,7 +144,7 @@ class Torture:
         return self.cluster.settled("t/")
 
     def close(self) -> None:
-        self._over.set()
+        self._stop_event.set()
         self.cluster.close()
 
     def _faults(self) -> None:
@@ -175,35 +175,41 @@ class Torture:
     def _write(self, number: int) -> None:
         rng = random.Random(self._seed * 1000 + number)
         agent, count = self.cluster.agents[number], 0
-        while not self._over.is_set():
+        while not self._stop_event.is_set():
             count += 1
             cas = rng.random() < 0.3
             value = f"{number}-{count}"
             key = f"t/{rng.randrange(KEYS)}" if cas else f"t/{value}"
             try:
-                self._history.append(self._one(agent, key, value, cas=cas))
+                self._history.append(self._write_once(agent, key, value, cas=cas))
             except AssertionError as error:
                 self._errors.append(str(error))
                 return
             time.sleep(0.01)
 
-    def _one(self, agent: Agent, key: str, value: str, *, cas: bool) -> Write:
+    def _write_once(self, agent: Agent, key: str, value: str, *, cas: bool) -> Write:
         guard: int | None = None
         begin = time.monotonic()
         body: bytes = b""
         status = 0
         try:
             if cas:
-                found = agent.ask("GET", f"/v1/kv/{key}?stale", timeout_s=5)
-                guard = json.loads(found[1])[0]["ModifyIndex"] if found[0] == 200 else 0
+                reply = agent.ask("GET", f"/v1/kv/{key}?stale", timeout_s=5)
+                guard = json.loads(reply[1])[0]["ModifyIndex"] if reply[0] == 200 else 0
                 begin = time.monotonic()
             query = "" if guard is None else f"?cas={guard}"
             status, body = agent.ask("PUT", f"/v1/kv/{key}{query}", value.encode(), timeout_s=12)
         except (OSError, http.client.HTTPException):
             time.sleep(0.1)
-        answered = status == 200
+        is_answered = status == 200
         return Write(
-            key, value, guard, begin, time.monotonic(), answered and body == b"true", answered and body == b"false"
+            key,
+            value,
+            guard,
+            begin,
+            time.monotonic(),
+            is_answered and body == b"true",
+            is_answered and body == b"false",
         )
 
 
@@ -213,32 +219,34 @@ def check(history: list[Write], final: list[State]) -> list[str]:
     Each plain write has a key of its own, so its place in the order can be read at the end. A write without an answer
     may have happened at any later time or never; one that was refused must not be seen.
     """
-    wrong = [f"server {number + 1} differs from server 1" for number in (1, 2) if final[number] != final[0]]
+    violations = [f"server {number + 1} differs from server 1" for number in (1, 2) if final[number] != final[0]]
     state = final[0]
     by_value = {(write.key, write.value): write for write in history}
-    plain = [write for write in history if write.guard is None and write.ok]
-    wrong += [f"{write.key}: lost" for write in plain if state.get(write.key, ("",))[0] != write.value]
+    plain_writes = [write for write in history if write.guard is None and write.ok]
+    violations += [f"{write.key}: lost" for write in plain_writes if state.get(write.key, ("",))[0] != write.value]
     # Linearizable: a write that began after another had ended has the higher index.
-    placed = sorted((write for write in plain if write.key in state), key=lambda write: state[write.key][2])
+    ordered_writes = sorted(
+        (write for write in plain_writes if write.key in state), key=lambda write: state[write.key][2]
+    )
     latest_begin = 0.0
-    for write in placed:
+    for write in ordered_writes:
         if write.end < latest_begin:
-            wrong.append(f"{write.key} (index {state[write.key][2]}) ended before one with a lower index began")
+            violations.append(f"{write.key} (index {state[write.key][2]}) ended before one with a lower index began")
         latest_begin = max(latest_begin, write.begin)
     for key, (value, _, index) in state.items():
         last = by_value.get((key, value))
         if last is None or last.refused:
-            wrong.append(f"{key}: holds {value}, which was not written")
+            violations.append(f"{key}: holds {value}, which was not written")
         for write in history:
             if write.key == key and write.ok and last is not None and write.begin > last.end and last.ok:
-                wrong.append(f"{key}: holds {value}, but {write.value} was acknowledged later")
+                violations.append(f"{key}: holds {value}, but {write.value} was acknowledged later")
             if write.key == key and write.ok and write.guard is not None and write.guard >= index:
-                wrong.append(f"{key}: {write.value} passed the guard {write.guard}, but the last index is {index}")
-    passed: dict[tuple[str, int], str] = {}
+                violations.append(f"{key}: {write.value} passed the guard {write.guard}, but the last index is {index}")
+    cas_winners: dict[tuple[str, int], str] = {}
     for write in history:
         if write.ok and write.guard is not None:
-            first = passed.setdefault((write.key, write.guard), write.value)
+            first = cas_winners.setdefault((write.key, write.guard), write.value)
             if first != write.value:
-                wrong.append(f"{write.key}: {first} and {write.value} both passed the guard {write.guard}")
-    wrong += [f"{key}: lost" for key, _ in passed if key not in state]
-    return wrong
+                violations.append(f"{write.key}: {first} and {write.value} both passed the guard {write.guard}")
+    violations += [f"{key}: lost" for key, _ in cas_winners if key not in state]
+    return violations

@@ -39,15 +39,15 @@ class Stranger:
     def datagrams(self, seconds: float, *, at_least: int = 0) -> list[bytes]:
         """So many, however late they are, and whatever comes within that time after them."""
         self.socket.settimeout(PATIENCE_S)
-        found = [self.socket.recv(65536) for _ in range(at_least)]
+        packets = [self.socket.recv(65536) for _ in range(at_least)]
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             self.socket.settimeout(left)
             try:
-                found.append(self.socket.recv(65536))
+                packets.append(self.socket.recv(65536))
             except TimeoutError:
                 break
-        return found
+        return packets
 
     def ping(self, node: str) -> tuple[int, bytes]:
         """(sequence number, message) of a ping that wants its answer here."""

@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire import msgpack, netrpc, xds
-from tests.sim.xds_support import ON, REGISTER, subscribed, web
+from tests.sim.xds_support import ON, REGISTER, open_subscription, web
 from tests.support.acl_cluster import rule, simulate
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -16,9 +16,9 @@ HOST = {"Node": "host", "Address": "10.9.0.1"}
 
 
 def test_tests_cited_by_advisories_exist():
-    named = re.findall(r"`([a-z/]+/test_\w+\.py)::(test_\w+)`", (TESTS.parent / "SECURITY.md").read_text())
-    assert len(named) > 30
-    assert [name for file, name in named if f"def {name}(" not in (TESTS / file).read_text()] == []
+    cited_tests = re.findall(r"`([a-z/]+/test_\w+\.py)::(test_\w+)`", (TESTS.parent / "SECURITY.md").read_text())
+    assert len(cited_tests) > 30
+    assert [name for file, name in cited_tests if f"def {name}(" not in (TESTS / file).read_text()] == []
 
 
 def test_route_without_destination_is_compiled_and_served():
@@ -30,7 +30,7 @@ def test_route_without_destination_is_compiled_and_served():
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 9000}]))
         chain = (await api.ok("GET /v1/discovery-chain/db"))["Chain"]
         assert chain["Nodes"][chain["StartNode"]]["Routes"][0]["NextNode"].startswith("resolver:db.")
-        async with subscribed(site, api) as stream:
+        async with open_subscription(site, api) as stream:
             assert (stream.status, [name for name in stream.held if name.startswith("db")]) == (
                 None,
                 ["db:127.0.0.1:9000"],
@@ -43,7 +43,7 @@ def test_sidecar_verifies_upstream_identity():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 9000}]))
-        async with subscribed(site, api, kind=xds.CLUSTERS) as stream:
+        async with open_subscription(site, api, kind=xds.CLUSTERS) as stream:
             (cluster,) = (body for name, body in stream.held.items() if name.startswith("db."))
             assert "/dc/dc1/svc/db" in cluster
 

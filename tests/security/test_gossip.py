@@ -23,18 +23,18 @@ from pyconsul_agent.wire.gossip_stream import StreamReader
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, UserEventMessage, encode, encode_tags
 from tests.integration.bad_input_support import lzw_bomb
 from tests.security.gossip_peer import LAN_PORT, SILENCE_S, Stranger, exchange
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import dial
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 
-SERVER, CLIENT, SEALED, STRANGER = (own(f"127.0.48.{number}") for number in (1, 2, 3, 9))
+SERVER, CLIENT, SEALED, STRANGER = (worker_ip(f"127.0.48.{number}") for number in (1, 2, 3, 9))
 KEY, WRONG_KEY = bytes(range(32)), bytes(range(1, 33))
 GROWTH_MAX = 48 * 1024 * 1024
 """One decompressed stream may be 40 MiB."""
-QUICK = ("-hcl", "performance { raft_multiplier = 1 }")
+FAST_RAFT_FLAGS = ("-hcl", "performance { raft_multiplier = 1 }")
 PATIENT = ("-hcl", 'gossip_lan { probe_interval = "30s" probe_timeout = "15s" }')
 """A busy machine must not make the client suspect: its name could then be taken."""
 PROCESSOR_S_MAX = 3.0
@@ -47,21 +47,21 @@ MIB = 1024 * 1024
 def agents(tmp_path_factory):
     folder = tmp_path_factory.mktemp("gossip")
     secret = base64.b64encode(KEY).decode()
-    made = {
-        "server": Agent(folder, SERVER, "server", "-server", "-bootstrap", *QUICK, *PATIENT),
+    by_name = {
+        "server": Agent(folder, SERVER, "server", "-server", "-bootstrap", *FAST_RAFT_FLAGS, *PATIENT),
         "client": Agent(folder, CLIENT, "client", "-retry-join", SERVER, "-retry-interval", "1s"),
-        "sealed": Agent(folder, SEALED, "sealed", "-server", "-bootstrap", "-encrypt", secret, *QUICK),
+        "sealed": Agent(folder, SEALED, "sealed", "-server", "-bootstrap", "-encrypt", secret, *FAST_RAFT_FLAGS),
     }
-    for agent in made.values():
+    for agent in by_name.values():
         agent.start()
-    wait_for(lambda: len(view(made["server"])) == 2, what="two members")
-    wait_for(lambda: len(view(made["client"])) == 2, what="two members")
-    for agent in made.values():
+    wait_for(lambda: len(view(by_name["server"])) == 2, what="two members")
+    wait_for(lambda: len(view(by_name["client"])) == 2, what="two members")
+    for agent in by_name.values():
         agent.wait_leader()
-    yield made
-    for agent in made.values():
+    yield by_name
+    for agent in by_name.values():
         agent.close()
-    for agent in made.values():
+    for agent in by_name.values():
         agent.assert_clean()
 
 
@@ -73,17 +73,17 @@ def view(agent: Agent) -> dict[str, tuple[object, ...]]:
 
 @pytest.fixture
 def stranger():
-    plain = Stranger(STRANGER)
-    yield plain
-    plain.close()
+    peer = Stranger(STRANGER)
+    yield peer
+    peer.close()
 
 
 @pytest.fixture
 def insider():
     """One that has the key."""
-    sealed = Stranger(STRANGER, KEY)
-    yield sealed
-    sealed.close()
+    peer = Stranger(STRANGER, KEY)
+    yield peer
+    peer.close()
 
 
 @pytest.fixture(autouse=True)
@@ -102,16 +102,16 @@ def unharmed(agents):
         wait_for(lambda a=agent, m=memory[name]: a.rss() - m < GROWTH_MAX, what=f"the memory of {name}")
 
 
-def packed(**fields: object) -> bytes:
+def pack_fields(**fields: object) -> bytes:
     return msgpack.packb(fields, use_bin_type=False)
 
 
-def damaged(data: bytes) -> bytes:
+def corrupt_last_byte(data: bytes) -> bytes:
     return data[:-1] + bytes((data[-1] ^ 1,))
 
 
 def push_pull(nodes: int, user_bytes: int, rest: bytes = b"") -> bytes:
-    return b"\x06" + packed(Nodes=nodes, UserStateLen=user_bytes, Join=True) + rest
+    return b"\x06" + pack_fields(Nodes=nodes, UserStateLen=user_bytes, Join=True) + rest
 
 
 # --- ML-357: counts of a push/pull ------------------------------------------------------------------------------------
@@ -156,33 +156,33 @@ def test_concurrent_oversized_push_pulls_are_harmless(agents):
 
 @pytest.mark.parametrize("length", [-1, 20 * MIB + 1, 0x7FFFFFFF, 2**63 - 1])
 def test_user_message_length_is_not_trusted(agents, length):
-    assert exchange(SERVER, b"\x08" + packed(UserMsgLen=length), finish=False) == b""
+    assert exchange(SERVER, b"\x08" + pack_fields(UserMsgLen=length), finish=False) == b""
 
 
 def test_incomplete_user_message_is_freed_on_close(agents):
-    assert exchange(SERVER, b"\x08" + packed(UserMsgLen=20 * MIB) + b"x" * MIB) == b""
+    assert exchange(SERVER, b"\x08" + pack_fields(UserMsgLen=20 * MIB) + b"x" * MIB) == b""
 
 
 def test_slow_streams_time_out_without_blocking(agents, stranger):
     """120 of them say a byte each second; each has 10 s in all."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     slow = [dial(SERVER, LAN_PORT) for _ in range(120)]
     for connection in slow:
         connection.sendall(push_pull(1000, 0))
         connection.setblocking(False)
-    left, answered = slow, []
-    while left and time.monotonic() - began < 30:
-        answered.append(stranger.is_answered(SERVER, "server", 7))
-        left = [connection for connection in left if not ended(connection)]
+    left, ping_results = slow, []
+    while left and time.monotonic() - started_at < 30:
+        ping_results.append(stranger.is_answered(SERVER, "server", 7))
+        left = [connection for connection in left if not is_closed(connection)]
         time.sleep(1)
     for connection in slow:
         connection.close()
     assert not left, f"{len(left)} streams are open after 30 s"
-    assert time.monotonic() - began > 8, "they had their time"
-    assert all(answered)
+    assert time.monotonic() - started_at > 8, "they had their time"
+    assert all(ping_results)
 
 
-def ended(connection: socket.socket) -> bool:
+def is_closed(connection: socket.socket) -> bool:
     """Say one byte more; whether the agent has closed."""
     try:
         connection.send(b"\x80")
@@ -198,11 +198,11 @@ def ended(connection: socket.socket) -> bool:
 BOMBS = {
     "a bomb of 100 MiB": lzw_bomb(100 * MIB),
     "a bomb of 41 MiB": lzw_bomb(41 * MIB),
-    "compressed in compressed": compress_message(compress_message(b"\x00" + packed(SeqNo=1, Node="server"))),
+    "compressed in compressed": compress_message(compress_message(b"\x00" + pack_fields(SeqNo=1, Node="server"))),
     "nothing inside": compress_message(b""),
-    "an unknown algorithm": b"\x09" + packed(Algo=1, Buf=b"\x00\x01"),
-    "a buffer that is nil": b"\x09" + packed(Algo=0, Buf=None),
-    "garbage": b"\x09" + packed(Algo=0, Buf=b"\x55" * 900),
+    "an unknown algorithm": b"\x09" + pack_fields(Algo=1, Buf=b"\x00\x01"),
+    "a buffer that is nil": b"\x09" + pack_fields(Algo=0, Buf=None),
+    "garbage": b"\x09" + pack_fields(Algo=0, Buf=b"\x55" * 900),
 }
 
 
@@ -229,17 +229,19 @@ def test_compound_parts_share_decompression_limit(agents, stranger):
 
 HOST = socket.inet_aton(STRANGER)
 INCOMPLETE = {
-    "no Vsn": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None),
-    "Vsn of five": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS[:5]),
-    "Vsn that is nil": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=None),
-    "Vsn that cannot be": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=b"\5\1\2\2\5\4"),
-    "no name": packed(Incarnation=1, Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS),
-    "no address": packed(Incarnation=1, Node="ghost", Port=8301, Meta=None, Vsn=VERSIONS),
-    "an address of three": packed(Incarnation=1, Node="ghost", Addr=b"abc", Port=8301, Meta=None, Vsn=VERSIONS),
-    "meta of 513": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=b"x" * 513, Vsn=VERSIONS),
-    "a negative incarnation": packed(Incarnation=-1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS),
-    "a port of 65536": packed(Incarnation=1, Node="ghost", Addr=HOST, Port=65536, Meta=None, Vsn=VERSIONS),
-    "nothing": packed(),
+    "no Vsn": pack_fields(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None),
+    "Vsn of five": pack_fields(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS[:5]),
+    "Vsn that is nil": pack_fields(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=None),
+    "Vsn that cannot be": pack_fields(
+        Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=b"\5\1\2\2\5\4"
+    ),
+    "no name": pack_fields(Incarnation=1, Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS),
+    "no address": pack_fields(Incarnation=1, Node="ghost", Port=8301, Meta=None, Vsn=VERSIONS),
+    "an address of three": pack_fields(Incarnation=1, Node="ghost", Addr=b"abc", Port=8301, Meta=None, Vsn=VERSIONS),
+    "meta of 513": pack_fields(Incarnation=1, Node="ghost", Addr=HOST, Port=8301, Meta=b"x" * 513, Vsn=VERSIONS),
+    "a negative incarnation": pack_fields(Incarnation=-1, Node="ghost", Addr=HOST, Port=8301, Meta=None, Vsn=VERSIONS),
+    "a port of 65536": pack_fields(Incarnation=1, Node="ghost", Addr=HOST, Port=65536, Meta=None, Vsn=VERSIONS),
+    "nothing": pack_fields(),
     "no map": b"\xc0",
 }
 
@@ -252,7 +254,7 @@ def test_malformed_alive_adds_no_member(agents, stranger, name):
 
 @pytest.mark.parametrize("kind", [0, 1, 2, 3, 5, 8, 11, 13])
 def test_messages_without_fields_are_dropped(agents, stranger, kind):
-    for body in (b"\x80", b"\xc0", b"", packed(Unknown=1)):
+    for body in (b"\x80", b"\xc0", b"", pack_fields(Unknown=1)):
         stranger.send(SERVER, bytes((kind,)) + body)
     assert stranger.is_answered(SERVER, "server")
 
@@ -261,8 +263,8 @@ def test_messages_without_fields_are_dropped(agents, stranger, kind):
 def test_malformed_push_pull_merges_nothing(agents, name):
     state = msgpack.unpackb(INCOMPLETE[name], raw=True) or {}
     name_and_state = {b"Name": state.pop(b"Node", b""), b"State": 0, **state}
-    good = packed(Name="other", Addr=HOST, Port=8301, Meta=None, Incarnation=1, State=0, Vsn=VERSIONS)
-    exchange(SERVER, push_pull(2, 0, msgpack.packb(name_and_state, use_bin_type=False) + good[:-1]))
+    valid_node = pack_fields(Name="other", Addr=HOST, Port=8301, Meta=None, Incarnation=1, State=0, Vsn=VERSIONS)
+    exchange(SERVER, push_pull(2, 0, msgpack.packb(name_and_state, use_bin_type=False) + valid_node[:-1]))
 
 
 # --- ML-compound ------------------------------------------------------------------------------------------------------
@@ -292,7 +294,7 @@ def test_compound_nesting_is_rejected(agents, stranger):
 def test_compound_of_255_parts_requires_valid_crc(agents, stranger):
     number, ping = stranger.ping("server")
     (packet,) = pack_compounds([b"\x03\x80"] * 254 + [ping])
-    stranger.send(SERVER, damaged(add_crc(packet)))
+    stranger.send(SERVER, corrupt_last_byte(add_crc(packet)))
     assert not stranger.hears_ack(number, SILENCE_S)
     stranger.send(SERVER, add_crc(packet))
     assert stranger.hears_ack(number)
@@ -301,7 +303,7 @@ def test_compound_of_255_parts_requires_valid_crc(agents, stranger):
 # --- ML-label/key -----------------------------------------------------------------------------------------------------
 
 
-def sealed(plain: bytes, key: bytes = KEY, version: int = 1) -> bytes:
+def encrypt_packet(plain: bytes, key: bytes = KEY, version: int = 1) -> bytes:
     return seal_packet(plain, AESCipher(key), os.urandom(NONCE_LENGTH), version=version)
 
 
@@ -313,29 +315,31 @@ def test_plaintext_packets_are_dropped_when_encryption_is_on(agents, stranger):
     assert "decompress" not in agents["sealed"].out
 
 
-FORGED = {
-    "another key": lambda ping: sealed(ping, WRONG_KEY),
-    "version 2": lambda ping: b"\x02" + sealed(ping)[1:],
-    "version 255": lambda ping: b"\xff" + sealed(ping)[1:],
-    "version 0 of a block of version 1": lambda ping: b"\x00" + sealed(ping)[1:],
-    "a tag cut short": lambda ping: sealed(ping)[:-1],
-    "a bit turned": lambda ping: sealed(ping)[:-20] + bytes((sealed(ping)[-20] ^ 1,)) + sealed(ping)[-19:],
-    "no block": lambda ping: sealed(ping)[:28],
-    "a label": lambda ping: b"\xf4\x01x" + sealed(ping),
+FORGED_PACKETS = {
+    "another key": lambda ping: encrypt_packet(ping, WRONG_KEY),
+    "version 2": lambda ping: b"\x02" + encrypt_packet(ping)[1:],
+    "version 255": lambda ping: b"\xff" + encrypt_packet(ping)[1:],
+    "version 0 of a block of version 1": lambda ping: b"\x00" + encrypt_packet(ping)[1:],
+    "a tag cut short": lambda ping: encrypt_packet(ping)[:-1],
+    "a bit turned": lambda ping: (
+        encrypt_packet(ping)[:-20] + bytes((encrypt_packet(ping)[-20] ^ 1,)) + encrypt_packet(ping)[-19:]
+    ),
+    "no block": lambda ping: encrypt_packet(ping)[:28],
+    "a label": lambda ping: b"\xf4\x01x" + encrypt_packet(ping),
 }
 
 
-@pytest.mark.parametrize("name", FORGED)
+@pytest.mark.parametrize("name", FORGED_PACKETS)
 def test_undecryptable_messages_are_dropped(agents, insider, name):
     _, ping = insider.ping("sealed")
-    insider.send(SEALED, FORGED[name](ping))
+    insider.send(SEALED, FORGED_PACKETS[name](ping))
     assert insider.datagrams(SILENCE_S) == []
 
 
 def test_both_encryption_versions_are_accepted_and_replies_encrypted(agents, insider):
     for version in (0, 1):
         number, ping = insider.ping("sealed")
-        insider.send(SEALED, sealed(ping, version=version))
+        insider.send(SEALED, encrypt_packet(ping, version=version))
         (answer,) = insider.datagrams(SILENCE_S, at_least=1)
         assert answer[0] == 1
         assert b"SeqNo" not in answer
@@ -353,7 +357,7 @@ def stream(message: bytes, key: bytes) -> bytes:
         (push_pull(0, 0), "Encryption is configured but remote state is not encrypted"),
         (lzw_bomb(MIB), "Encryption is configured but remote state is not encrypted"),
         (stream(push_pull(0, 0), WRONG_KEY), "No installed keys could decrypt the message"),
-        (damaged(stream(push_pull(0, 0), KEY)), "No installed keys could decrypt the message"),
+        (corrupt_last_byte(stream(push_pull(0, 0), KEY)), "No installed keys could decrypt the message"),
     ],
     ids=["plain", "plain and compressed", "another key", "damaged"],
 )
@@ -422,9 +426,9 @@ def test_duplicate_event_is_delivered_once(agents, stranger):
     assert server.ask("PUT", "/v1/event/fire/once", b"")[0] == 200
     (event,) = wait_for(lambda: server.get("/v1/event/list?name=once"), what="the event")
     payload = msgpack.packb({"ID": event["ID"], "n": "once", "v": 1}, use_bin_type=True)
-    forged = UserEventMessage(ltime=event["LTime"], name="consul:event:once", payload=payload, coalesce=False)
+    duplicate = UserEventMessage(ltime=event["LTime"], name="consul:event:once", payload=payload, coalesce=False)
     for _ in range(5):
-        stranger.send(SERVER, encode_message(UserMessage(encode(forged))))
+        stranger.send(SERVER, encode_message(UserMessage(encode(duplicate))))
     assert stranger.is_answered(SERVER, "server")
     assert len(server.get("/v1/event/list?name=once")) <= 2, "the stranger's own copy, at most, but not five"
 
@@ -432,8 +436,10 @@ def test_duplicate_event_is_delivered_once(agents, stranger):
 def test_relays_do_not_amplify(agents, stranger):
     """An indirect ping makes one small packet; nothing else goes where the stranger says."""
     host, port = stranger.socket.getsockname()
-    inner = b"\x08" + bytes((3,)) + packed(LTime=1, Name="x", Payload=b"x" * 400, CC=False)
-    relay = b"\x09" + packed(DestAddr={"IP": socket.inet_aton(host), "Port": port, "Zone": ""}, DestName="x") + inner
+    inner = b"\x08" + bytes((3,)) + pack_fields(LTime=1, Name="x", Payload=b"x" * 400, CC=False)
+    relay = (
+        b"\x09" + pack_fields(DestAddr={"IP": socket.inet_aton(host), "Port": port, "Zone": ""}, DestName="x") + inner
+    )
     stranger.send(SERVER, encode_message(UserMessage(relay)))
     assert stranger.datagrams(SILENCE_S) == []
     request = encode_message(IndirectPing(9, socket.inet_aton(host), port, "nobody", False))
@@ -485,7 +491,7 @@ VALUES = {
     "bad UTF-8": b"\x82\xa4Node\xa2\xff\xfe\xa5SeqNo\x01",
     "a key twice": b"\x83\xa4Node\xa1a\xa4Node\xa6server\xa5SeqNo\x01",
     "a reserved byte": b"\xc1",
-    "wrong types": packed(SeqNo="x", Node=1, Incarnation=1.5, Addr=[], Port={}, Nodes="x", UserStateLen=[]),
+    "wrong types": pack_fields(SeqNo="x", Node=1, Incarnation=1.5, Addr=[], Port={}, Nodes="x", UserStateLen=[]),
 }
 
 
@@ -507,8 +513,8 @@ def test_msgpack_stream_values_are_bounded_by_input_size(agents, name):
 @pytest.mark.parametrize("name", VALUES)
 def test_msgpack_serf_state_values_are_bounded_by_input_size(agents, name):
     state = b"\x02" + VALUES[name]
-    me = packed(
+    server_node = pack_fields(
         Name="server", Addr=socket.inet_aton(SERVER), Port=8301, Meta=None, Incarnation=0, State=0, Vsn=VERSIONS
     )
-    answer = exchange(SERVER, push_pull(1, len(state), me + state))
+    answer = exchange(SERVER, push_pull(1, len(state), server_node + state))
     assert answer, "the agent tells its own state before it judges the other's"

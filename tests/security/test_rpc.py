@@ -20,13 +20,13 @@ import pytest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader, encode_request
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import CLOSE_S, dial, send
 
 pytestmark = pytest.mark.process
 
-IP, PEER = own("127.0.2.61"), own("127.0.2.62")
+IP, PEER = worker_ip("127.0.2.61"), worker_ip("127.0.2.62")
 """Where bad peers come from: limits count per address."""
 FRAME = struct.Struct(">BBHII")
 DATA, WINDOW, PING = 0, 1, 2
@@ -107,10 +107,10 @@ class Yamux:
     def _exactly(self, size: int) -> bytes:
         data = b""
         while len(data) < size:
-            piece = self.socket.recv(size - len(data))
-            if not piece:
+            chunk = self.socket.recv(size - len(data))
+            if not chunk:
                 raise ConnectionResetError("closed")
-            data += piece
+            data += chunk
         return data
 
     def is_closed(self, within_s: float) -> bool:
@@ -180,16 +180,16 @@ def test_invalid_call_returns_error_and_keeps_stream(agent, name):
     method, body, error = BAD_CALLS[name]
     with Yamux() as peer:
         stream = peer.open()
-        told, _ = peer.call(method, body, stream)
-        assert told.startswith(error)
+        error_text, _ = peer.call(method, body, stream)
+        assert error_text.startswith(error)
         assert peer.call("Status.Ping", EMPTY, stream) == ("", EMPTY)
     assert agent.ask("GET", "/v1/kv/x?raw") == (200, b"value")
 
 
 def test_nil_transaction_operation_returns_error(agent):
     with Yamux() as peer:
-        told, body = peer.call("Txn.Apply", b"\x81\xa3Ops\x91\xc0")
-    assert (told, b"no operation specified" in body) == ("", True)
+        error_text, body = peer.call("Txn.Apply", b"\x81\xa3Ops\x91\xc0")
+    assert (error_text, b"no operation specified" in body) == ("", True)
 
 
 def test_body_sent_bytewise_is_accepted(agent):
@@ -202,8 +202,8 @@ def test_body_sent_bytewise_is_accepted(agent):
 
 def test_partial_call_does_not_block_session(agent):
     with Yamux() as peer:
-        half = peer.open()
-        peer.frame(DATA, 0, half, encode_request(1, "Status.Leader", EMPTY)[:-3])
+        partial_stream = peer.open()
+        peer.frame(DATA, 0, partial_stream, encode_request(1, "Status.Leader", EMPTY)[:-3])
         assert peer.call("Status.Ping", EMPTY) == ("", EMPTY)
 
 
@@ -221,8 +221,8 @@ def test_unread_response_holds_no_session_or_memory(agent):
     rss = agent.rss()
     with Yamux() as peer:
         request = encode({"Datacenter": "dc1", "Key": "big/"})
-        stalled = [peer.open() for _ in range(20)]
-        for stream in stalled:  # 1.6 MB each, of which the window lets 256 KiB out
+        stalled_streams = [peer.open() for _ in range(20)]
+        for stream in stalled_streams:  # 1.6 MB each, of which the window lets 256 KiB out
             peer.frame(DATA, 0, stream, encode_request(1, "KVS.List", request))
         assert peer.call("Status.Ping", EMPTY) == ("", EMPTY)
         assert agent.rss() - rss < RSS_GROWTH_MAX
@@ -319,7 +319,7 @@ def test_misbehaving_peer_does_not_slow_others(agent, storm):
         quiet = delays(agent, QUIET)
         with Repeated(storm):
             stormy = delays(agent, STORM)
-        best = min(best, max(beside / max(alone, FLOOR_S) for alone, beside in zip(quiet, stormy, strict=True)))
+        best = min(best, max(beside / max(baseline, FLOOR_S) for baseline, beside in zip(quiet, stormy, strict=True)))
         if best < SLOWER_MAX:
             return
     raise AssertionError(f"others wait {best:.1f} times as long: {quiet} without the peer, {stormy} with it")
@@ -347,7 +347,7 @@ class Repeated:
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._errors: list[BaseException] = []
         self._rounds = 0
         self._thread = threading.Thread(target=self._run)
@@ -358,14 +358,14 @@ class Repeated:
 
     def _run(self) -> None:
         try:
-            while not (self._rounds and self._over.wait(STORM_PAUSE_S)):
+            while not (self._rounds and self._stop_event.wait(STORM_PAUSE_S)):
                 self._work()
                 self._rounds += 1
         except (OSError, AssertionError, DecodeError) as error:
             self._errors.append(error)
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
         assert not self._errors and self._rounds, self._errors
 

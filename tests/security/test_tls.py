@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.memory_net import run
-from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls, world
+from tests.unit.runtime.rpc_tls_support import OK, SERVER_ADDRESS, VERIFYING_TLS, make_agent_tls, query_leader, world
 
 
 @pytest.mark.parametrize(
@@ -19,27 +19,27 @@ from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls,
 @pytest.mark.parametrize("protocol", [FirstByte.RAFT, FirstByte.YAMUX, FirstByte.SNAPSHOT, FirstByte.GRPC])
 def test_cve_2018_19653_rpc_is_never_sent_unencrypted(protocol, settings):
     """Somebody in between sees the byte that announces TLS and a greeting, whatever he answers."""
-    seen = bytearray()
+    captured = bytearray()
 
     class Between(asyncio.Protocol):
         def connection_made(self, transport):
             self.transport = transport
 
         def data_received(self, data):
-            seen.extend(data)
+            captured.extend(data)
             self.transport.write(b"\x00" * 100)
 
     async def main():
-        async with world(VERIFIED) as there:
-            there.network["127.0.0.1", 8300] = Between
-            dialer = ServerDialer(there.net, tls=tls("client", **settings), datacenter="dc1")
+        async with world(VERIFYING_TLS) as fixture:
+            fixture.network["127.0.0.1", 8300] = Between
+            dialer = ServerDialer(fixture.net, tls=make_agent_tls("client", **settings), datacenter="dc1")
             with pytest.raises(DialError):
-                await dialer.open(protocol, AT.host, AT.port)
-            await there.server.close()
+                await dialer.open(protocol, SERVER_ADDRESS.host, SERVER_ADDRESS.port)
+            await fixture.server.close()
 
     run(main())
-    assert seen.startswith(b"\x03\x16\x03")
-    records = bytes(seen[1:])
+    assert captured.startswith(b"\x03\x16\x03")
+    records = bytes(captured[1:])
     while records:  # a greeting, and the alert that ends it
         assert records[0] in (0x15, 0x16)
         records = records[5 + int.from_bytes(records[3:5]) :]
@@ -49,16 +49,16 @@ def test_cve_2020_7219_garbage_handshake_does_not_affect_others():
     rng = random.Random(7)
 
     async def main():
-        async with world(VERIFIED) as there:
+        async with world(VERIFYING_TLS) as fixture:
             for _ in range(300):
-                _, writer = await open_stream(there.net, AT.host, AT.port)
+                _, writer = await open_stream(fixture.net, SERVER_ADDRESS.host, SERVER_ADDRESS.port)
                 begin = rng.choice((b"\x03", b"\x07", b"")) + b"\x16\x03\x01"
                 writer.write(begin + rng.randbytes(rng.randrange(1, 2000)))
                 await asyncio.sleep(0.01)
                 writer.close()
-            assert await leader_of(there, VERIFIED) == OK
+            assert await query_leader(fixture, VERIFYING_TLS) == OK
             await asyncio.sleep(10)
-            assert there.server.connection_count == 0
-            assert not [line for line in there.log.lines if line[1] == "RPC connection failed"]
+            assert fixture.server.connection_count == 0
+            assert not [line for line in fixture.log.lines if line[1] == "RPC connection failed"]
 
     run(main())

@@ -70,8 +70,8 @@ class Office:
         await self.ok(node, f"PUT /v1/agent/check/{word}/service:{service_id}?note=disk+full")
 
     async def problems(self, node=None):
-        listed = await self.ok(node or self.n5, "GET /v1/status/problems")
-        return [(problem["Severity"], problem["Summary"]) for problem in listed["Problems"]]
+        response = await self.ok(node or self.n5, "GET /v1/status/problems")
+        return [(problem["Severity"], problem["Summary"]) for problem in response["Problems"]]
 
     def open_incidents(self):
         """Return the latest message of each incident that is not resolved."""

@@ -7,23 +7,25 @@ from pyconsul_agent.wire.snapshot import ArchiveReader
 FOLDER = f"{DATA_DIR}/backups"
 
 
-def backups(site, node):
+def list_backups(site, node):
     """Their paths, the oldest first."""
     files = site.files(node)
     return [f"{FOLDER}/{name}" for name in files.list_dir(FOLDER)] if files.is_dir(FOLDER) else []
 
 
-def state_in(site, node, path, key_file=None):
+def read_backup_state(site, node, path, key_file=None):
     """The state stream of a backup."""
     keys, state = decode_keys((key_file or site.read(node, "backup.key")).encode()), []
     reader = ArchiveReader(state.append)
-    for piece in decrypt_backup([site.files(node).read(path)], keys):
-        reader.feed(piece)
+    for chunk in decrypt_backup([site.files(node).read(path)], keys):
+        reader.feed(chunk)
     reader.finish()
     return b"".join(state)
 
 
-async def findings(site, node):
+async def node_findings(site, node):
     """The summaries of those that are about this node, by kind."""
-    found = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
-    return {each["Kind"]: each["Summary"] for each in found if each["Node"] == node.flags["node_name"]}
+    all_findings = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
+    return {
+        finding["Kind"]: finding["Summary"] for finding in all_findings if finding["Node"] == node.flags["node_name"]
+    }

@@ -79,8 +79,8 @@ class Example:
         deadline = self.world.loop.time() + within_s
         while True:
             rows = await self.json("server1", f"/v1/catalog/service/{service}")
-            found = [(row["Node"], row["ID"], row["ServicePort"]) for row in rows]
-            if node.running and found == [(named or node.name, node.agent.node_id, port)]:
+            actual = [(row["Node"], row["ID"], row["ServicePort"]) for row in rows]
+            if node.running and actual == [(named or node.name, node.agent.node_id, port)]:
                 return
             assert self.world.loop.time() < deadline, rows
             await asyncio.sleep(0.2)
@@ -105,9 +105,9 @@ class Example:
 
 async def another_leader(run, old):
     """Who leads instead of `old`, once it serves."""
-    others = [node for node in run.cluster.servers if node is not old]
-    await run.cluster.until("another leader", lambda: any(node.is_leader for node in others), 20)
-    new = next(node for node in others if node.is_leader)
+    candidates = [node for node in run.cluster.servers if node is not old]
+    await run.cluster.until("another leader", lambda: any(node.is_leader for node in candidates), 20)
+    new = next(node for node in candidates if node.is_leader)
     await run.cluster.until("it is ready", lambda: new.server._leader.ready, 10)
     return new
 

@@ -14,13 +14,13 @@ ON_VAULT = {**ON, "ca_provider": "vault", "ca_config": VAULT}
 
 async def path_to(root, api):
     """The chain of a new leaf, which must lead to `root`."""
-    found = chain(await api.ok(f"{LEAF}{next(NAMES)}"))
-    for child, parent in pairwise([*found, root]):
+    certificates = chain(await api.ok(f"{LEAF}{next(NAMES)}"))
+    for child, parent in pairwise([*certificates, root]):
         child.verify_directly_issued_by(parent)
-    return found
+    return certificates
 
 
-async def vault_of(site, port=8200):
+async def start_vault(site, port=8200):
     def now():
         server = site.cluster.nodes.get("server")
         return site.env.clock.wall_ns() / 1e9 + (server.host.wall_offset_s if server else 0)

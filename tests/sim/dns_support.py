@@ -8,7 +8,7 @@ from pyconsul_agent.wire import dns
 DNS_PORT = 8600
 
 
-async def ask(run, node, name, type_="A", wait_s=20.0):
+async def query_dns(run, node, name, type_="A", wait_s=20.0):
     """The reply of a node's DNS, asked from another machine."""
     await run.load._ready.wait()
 
@@ -25,5 +25,5 @@ async def ask(run, node, name, type_="A", wait_s=20.0):
     return await run.load.process.call(exchange)
 
 
-async def addresses(run, node, name="web.service.consul."):
-    return [record.data[0][-1] for record in (await ask(run, node, name)).answers]
+async def resolve_addresses(run, node, name="web.service.consul."):
+    return [record.data[0][-1] for record in (await query_dns(run, node, name)).answers]

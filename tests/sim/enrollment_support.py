@@ -30,7 +30,7 @@ NO_CHECK_TIME = 0x200000
 
 
 class Site(ACLCluster):
-    """Its first machine is n1, at 10.0.0.1. `secrets` collects what no log may show."""
+    """Its first machine is n1, at 10.0.0.1. `trust_secrets` collects what no log may show."""
 
     def __init__(self, world):
         super().__init__(world)
@@ -54,10 +54,10 @@ class Site(ACLCluster):
         await self.cluster.until("admin.token", lambda: self.files(node).exists(f"{DATA_DIR}/admin.token"), 30)
         return node
 
-    async def token(self, role="client", **more):
-        made = await self.ok(f"POST {ROUTES}tokens", {"Subject": role, "TTL": 3600, **more})
-        self.secrets.add(made["Token"])
-        return made["Token"]
+    async def token(self, role="client", **fields):
+        reply = await self.ok(f"POST {ROUTES}tokens", {"Subject": role, "TTL": 3600, **fields})
+        self.secrets.add(reply["Token"])
+        return reply["Token"]
 
     async def join(self, token, **flags):
         node = self.add(token, **flags)
@@ -96,8 +96,8 @@ class Site(ACLCluster):
         if (await self.said("PUT /v1/kv/up", "1", at=node))[0] != 200:
             return False
         status, text = await self.said(f"GET /v1/health/node/{node.flags['node_name']}", at=node)
-        listed = await self.said(f"GET /v1/catalog/node/{node.flags['node_name']}", at=node)
-        return status == 200 and '"passing"' in text and "lan_ipv4" in listed[1]
+        catalog_reply = await self.said(f"GET /v1/catalog/node/{node.flags['node_name']}", at=node)
+        return status == 200 and '"passing"' in text and "lan_ipv4" in catalog_reply[1]
 
     @property
     def now(self):
@@ -132,7 +132,7 @@ class Site(ACLCluster):
 
     async def voters(self):
         servers = (await self.ok("GET /v1/operator/raft/configuration"))["Servers"]
-        return sorted(each["Node"] for each in servers if each["Voter"])
+        return sorted(server["Node"] for server in servers if server["Voter"])
 
     def files(self, node):
         return make_env(self.world, node.host).files
@@ -156,9 +156,9 @@ class Site(ACLCluster):
             node.host.wall_offset_s += seconds
 
 
-def secrets(site, node):
+def trust_secrets(site, node):
     trust = site.grant(node)["Trust"]
-    return {"gossip": trust["GossipKeys"], "ca": [each["Certificate"] for each in trust["Authorities"]]}
+    return {"gossip": trust["GossipKeys"], "ca": [authority["Certificate"] for authority in trust["Authorities"]]}
 
 
 async def rotate(site, subject):
@@ -171,10 +171,10 @@ async def remove(site, name, at=None):
 
 async def connect(site, server, trust, certificate, key, protocol=FirstByte.CONSUL):
     """The streams of a connection to a server port with this certificate."""
-    authorities = der_of("".join(each.certificate for each in trust.authorities))
-    issued = IssuedCertificate(der_of(certificate), key, authorities, True)
+    authorities = der_of("".join(authority.certificate for authority in trust.authorities))
+    issued_certificate = IssuedCertificate(der_of(certificate), key, authorities, True)
     contexts = load_contexts(
-        site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued_certificate=issued
+        site.env.files, TLSSettings(verify_outgoing=True), TLSSettings(), issued_certificate=issued_certificate
     )
     dialer = ServerDialer(site.env.net, tls=AgentTLS(contexts), datacenter="dc1")
     return await dialer.open(protocol, server.ip, 8300)
@@ -191,7 +191,7 @@ async def is_cut(streams):
 
 
 @contextmanager
-def drawn_keys(world):
+def seeded_keys(world):
     """Keys and serial numbers come from the seed: fingerprints decide the order of rows."""
     draw = world.draw("keys")
 
@@ -214,17 +214,20 @@ def simulated_dates():
         verify_as_go(context)
         context.verify_flags |= NO_CHECK_TIME
 
-    def judging(self, options, env, log, tokens, agent_tls, *more, **named):
-        init(self, options, env, log, tokens, agent_tls, *more, **named)
-        accepts = agent_tls.accepts
+    def judging(self, options, env, log, tokens, agent_tls, *args, **kwargs):
+        init(self, options, env, log, tokens, agent_tls, *args, **kwargs)
+        original_accepts = agent_tls.accepts
 
         def in_time(writer):
             peer = x509.load_der_x509_certificate(writer.get_extra_info("ssl_object").getpeercert(binary_form=True))
-            trusted = map(x509.load_der_x509_certificate, agent_tls.now.rpc_material.authorities)
-            chain, now = [peer, *(ca for ca in trusted if ca.subject == peer.issuer)], env.clock.wall_ns() / 1e9
-            spans = [(each.not_valid_before_utc.timestamp(), each.not_valid_after_utc.timestamp()) for each in chain]
-            if all(begins <= now <= ends for begins, ends in spans):
-                return accepts(writer)
+            trusted_cas = map(x509.load_der_x509_certificate, agent_tls.now.rpc_material.authorities)
+            chain, now = [peer, *(ca for ca in trusted_cas if ca.subject == peer.issuer)], env.clock.wall_ns() / 1e9
+            spans = [
+                (certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp())
+                for certificate in chain
+            ]
+            if all(not_before <= now <= not_after for not_before, not_after in spans):
+                return original_accepts(writer)
             log.error("a certificate has expired or is not valid yet")
             return False
 
@@ -241,8 +244,8 @@ def simulate(scenario, seed=1):
         await scenario(site)
         await site.cluster.stop()
         assert site.cluster.bug_log_lines == []
-        unwanted = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
-        assert [line for line in site.log if any(each in line for each in unwanted)] == []
+        forbidden = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
+        assert [line for line in site.log if any(text in line for text in forbidden)] == []
 
-    with World(seed=seed) as world, drawn_keys(world), simulated_dates():
+    with World(seed=seed) as world, seeded_keys(world), simulated_dates():
         world.run(whole(Site(world)))

@@ -18,23 +18,23 @@ class Disk(Record):
     grant: Grant
 
 
-def disk_of(site, node):
+def copy_credentials(site, node):
     return Disk(site.read(node, "enrollment.key"), stored_identity(site.files(node), DATA_DIR).grant)
 
 
-async def what_works(site, disk, server=None):
+async def accepted_credentials(site, disk, server=None):
     """Return which of a disk's credentials a server accepts."""
-    server, works = server or site.cluster.leader, set()
+    server, accepted = server or site.cluster.leader, set()
     if (await site.said("GET /v1/acl/token/self", at=server, token=disk.grant.agent_token))[0] == 200:
-        works.add("token")
+        accepted.add("token")
     try:
         streams = await connect(site, server, disk.grant.trust, disk.grant.certificate, disk.key)
     except (ConsulError, ssl.SSLError, ConnectionError):
-        return works
+        return accepted
     if not await is_cut(streams):
-        works.add("certificate")
+        accepted.add("certificate")
     streams[1].transport.abort()
-    return works
+    return accepted
 
 
 async def retire(site, name):
@@ -47,10 +47,10 @@ async def retire(site, name):
     return status, text
 
 
-async def machines(site):
+async def list_machines(site):
     """Return the enrolled machines by name."""
-    return {each["Name"]: each for each in (await site.ok(f"GET {ROUTES}machines"))["Machines"]}
+    return {machine["Name"]: machine for machine in (await site.ok(f"GET {ROUTES}machines"))["Machines"]}
 
 
-def retirements(site):
+def retirement_lines(site):
     return [line for line in site.log if "machine retired" in line]

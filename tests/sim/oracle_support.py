@@ -107,12 +107,14 @@ class Oracle:
                 if self._now() - since >= QUIET_S and await self.findings(node) == []:
                     await self._test_all_is_well(node)
                     return True
-        self.note(f"findings: {sorted({(f['Kind'], f['Node']) for found in latest.values() for f in found or ()})}")
+        self.note(
+            f"findings: {sorted({(f['Kind'], f['Node']) for findings in latest.values() for f in findings or ()})}"
+        )
         return False
 
     async def _test_all_is_well(self, witness):
         self.note(f"all is well at {witness}")
-        alive = {each["Addr"] for each in await self.get(witness, "/v1/agent/members") if each["Status"] == 1}
+        alive = {member["Addr"] for member in await self.get(witness, "/v1/agent/members") if member["Status"] == 1}
         for node in self._site.cluster.nodes.values():
             if node.ip in alive and not await self.write(node):
                 raise FalseClaim(f"all is well at {witness}, but a write through {node} fails")
@@ -148,8 +150,10 @@ class Oracle:
             while (rows := await self._all_keys(node)) is None:
                 assert self._now() < deadline, f"{node} serves no read\n{self._site.cluster.describe()}"
                 await asyncio.sleep(2)
-            if lost := expected - {row["Key"] for row in rows if base64.b64decode(row["Value"]).decode() == row["Key"]}:
-                raise FalseClaim(f"acknowledged writes are lost at {node}: {sorted(lost)}")
+            if lost_keys := expected - {
+                row["Key"] for row in rows if base64.b64decode(row["Value"]).decode() == row["Key"]
+            }:
+                raise FalseClaim(f"acknowledged writes are lost at {node}: {sorted(lost_keys)}")
 
     async def _all_keys(self, node):
         try:
@@ -189,13 +193,15 @@ class Faults:
         )
         for fault in self._draw.sample(kinds, 2):
             needs_server = fault in (self.undialable, self.wiped_disk)
-            node = self._draw.choice([each for each in self._oracle.members if each.is_server or not needs_server])
+            node = self._draw.choice(
+                [member for member in self._oracle.members if member.is_server or not needs_server]
+            )
             self._oracle.note(f"{fault.__name__} {node} (the leader is {self._cluster.leader})")
             fault(node)
             await asyncio.sleep(self._draw.choice((0, 0.2, 3)))
 
     def _other_server(self, node):
-        return self._draw.choice([each for each in self._cluster.servers if each is not node])
+        return self._draw.choice([server for server in self._cluster.servers if server is not node])
 
     def hung_disk(self, node):
         node.host.disk.sync_delay_s = math.inf
@@ -204,9 +210,9 @@ class Faults:
         node.host.disk.sync_delay_s = self._draw.choice((0.3, 2.0))
 
     def blocked_port(self, node):
-        target, established = self._other_server(node), self._draw.random() < 0.5
-        self._oracle.note(f"  to {target}, established connections too: {established}")
-        self._network.block_port(node.host, target.host, SERVER_PORT, include_established=established)
+        target, include_established = self._other_server(node), self._draw.random() < 0.5
+        self._oracle.note(f"  to {target}, established connections too: {include_established}")
+        self._network.block_port(node.host, target.host, SERVER_PORT, include_established=include_established)
 
     def undialable(self, node):
         for other in self._cluster.nodes.values():
@@ -279,7 +285,7 @@ async def start_cluster(site, *, is_enrolled, servers=3, has_founder=False, **fl
             role = {"server": number <= servers}
             if number <= servers:
                 role |= {"bootstrap": number == 1} if has_founder else {"bootstrap_expect": servers}
-            joins = {"retry_join": [each for each in addresses[:servers] if each != address], "retry_interval": "3s"}
+            joins = {"retry_join": [peer for peer in addresses[:servers] if peer != address], "retry_interval": "3s"}
             site.cluster.add(f"n{number}", address, **role, **joins, **SETTINGS, **flags)
         site.cluster.start(between_s=0.1)
     oracle = Oracle(site, site.cluster.nodes.values(), token)

@@ -23,20 +23,20 @@ class PeerSite:
         self.lab, self.name, self.number, self.nodes = lab, name, number, []
 
     def add(self, **flags):
-        place = len(self.nodes) + 1
+        ordinal = len(self.nodes) + 1
         flags = {**SETTINGS, "disable_coordinates": True, "performance": {"raft_multiplier": 1}, **flags}
-        flags |= {"node_name": f"n{place}", "retry_join": [f"10.{self.number}.0.1"], "retry_interval": "1s"}
-        node = self.lab.cluster.add(f"{self.name}{place}", f"10.{self.number}.0.{place}", **flags)
+        flags |= {"node_name": f"n{ordinal}", "retry_join": [f"10.{self.number}.0.1"], "retry_interval": "1s"}
+        node = self.lab.cluster.add(f"{self.name}{ordinal}", f"10.{self.number}.0.{ordinal}", **flags)
         self.nodes.append(node)
         node.start()
         return node
 
     @property
     def leader(self):
-        leading = [node for node in self.nodes if node.is_server and node.is_leader and node.server._leader.ready]
-        return max(leading, key=lambda node: node.raft.term, default=None)
+        leaders = [node for node in self.nodes if node.is_server and node.is_leader and node.server._leader.ready]
+        return max(leaders, key=lambda node: node.raft.term, default=None)
 
-    async def led(self):
+    async def wait_for_leader(self):
         await self.lab.cluster.until(f"{self.name} has a leader", lambda: self.leader, 60)
         return self.leader
 
@@ -70,11 +70,13 @@ class PeerSite:
     async def state(self, peer):
         """Return the state and its cause."""
         status, text = await self.said(f"GET /v1/peering/{peer}")
-        shown = json.loads(text) if status == 200 else {"State": "none", "StreamStatus": {}}
-        return shown["State"], shown["StreamStatus"].get("Cause", "")
+        peering = json.loads(text) if status == 200 else {"State": "none", "StreamStatus": {}}
+        return peering["State"], peering["StreamStatus"].get("Cause", "")
 
     async def findings(self):
-        return {each["Kind"]: each["Summary"] for each in (await self.ok("GET /v1/status/diagnosis"))["Findings"]}
+        return {
+            finding["Kind"]: finding["Summary"] for finding in (await self.ok("GET /v1/status/diagnosis"))["Findings"]
+        }
 
     def listening(self):
         """Return the names of the servers that accept peers."""
@@ -84,7 +86,7 @@ class PeerSite:
     def imports(self, node=None):
         """Return the imported instances, as `parse_instances` gives them."""
         tables = (node or self.leader).server.machine.store.tables
-        return instances_of(
+        return summarize_instances(
             tables.imported_nodes.scan(), tables.imported_services.scan(), tables.imported_checks.scan()
         )
 
@@ -92,19 +94,21 @@ class PeerSite:
         """Return the instances that its entry exports, worked out without the product's code for that."""
         tables = self.leader.server.machine.store.tables
         entry = tables.config_entries.get(b"exported-services\0default")
-        names = {each.name for each in entry.services or ()} if entry else set()
+        names = {service.name for service in entry.services or ()} if entry else set()
         rows = [
             row for row in tables.services.scan() if names & {"*", row.service.service} and row.service.id != "consul"
         ]
         nodes = [node for node in tables.nodes.scan() if any(row.node == node.node for row in rows)]
-        return instances_of(nodes, rows, tables.checks.scan())
+        return summarize_instances(nodes, rows, tables.checks.scan())
 
 
-def instances_of(nodes, rows, checks):
+def summarize_instances(nodes, rows, checks):
     """Return the addresses of the nodes, and each instance's name, port and worst status."""
 
     def worst(row):
-        statuses = {each.status for each in checks if each.node == row.node and each.service_id in ("", row.service.id)}
+        statuses = {
+            check.status for check in checks if check.node == row.node and check.service_id in ("", row.service.id)
+        }
         return next((status for status in ("critical", "warning") if status in statuses), "passing")
 
     instances = {(row.node, row.service.id): (row.service.service, row.service.port, worst(row)) for row in rows}
@@ -138,7 +142,7 @@ def simulate(scenario, *, servers=1, seed=1, **flags):
             for _ in range(servers):
                 site.add(server=True, bootstrap_expect=servers, **flags)
         for site in sites:
-            await site.led()
+            await site.wait_for_leader()
         await scenario(*sites)
 
     enrollment_support.simulate(whole, seed=seed)
@@ -170,19 +174,21 @@ class Stranger:
 
 
 def response(type_url, payload, name=""):
-    packed = wire.ProtobufAny(type_url=type_url, value=payload)
-    sent = wire.Response(nonce="1", type_url=type_url, resource_id=name, resource=packed, operation=wire.UPSERT)
-    return encode_message(wire.STREAM_MESSAGE.encode(wire.StreamMessage(response=sent)))
+    resource = wire.ProtobufAny(type_url=type_url, value=payload)
+    message = wire.Response(nonce="1", type_url=type_url, resource_id=name, resource=resource, operation=wire.UPSERT)
+    return encode_message(wire.STREAM_MESSAGE.encode(wire.StreamMessage(response=message)))
 
 
 def service_response(name, *instances):
-    return response(wire.SERVICE_TYPE_URL, b"".join(bytes_field(1, INSTANCE.encode(each)) for each in instances), name)
+    return response(
+        wire.SERVICE_TYPE_URL, b"".join(bytes_field(1, INSTANCE.encode(instance)) for instance in instances), name
+    )
 
 
 async def until(site, what, look, wanted, within_s=30):
     """Wait until the coroutine function `look` returns `wanted`."""
     for _ in range(within_s * 2):
-        if (seen := await look()) == wanted:
+        if (actual := await look()) == wanted:
             return
         await asyncio.sleep(0.5)
-    raise AssertionError(f"{what} at {site.name}: {seen!r}, not {wanted!r}")
+    raise AssertionError(f"{what} at {site.name}: {actual!r}, not {wanted!r}")

@@ -11,10 +11,10 @@ from pyconsul_agent.sim.http_client import NoAnswer
 QUIET = {"log_level": "INFO"}
 
 
-def restore(site, node, archive, **more):
+def restore(site, node, archive, **flags):
     """Start the machine with `-init -restore`."""
     site.files(node).write_atomic("/archive", archive)
-    node.init, node.join_token, node.init_flags = True, None, {"restore": "/archive", **more}
+    node.init, node.join_token, node.init_flags = True, None, {"restore": "/archive", **flags}
     node.start()
     return node
 
@@ -26,7 +26,7 @@ def recover(site, *survivors):
         request_recovery(make_env(site.world, node.host), DATA_DIR, peers)
 
 
-async def leading(site, node):
+async def wait_until_leader(site, node):
     """Wait until the server leads and has written admin.token."""
     await site.cluster.until(f"{node} leads", lambda: node.is_leader and node.server._leader.ready, 40)
     await asyncio.sleep(1)

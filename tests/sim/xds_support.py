@@ -62,7 +62,7 @@ class Subscriber:
 
 
 @asynccontextmanager
-async def subscribed(site, api, proxy=SIDECAR, token=ROOT, minor=40, kind=xds.LISTENERS, more=b""):
+async def open_subscription(site, api, proxy=SIDECAR, token=ROOT, minor=40, kind=xds.LISTENERS, more=b""):
     reader, writer = await open_stream(site.env.net, api.node.ip, 8502)
     stream = Subscriber(writer, kind, token)
     version = bytes_field(8, bytes_field(1, number_field(1, 1) + number_field(2, minor)))
@@ -76,7 +76,7 @@ async def subscribed(site, api, proxy=SIDECAR, token=ROOT, minor=40, kind=xds.LI
     assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("proxy ")]
 
 
-async def resources_of(net, ip, proxy, token=ROOT):
+async def fetch_resources(net, ip, proxy, token=ROOT):
     """Return the decoded resources that a new Envoy gets, by type and name."""
     await asyncio.sleep(3)
     stream = Stream(proxy, token)

@@ -48,11 +48,11 @@ class API:
         assert status == 200, (line, status, text)
         return json.loads(text or "null")
 
-    async def token(self, rules, **more):
+    async def token(self, rules, **fields):
         """Create a token with its own policy, and return its secret."""
         self._policies += 1
         policy = await self.ok("PUT /v1/acl/policy", {"Name": f"{self.node.name}-{self._policies}", "Rules": rules})
-        return (await self.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}], **more}))["SecretID"]
+        return (await self.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}], **fields}))["SecretID"]
 
     async def change(self, secret, rules):
         """Replace the rules of a token that `token` created."""
@@ -87,11 +87,11 @@ class ACLCluster:
 
     async def agent(self, name, *, acl=None, tokens=None, ports=None, **flags):
         """Start an agent with default-deny ACLs, and let it run for a few seconds."""
-        own = {"initial_management": ROOT, "agent": ROOT, **(tokens or {})}
+        agent_tokens = {"initial_management": ROOT, "agent": ROOT, **(tokens or {})}
         node = self.cluster.add(
             name, f"10.0.0.{11 + len(self.cluster.nodes)}", primary_datacenter="dc1",
             ports={"dns": DNS_PORT, **(ports or {})},
-            acl={"enabled": True, "default_policy": "deny", "tokens": own, **(acl or {})},
+            acl={"enabled": True, "default_policy": "deny", "tokens": agent_tokens, **(acl or {})},
             performance={"raft_multiplier": 1}, **flags,
         )  # fmt: skip
         node.start()

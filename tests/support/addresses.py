@@ -15,7 +15,7 @@ WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
 """This process's pytest-xdist worker number."""
 
 
-def own(ip: str) -> str:
+def worker_ip(ip: str) -> str:
     """Map 127.0.x.y to an address unique to this worker, since two workers may run tests from the same file."""
     return ip.replace("127.0.", f"127.{WORKER}.", 1)
 

@@ -57,9 +57,9 @@ class Agent(AgentProcess):
 
     # --- its life -------------------------------------------------------------------------------------------------
 
-    def start(self, *more: str) -> Self:
+    def start(self, *flags: str) -> Self:
         self._starts_logged = self.out.count(RUNNING) if self.log_path.exists() else 0
-        return super().start(*more)
+        return super().start(*flags)
 
     def finds_modules_in(self, folder: Path) -> None:
         """Add a directory to the agent's module search path, effective from its next start."""
@@ -168,10 +168,10 @@ class Agent(AgentProcess):
         """Assert that the agent exits with 1 and a one-line reason, on stderr or in its log if logging has begun."""
         assert self.ended() == 1
         self.assert_clean()
-        logged = [line for line in self.out.splitlines() if REFUSAL.search(line)]
-        told = [*self.err.strip().splitlines(), *logged]
-        assert len(told) == 1, told
-        assert text in told[0].replace('\\"', '"'), told
+        log_lines = [line for line in self.out.splitlines() if REFUSAL.search(line)]
+        error_lines = [*self.err.strip().splitlines(), *log_lines]
+        assert len(error_lines) == 1, error_lines
+        assert text in error_lines[0].replace('\\"', '"'), error_lines
 
     def assert_clean(self) -> None:
         """Assert that neither stdout nor stderr contains a traceback or an asyncio warning."""

@@ -13,27 +13,27 @@ Json = dict[str, Any]
 HTTP_EVERYWHERE = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 
 
-def listener(name: str, port: int, protocol: str = "http", *certificates: str, **more: Any) -> Json:
+def listener(name: str, port: int, protocol: str = "http", *certificates: str, **fields: Any) -> Json:
     """Return a listener. `certificates` are the names of inline certificates."""
-    tls = {"Certificates": [{"Name": each} for each in certificates]} if certificates else {}
-    return {"Name": name, "Port": port, "Protocol": protocol, "TLS": tls, **more}
+    tls = {"Certificates": [{"Name": certificate_name} for certificate_name in certificates]} if certificates else {}
+    return {"Name": name, "Port": port, "Protocol": protocol, "TLS": tls, **fields}
 
 
-def gateway(*listeners: Json, name: str = "edge", **more: Any) -> Json:
+def gateway(*listeners: Json, name: str = "edge", **fields: Any) -> Json:
     """Return an `api-gateway`."""
-    return {"Kind": "api-gateway", "Name": name, "Listeners": list(listeners), **more}
+    return {"Kind": "api-gateway", "Name": name, "Listeners": list(listeners), **fields}
 
 
-def to(*services: str, prefix: str = "", **more: Any) -> Json:
+def route_rule(*services: str, prefix: str = "", **fields: Any) -> Json:
     """Return a rule that routes to these services."""
     matches = [{"Path": {"Match": "prefix", "Value": prefix}}] if prefix else []
-    return {"Matches": matches, "Services": [{"Name": each} for each in services], **more}
+    return {"Matches": matches, "Services": [{"Name": service} for service in services], **fields}
 
 
-def http_route(name: str, *rules: Json, section: str = "", **more: Any) -> Json:
+def http_route(name: str, *rules: Json, section: str = "", **fields: Any) -> Json:
     """Return an `http-route`."""
     parents = [{"Name": "edge", "SectionName": section}]
-    return {"Kind": "http-route", "Name": name, "Parents": parents, "Rules": list(rules), **more}
+    return {"Kind": "http-route", "Name": name, "Parents": parents, "Rules": list(rules), **fields}
 
 
 def tcp_route(name: str, service: str, section: str = "") -> Json:

@@ -21,7 +21,7 @@ from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule
 CONNECTIONS = 32
 WARM_ROUNDS, ROUNDS, TRIES = 6, 6, 3
 KEYS, SERVICES, INSTANCES, TOKENS = 640, 32, 5, 7
-VARIED = ("health", "catalog", "tree", "uncached health", "uncached tree", "dns", "uncached dns")
+VARIED_KINDS = ("health", "catalog", "tree", "uncached health", "uncached tree", "dns", "uncached dns")
 """The kinds whose requests differ in service, token and trace header, while one check changes for each count."""
 LATENCY_S = 0.0001
 SETTLE_S = 0.1
@@ -35,13 +35,13 @@ RULES = rule("key_prefix", "app/", "write") + "".join(
     rule(f"{kind}_prefix", "", "write") for kind in ("service", "node", "session")
 )
 PACKAGE = str(Path(pyconsul_agent.__file__).parent)
-INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
+INLINED_FRAMES = ("<listcomp>", "<dictcomp>", "<setcomp>")
 """Comprehensions, which count as calls only before Python 3.12."""
 
 
 def is_counted(code):
     """Return whether a function is part of the agent. Generated codecs are, and the simulator is not."""
-    if code.co_name in INLINED:
+    if code.co_name in INLINED_FRAMES:
         return False
     return code.co_filename.startswith((PACKAGE, "generated:")) and not code.co_filename.startswith(f"{PACKAGE}/sim/")
 
@@ -92,14 +92,14 @@ class Workload:
         return min([await self._count(kind) for _ in range(TRIES)], key=lambda calls: sum(calls.values()))
 
     async def _count(self, kind):
-        if kind in VARIED:
+        if kind in VARIED_KINDS:
             await self._site.register(0, next(self._statuses), name="s0")
             await asyncio.sleep(SETTLE_S)
         with counted_calls() as calls:
             for _ in range(ROUNDS):
                 await self._round(kind)
             await asyncio.sleep(SETTLE_S)
-        return {place: count / (ROUNDS * CONNECTIONS) for place, count in calls.items()}
+        return {location: count / (ROUNDS * CONNECTIONS) for location, count in calls.items()}
 
     async def _round(self, kind):
         if kind in ("dns", "uncached dns"):
@@ -140,6 +140,6 @@ class Workload:
         }[kind]
         length = "" if body is None else f"Content-Length: {len(body)}\r\n"
         headers = f"X-Consul-Token: {self._token}"
-        if kind in VARIED:
+        if kind in VARIED_KINDS:
             headers = f"X-Consul-Token: {self._tokens[number % TOKENS]}\r\ntraceparent: 00-{number}-01"
         return f"{line} HTTP/1.1\r\nHost: x\r\n{headers}\r\n{length}\r\n{body or ''}".encode()

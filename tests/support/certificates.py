@@ -33,7 +33,7 @@ def rsa_key():
 class Authority:
     """A CA that signs certificates, all with the same key type. With `signed_by`, it is an intermediate CA."""
 
-    def __init__(self, name="Test CA", *, signed_by=None, make_key=ed25519_key, permitted=(), valid=TEN_YEARS):
+    def __init__(self, name="Test CA", *, signed_by=None, make_key=ed25519_key, permitted_domains=(), valid=TEN_YEARS):
         self._make_key = make_key
         self.key = make_key()
         self.name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
@@ -41,8 +41,10 @@ class Authority:
         builder = _builder(self.name, issuer.name, self.key, valid)
         usage = x509.KeyUsage(*[False] * 5, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False)
         builder = builder.add_extension(usage, critical=True)
-        if permitted:
-            builder = builder.add_extension(x509.NameConstraints(list(map(x509.DNSName, permitted)), None), True)
+        if permitted_domains:
+            builder = builder.add_extension(
+                x509.NameConstraints(list(map(x509.DNSName, permitted_domains)), None), True
+            )
         self.certificate = builder.add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True).sign(
             issuer.key, _digest(issuer.key)
         )
@@ -85,8 +87,8 @@ class ServerFiles:
 
 def private(key, form=serialization.PrivateFormat.PKCS8, passphrase=b""):
     """Serialize a private key as PEM."""
-    hidden = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
-    return key.private_bytes(serialization.Encoding.PEM, form, hidden).decode()
+    encryption = serialization.BestAvailableEncryption(passphrase) if passphrase else serialization.NoEncryption()
+    return key.private_bytes(serialization.Encoding.PEM, form, encryption).decode()
 
 
 def _digest(key):

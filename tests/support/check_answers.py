@@ -4,8 +4,8 @@ import gzip
 
 OK = b"HTTP/1.1 200 OK\r\n"
 END = b"Content-Length: 2\r\n\r\nhi"
-CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
-TAKEN = {
+CHUNKED_HEAD = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+ACCEPTED_RESPONSES = {
     "the same length twice": OK + b"Content-Length: 2\r\n" + END,
     "a space before the colon": OK + b"X-Served-By : web\r\n" + END,
     "a space in a name": OK + b"Served By: web\r\n" + END,
@@ -27,9 +27,9 @@ TAKEN = {
     "interim answers": b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n" + OK + END,
     "HTTP/1.0 that claims chunks": b"HTTP/1.0 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nhi",
     "chunks in capitals": OK + b"Transfer-Encoding: Chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
-    "chunks with extensions and trailers": CHUNKED + b"1;a=b\r\nh\r\n1 \r\ni\r\n0\r\nX: y\r\n\r\n",
+    "chunks with extensions and trailers": CHUNKED_HEAD + b"1;a=b\r\nh\r\n1 \r\ni\r\n0\r\nX: y\r\n\r\n",
     "chunks and a length": OK + b"Content-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
-    "a broken chunk": CHUNKED + b"2\r\nhi\r\nzz\r\n",
+    "a broken chunk": CHUNKED_HEAD + b"2\r\nhi\r\nzz\r\n",
     "a short body": OK + b"Content-Length: 9\r\n\r\nhi",
     "a long body": OK + END + b" and more",
     "no content with a length": b"HTTP/1.1 204 No Content\r\n" + END,
@@ -42,7 +42,7 @@ TAKEN = {
 }
 """Responses that pass the check. The body is `hi`, or empty for those in `BODYLESS_STATUSES`."""
 WITHOUT_BODY = ("no content with a length", "gzip that is none")
-REFUSED = {
+REJECTED_RESPONSES = {
     "two lengths": OK + b"Content-Length: 3\r\n" + END,
     "a length that is no number": OK + b"Content-Length: two\r\n\r\nhi",
     "a negative length": OK + b"Content-Length: -1\r\n\r\nhi",

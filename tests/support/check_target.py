@@ -37,4 +37,4 @@ class Target:
             writer.close()
 
     def askers(self, since):
-        return {ip for requests in self.asked.values() for when, ip in requests if when > since}
+        return {ip for requests in self.asked.values() for requested_at, ip in requests if requested_at > since}

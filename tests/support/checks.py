@@ -12,16 +12,16 @@ from pyconsul_agent.structs.checks import CheckType
 OUTPUT_BYTES_MAX = 4096
 
 
-def client_of(env: Env, environ: dict[str, str] | None = None, tls: AgentTLS | None = None) -> Client:
+def make_client(env: Env, environ: dict[str, str] | None = None, tls: AgentTLS | None = None) -> Client:
     return Client(env.user_net, env.user_resolver, env.blocking, environ or {}, tls or AgentTLS())
 
 
-def tools_of(
+def make_tools(
     env: Env, *, docker: str = "", environ: dict[str, str] | None = None, tls: AgentTLS | None = None
 ) -> CheckDependencies:
     """Build the dependencies that checks need, without a connection to a cluster."""
     tls = tls or AgentTLS()
-    client = client_of(env, environ, tls)
+    client = make_client(env, environ, tls)
     return CheckDependencies(
         env.clock, env.random, env.user_net, tls, env.process, env.user_resolver, env.blocking,
         client, DockerExecutor(client, docker), None,  # type: ignore[arg-type]
@@ -30,19 +30,19 @@ def tools_of(
 
 async def outcome(env: Env, check: CheckType, output_bytes_max: int = OUTPUT_BYTES_MAX, **options: object) -> Result:
     """Run a check once and return its outcome."""
-    return await create_probe(check, tools_of(env, **options), output_bytes_max)()  # type: ignore[arg-type]
+    return await create_probe(check, make_tools(env, **options), output_bytes_max)()  # type: ignore[arg-type]
 
 
 class WebServer:
     """Responds to each path with the given bytes and closes the connection. For None, it sends nothing.
 
-    With `holds`, it leaves the connection open until the client closes it.
+    With `keep_open`, it leaves the connection open until the client closes it.
     """
 
-    def __init__(self, answers: dict[str, bytes | None], *, holds: bool = False) -> None:
+    def __init__(self, answers: dict[str, bytes | None], *, keep_open: bool = False) -> None:
         self.answers = answers
         self.requests: list[str] = []
-        self._holds = holds
+        self._keep_open = keep_open
         self._listener: Listener | None = None
 
     async def start(self, env: Env, host: str, port: int = 0) -> int:
@@ -64,7 +64,7 @@ class WebServer:
                 return
             writer.write(answer)
             await writer.drain()
-            if self._holds:
+            if self._keep_open:
                 await reader.read()
         except (OSError, EOFError):
             return

@@ -34,17 +34,17 @@ class APIServer(Provider):
         url = urlsplit(head.split()[1])
         query = dict(parse_qsl(url.query))
         self.asked.append((url.path, query))
-        at = int(query.get("continue", 0))
-        end = at + int(query["limit"])
-        status, more = 200, ""
-        body = {"metadata": {"continue": str(end)} if end < len(self.pods) else {}, "items": self.pods[at:end]}
+        offset = int(query.get("continue", 0))
+        end = offset + int(query["limit"])
+        status, extra_headers = 200, ""
+        body = {"metadata": {"continue": str(end)} if end < len(self.pods) else {}, "items": self.pods[offset:end]}
         if len(self.asked) in self.trouble:
-            status, more = self.trouble[len(self.asked)]()
+            status, extra_headers = self.trouble[len(self.asked)]()
         elif f"\r\nAuthorization: Bearer {self.token}\r\n" not in head:
             status = 401
         if status != 200:
             body = {"kind": "Status", "message": f"refused with {status}"}
-        writer.write(f"HTTP/1.1 {status} x\r\n{more}\r\n{json.dumps(body)}".encode())
+        writer.write(f"HTTP/1.1 {status} x\r\n{extra_headers}\r\n{json.dumps(body)}".encode())
         writer.close()
 
 
@@ -56,10 +56,10 @@ def aws_environment(endpoint):
     }  # fmt: skip
 
 
-def ec2_page(*instances, following=""):
+def ec2_page(*instances, next_token=""):
     """Build a DescribeInstances response from the XML of each instance."""
-    rows = "".join(f"<item><instancesSet><item>{each}</item></instancesSet></item>" for each in instances)
-    token = f"<nextToken>{following}</nextToken>" if following else ""
+    rows = "".join(f"<item><instancesSet><item>{instance}</item></instancesSet></item>" for instance in instances)
+    token = f"<nextToken>{next_token}</nextToken>" if next_token else ""
     return 200, f"<DescribeInstancesResponse><reservationSet>{rows}</reservationSet>{token}</DescribeInstancesResponse>"
 
 

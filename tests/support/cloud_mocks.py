@@ -54,17 +54,17 @@ class Clouds:
     @property
     def variables(self):
         """The environment of an agent. It also blanks the real credentials that a developer may have set."""
-        inherited = [name for name in os.environ if name.startswith(("ARM_", "AZURE_", "GOOGLE_"))]
+        inherited_names = [name for name in os.environ if name.startswith(("ARM_", "AZURE_", "GOOGLE_"))]
         return {
-            **dict.fromkeys(inherited, ""),
+            **dict.fromkeys(inherited_names, ""),
             "GCE_METADATA_HOST": urlsplit(self.url).netloc,
             "AZURE_AUTHORITY_HOST": self.url,
             "AZURE_POD_IDENTITY_AUTHORITY_HOST": self.url,
             "HOME": "/nonexistent",
         }
 
-    def gce(self, more=""):
-        return f"provider=gce endpoint={self.url} tag_value=consul {more}"
+    def gce(self, extra_settings=""):
+        return f"provider=gce endpoint={self.url} tag_value=consul {extra_settings}"
 
     def azure(self, more="tag_name=role tag_value=consul"):
         return f"provider=azure endpoint={self.url} {more}"
@@ -84,11 +84,11 @@ class Clouds:
         if headers.get("Authorization") != f"Bearer {self.token}":
             return 401, {"error": {"message": f"{headers.get('Authorization')} has expired"}}
         number = int(fields.get("pageToken") or fields.get("$skiptoken") or 0)
-        following = number + 1 if number + 1 < len(self.pages) else None
+        next_page = number + 1 if number + 1 < len(self.pages) else None
         if path == INSTANCES:
-            return 200, {"items": self.pages[number], "nextPageToken": following and str(following)}
+            return 200, {"items": self.pages[number], "nextPageToken": next_page and str(next_page)}
         if path in (NETWORK_INTERFACES, SCALE_SET) and fields.get("api-version"):
-            link = following and f"{self.url}{path}?api-version={fields['api-version']}&$skiptoken={following}"
+            link = next_page and f"{self.url}{path}?api-version={fields['api-version']}&$skiptoken={next_page}"
             return 200, {"value": self.pages[number], "nextLink": link}
         return 404, {"error": {"message": f"{path} was not found"}}
 
@@ -104,9 +104,9 @@ class Clouds:
 
     def _log_in(self, form):
         if form["grant_type"] == "urn:ietf:params:oauth:grant-type:jwt-bearer":
-            signed, _, signature = form["assertion"].rpartition(".")
-            self.public_key.verify(_decoded(signature), signed.encode(), padding.PKCS1v15(), hashes.SHA256())
-            self.claims = [json.loads(_decoded(part)) for part in signed.split(".")]
+            signing_input, _, signature = form["assertion"].rpartition(".")
+            self.public_key.verify(_decoded(signature), signing_input.encode(), padding.PKCS1v15(), hashes.SHA256())
+            self.claims = [json.loads(_decoded(part)) for part in signing_input.split(".")]
         elif form["client_secret"] != CLIENT_SECRET or form.get("refresh_token", REFRESH_TOKEN) != REFRESH_TOKEN:
             return 401, {"error": "invalid_client", "error_description": f"{form['client_secret']} is wrong"}
         return 200, {"access_token": self.token, "expires_in": 3599}

@@ -22,11 +22,11 @@ def container(
     ip: str = "172.17.0.9",
 ) -> dict[str, Any]:
     """Build a `GET /containers/{id}/json` response. `ports` maps "80/tcp" to a host port, or None if unpublished."""
-    mapped = {
-        port: [{"HostIp": "0.0.0.0", "HostPort": str(outside)}] if outside else None
-        for port, outside in (ports or {}).items()
+    port_map = {
+        port: [{"HostIp": "0.0.0.0", "HostPort": str(host_port)}] if host_port else None
+        for port, host_port in (ports or {}).items()
     }
-    is_host, bindings = network == "host", {port: way for port, way in mapped.items() if way}
+    is_host, bindings = network == "host", {port: binding for port, binding in port_map.items() if binding}
     return {
         "Id": f"id-{name}",
         "Name": f"/{name}",
@@ -35,11 +35,11 @@ def container(
             "Image": image,
             "Labels": dict(labels or {}),
             "Env": [f"{key}={text}" for key, text in (environ or {}).items()],
-            "ExposedPorts": {port: {} for port in mapped},
+            "ExposedPorts": {port: {} for port in port_map},
         },
         "HostConfig": {"NetworkMode": network, "PortBindings": {} if is_host else bindings},
         "NetworkSettings": {
-            "Ports": {} if is_host else mapped,
+            "Ports": {} if is_host else port_map,
             "Networks": {network: {"IPAddress": "" if is_host else ip}},
         },
     }
@@ -68,45 +68,45 @@ class FakeEngine:
             await self._server.wait_closed()
             self._server = None
 
-    def run(self, name: str, **how: Any) -> None:
+    def run(self, name: str, **options: Any) -> None:
         """Start a container."""
-        made = container(name, **how)
-        self.running[made["Id"]] = made
-        self._tell("start", made["Id"])
+        details = container(name, **options)
+        self.running[details["Id"]] = details
+        self._emit_event("start", details["Id"])
 
     def end(self, name: str) -> None:
         """Stop a container."""
         del self.running[f"id-{name}"]
-        self._tell("die", f"id-{name}")
+        self._emit_event("die", f"id-{name}")
 
     def disconnect(self, name: str) -> None:
         """Disconnect a container from its networks."""
         self.running[f"id-{name}"]["NetworkSettings"] = {"Ports": {}, "Networks": {}}
-        self._tell("disconnect", f"id-{name}", kind="network")
+        self._emit_event("disconnect", f"id-{name}", kind="network")
 
     def crash(self, name: str) -> None:
         """Crash a container. It remains listed while it waits to be restarted."""
         self.running[f"id-{name}"]["State"]["Restarting"] = True
-        self._tell("die", f"id-{name}")
+        self._emit_event("die", f"id-{name}")
 
-    def _tell(self, what: str, identity: str, *, kind: str = "container") -> None:
+    def _emit_event(self, action: str, identity: str, *, kind: str = "container") -> None:
         actor = {"ID": "bridge", "Attributes": {"container": identity}} if kind == "network" else {"ID": identity}
         for writer, filters in self._watchers.items():
-            if kind in filters["type"] and what in filters["event"]:
-                writer.write(json.dumps({"Type": kind, "Action": what, "Actor": actor}).encode() + b"\n")
+            if kind in filters["type"] and action in filters["event"]:
+                writer.write(json.dumps({"Type": kind, "Action": action, "Actor": actor}).encode() + b"\n")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
             path, _, query = (await reader.readuntil(b"\r\n\r\n")).split()[1].decode().partition("?")
             self.asked.append(path)
-            known = path.removeprefix(f"/v{self.version}")
-            if known == "/events":
+            route = path.removeprefix(f"/v{self.version}")
+            if route == "/events":
                 writer.write(b"HTTP/1.0 200 OK\r\nContent-Type: application/json\r\n\r\n")
                 self._watchers[writer] = json.loads(parse_qs(query)["filters"][0])
                 await reader.read()
                 del self._watchers[writer]
             else:
-                status, body = self._answer(path, known)
+                status, body = self._answer(path, route)
                 head = f"HTTP/1.0 {status} x\r\nApi-Version: {self.version}\r\nContent-Type: application/json\r\n\r\n"
                 writer.write((head + json.dumps(body)).encode())
                 await writer.drain()
@@ -119,14 +119,14 @@ class FakeEngine:
             return 400, {"message": f"client version is not {self.version}"}
         if known == "/containers/json":
             return 200, [{"Id": identity} for identity in self.running]
-        found = self.running.get(known.split("/")[2])
-        return (200, found) if found else (404, {"message": "No such container"})
+        details = self.running.get(known.split("/")[2])
+        return (200, details) if details else (404, {"message": "No such container"})
 
 
 @contextlib.asynccontextmanager
-async def fake_engine(path: Path, **how: Any) -> AsyncIterator[FakeEngine]:
+async def fake_engine(path: Path, **options: Any) -> AsyncIterator[FakeEngine]:
     """Run a fake engine for the duration of the block."""
-    engine = FakeEngine(path, **how)
+    engine = FakeEngine(path, **options)
     await engine.start()
     try:
         yield engine

@@ -15,7 +15,7 @@ from tests.support.downloads import run_download
 from tests.support.programs import cache
 
 VERSIONS = ("3.14", "3.13", "3.12")
-HIDDEN = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
+PYTHON_INSTALL_DIRS = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
 """Directories to search for interpreters that are not in PATH. `.ci/run` installs one in the first."""
 STAMP = "pyconsul-stamp"
 """The file in an environment that records what it was built from and lists its files."""
@@ -32,30 +32,30 @@ def environment(
 
     A symlink to another checkout's environment is used unchanged, because it is shared. Raises NoEnvironment.
     """
-    made, done = folder / "bin" / "python", folder / stamp
+    interpreter, done = folder / "bin" / "python", folder / stamp
     if folder.is_symlink():
-        if not made.exists():
+        if not interpreter.exists():
             raise NoEnvironment(f"{folder} is a link to no virtual environment; remove it")
-        return str(made)
-    wanted = fingerprint(python, lock)
-    if _is_complete(done, wanted):
-        return str(made)
+        return str(interpreter)
+    expected_fingerprint = fingerprint(python, lock)
+    if _is_complete(done, expected_fingerprint):
+        return str(interpreter)
     if not quiet:
         print(f"making {folder} from {lock.parent.name}/{lock.name}", flush=True)
     try:
         with folder.with_name(f"{folder.name}.lock").open("w") as turn:
             fcntl.flock(turn, fcntl.LOCK_EX)  # another run may be building the environment
-            if not _is_complete(done, wanted):
+            if not _is_complete(done, expected_fingerprint):
                 if folder.exists() and not ((folder / "pyvenv.cfg").exists() or done.exists()):
                     raise NoEnvironment(f"{folder} exists but is no virtual environment; remove it")
                 done.unlink(missing_ok=True)
                 _make(python, folder)
-                _run([str(made), "-m", "pip", "install", *PIP, "-r", str(lock)])
+                _run([str(interpreter), "-m", "pip", "install", *PIP, "-r", str(lock)])
                 files = [path for path in folder.rglob("*") if "__pycache__" not in path.parts]
-                done.write_text("\n".join([wanted, *(str(path.relative_to(folder)) for path in files)]))
+                done.write_text("\n".join([expected_fingerprint, *(str(path.relative_to(folder)) for path in files)]))
     except OSError as error:
         raise NoEnvironment(f"cannot make {folder}: {error}") from error
-    return str(made)
+    return str(interpreter)
 
 
 RETRIES = "10" if os.environ.get("CI") == "true" else "4"
@@ -84,10 +84,14 @@ def newest() -> str:
         if tuple(map(int, version.split("."))) <= sys.version_info[:2]:
             break
         places = [shutil.which(f"python{version}") or ""]
-        places += [str(path) for folder in HIDDEN for path in sorted(folder.glob(f"{version}*/bin/python{version}"))]
-        for place in places:
-            if place and _has_venv(place):
-                return place
+        places += [
+            str(path)
+            for folder in PYTHON_INSTALL_DIRS
+            for path in sorted(folder.glob(f"{version}*/bin/python{version}"))
+        ]
+        for candidate in places:
+            if candidate and _has_venv(candidate):
+                return candidate
     return ""
 
 

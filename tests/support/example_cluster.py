@@ -59,13 +59,13 @@ class Example:
 
     def place(self, name):
         """Return the agent to query. A client agent is limited to one server, as each error would switch servers."""
-        asked, _, behind = name.partition(" before ")
-        if behind:
+        role, _, other_role = name.partition(" before ")
+        if other_role:
             router = self.client.agent.delegate._router
             for server in router.servers:
-                if server.name != getattr(self, behind).name:
+                if server.name != getattr(self, other_role).name:
                     router.server_left(server.name)
-        return getattr(self, asked)
+        return getattr(self, role)
 
     async def line(self, node):
         return Line(*await open_stream(self.site.env.net, node.ip, 8500))

@@ -7,7 +7,7 @@ from contextlib import closing, suppress
 from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY_REQUESTS_RESPONSE
 
 MARK = "the-faulty-request"
-GONE = (asyncio.IncompleteReadError, ConnectionError)
+DISCONNECT_ERRORS = (asyncio.IncompleteReadError, ConnectionError)
 
 
 def failure(text):
@@ -47,7 +47,7 @@ class FaultProxy:
         self._agent = agent
         self._fault = None
         self._resumed = asyncio.Event()
-        self._late = None
+        self._late_delivery = None
 
     async def __aenter__(self):
         self._listener = await asyncio.start_server(self._serve, "127.0.0.1", 0)
@@ -68,13 +68,13 @@ class FaultProxy:
     async def resume(self):
         """Release the held request and wait for the agent's response. A request that has not arrived never will."""
         self._resumed.set()
-        if self._late is not None:
-            await self._late
+        if self._late_delivery is not None:
+            await self._late_delivery
 
     async def _serve(self, reader, writer):
         self.connections.add(asyncio.current_task())
         try:
-            with closing(writer), suppress(*GONE):
+            with closing(writer), suppress(*DISCONNECT_ERRORS):
                 while await self._pass_on(reader, writer):
                     pass
         finally:
@@ -91,17 +91,17 @@ class FaultProxy:
             return False
         if fault == PAUSED:
             if not self._resumed.is_set():
-                self._late = asyncio.create_task(self._ask_late(head, body))
+                self._late_delivery = asyncio.create_task(self._ask_late(head, body))
             await reader.read()  # until the client gives up
             return False
         if b"index=" in head:
             answer = await self._ask_while_open(reader, head, body)
         else:
-            answer = await self._ask(head, body)
+            answer = await self._forward(head, body)
         writer.write(DAMAGES[fault](answer) if fault else answer)
         return not fault
 
-    async def _ask(self, head, body):
+    async def _forward(self, head, body):
         self.delivered.append((*head.decode().split()[:2], body))
         reader, writer = await asyncio.open_connection(*self._agent)
         with closing(writer):
@@ -110,15 +110,15 @@ class FaultProxy:
 
     async def _ask_late(self, head, body):
         await self._resumed.wait()
-        await self._ask(head, body)
+        await self._forward(head, body)
 
     async def _ask_while_open(self, reader, head, body):
         """Send a request to the agent, and cancel it if the client disconnects during a blocking query."""
-        tasks = asked, _ = asyncio.create_task(self._ask(head, body)), asyncio.create_task(reader.read(1))
+        tasks = forward_task, _ = asyncio.create_task(self._forward(head, body)), asyncio.create_task(reader.read(1))
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        if asked.cancelled():
+        if forward_task.cancelled():
             raise ConnectionResetError
-        return asked.result()
+        return forward_task.result()

@@ -34,7 +34,7 @@ def signature(key, data, algorithm):
     digest = getattr(hashes, f"SHA{algorithm[2:]}")()
     if algorithm.startswith("ES"):
         halves = utils.decode_dss_signature(key.sign(data, ec.ECDSA(digest)))
-        return b"".join(half.to_bytes({"ES256": 32, "ES384": 48, "ES512": 66}[algorithm]) for half in halves)
+        return b"".join(component.to_bytes({"ES256": 32, "ES384": 48, "ES512": 66}[algorithm]) for component in halves)
     if algorithm.startswith("PS"):
         return key.sign(data, padding.PSS(padding.MGF1(digest), digest.digest_size), digest)
     return key.sign(data, padding.PKCS1v15(), digest)

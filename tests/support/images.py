@@ -24,8 +24,8 @@ def base_image() -> Iterator[None]:
     substitute; for other users, `docker build` pulls the real image.
     """
     (name,) = re.findall(r"^ARG BASE_IMAGE=(.*)", (ROOT / "Dockerfile").read_text(), re.MULTILINE)
-    found = subprocess.run(["docker", "image", "inspect", name], capture_output=True, text=True)
-    if os.geteuid() != 0 or (found.returncode == 0 and SUBSTITUTE_LABEL not in found.stdout):
+    inspection = subprocess.run(["docker", "image", "inspect", name], capture_output=True, text=True)
+    if os.geteuid() != 0 or (inspection.returncode == 0 and SUBSTITUTE_LABEL not in inspection.stdout):
         yield
         return
     call(ROOT / "scripts" / "docker-base.sh")
@@ -38,6 +38,6 @@ def base_image() -> Iterator[None]:
 
 def build(tag: str, *flags: str) -> str:
     """Run `docker build -t TAG .` in this checkout, and return the tag."""
-    built = run_download(["docker", "build", "-t", tag, *flags, "."], cwd=ROOT)
-    assert built.returncode == 0, built.stdout + built.stderr
+    result = run_download(["docker", "build", "-t", tag, *flags, "."], cwd=ROOT)
+    assert result.returncode == 0, result.stdout + result.stderr
     return tag

@@ -16,11 +16,11 @@ async def present(api):
     return (await api.ok("GET /v1/changes?newest&limit=1"))["Index"]
 
 
-async def changes(api, query="", **more):
-    return (await api.ok(f"GET /v1/changes?{query}", **more))["Changes"]
+async def get_changes(api, query="", **options):
+    return (await api.ok(f"GET /v1/changes?{query}", **options))["Changes"]
 
 
-async def gone(api, index):
+async def assert_gone(api, index):
     status, text = await api.said(f"GET /v1/changes?index={index}&wait=1s")
     assert status == 410, text
     return json.loads(text)
@@ -72,6 +72,6 @@ class Stream:
                 return fields.get("event", "message"), json.loads(fields["data"])
 
 
-def files_of(api):
+def journal_files(api):
     disk = api.node.host.disk
     return {name: disk.inode(f"{FOLDER}/{name}") for name in disk.children(FOLDER)} if disk.has_dir(FOLDER) else {}

@@ -42,7 +42,7 @@ SECRET = "a/0"
 JOURNAL = f"{DATA_DIR}/{FOLDER}"
 
 
-def ending_of(seed: int) -> str:
+def ending_for_seed(seed: int) -> str:
     """Return a seed's ending. Consecutive seeds cycle through `ENDINGS`."""
     return ENDINGS[seed % len(ENDINGS)]
 
@@ -99,7 +99,7 @@ class JournalRun:
             raise Violation(f"an agent logged a defect: {self._cluster.bug_log_lines[0]}")
         await self._cluster.stop()
 
-    async def _ask(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> HTTPResponse:
+    async def _request(self, method: str, path: str, body: Any = b"", node: Node | None = None) -> HTTPResponse:
         """Send a request to `node` or a random agent. The status is 0 if there is no response."""
         node = node or self._rng.choice(list(self._cluster.nodes.values()))
         data = body if isinstance(body, bytes) else json.dumps(body).encode()
@@ -126,15 +126,17 @@ class JournalRun:
         if not all(node.running for node in self._cluster.servers):
             return False
         positions = [node.raft.applied_index for node in self._cluster.servers]
-        return len(self._replicas) == 3 and len({*positions, *(each.index for each in self._replicas.values())}) == 1
+        return (
+            len(self._replicas) == 3 and len({*positions, *(replica.index for replica in self._replicas.values())}) == 1
+        )
 
     async def _restore(self) -> None:
         if self._rng.random() < 0.5:
             await asyncio.sleep(self._rng.uniform(0, SPAN_S / 2))
-            while (archive := await self._ask("GET", "/v1/snapshot")).status != 200:
+            while (archive := await self._request("GET", "/v1/snapshot")).status != 200:
                 await asyncio.sleep(0.5)
             await asyncio.sleep(self._rng.uniform(1, SPAN_S / 2))
-            while (await self._ask("PUT", "/v1/snapshot", archive.body)).status != 200:
+            while (await self._request("PUT", "/v1/snapshot", archive.body)).status != 200:
                 await asyncio.sleep(0.5)
             self.counts["restores"] += 1
 
@@ -167,7 +169,7 @@ class JournalRun:
     async def _forget_once(self) -> bool:
         before = max((node.raft.applied_index for node in self._cluster.servers if node.running), default=0)
         restores = len(self._cluster.restored)
-        answer = await self._ask("PUT", f"/v1/changes/forget?key={SECRET}")
+        answer = await self._request("PUT", f"/v1/changes/forget?key={SECRET}")
         if answer.status != 200 or json.loads(answer.body)["Pending"] or restores != len(self._cluster.restored):
             return False
         self._states.forgot(SECRET, before)
@@ -178,7 +180,7 @@ class JournalRun:
 
     async def _surely(self, method: str, path: str, body: bytes = b"", node: Node | None = None) -> HTTPResponse:
         for _ in range(int(CATCH_UP_S)):
-            if (answer := await self._ask(method, path, body, node or self._cluster.leader)).status in (200, 410):
+            if (answer := await self._request(method, path, body, node or self._cluster.leader)).status in (200, 410):
                 return answer
             await asyncio.sleep(1.0)
         raise Unmet(f"{method} {path}: {answer}")
@@ -195,7 +197,7 @@ class JournalRun:
         peers = [{"id": survivor.server._config.raft_server.id, "address": f"{survivor.ip}:8300"}]
         await survivor.stop()
         await self._write_keys("lost", 10)
-        seen = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
+        newest_page = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
         for node in cluster.nodes.values():
             node.kill()
         if self._ending == "recovery":
@@ -208,16 +210,16 @@ class JournalRun:
         leader = await cluster.ready(CATCH_UP_S)
         if self._ending == "backup":
             await self._surely("PUT", "/v1/snapshot", backup)
-        await self._write_keys("new", min(max(seen["Index"] - leader.raft.applied_index, 0), WRITES_MAX) + 5)
-        position = f"/v1/changes?wait=1s&index={seen['Index']}"
+        await self._write_keys("new", min(max(newest_page["Index"] - leader.raft.applied_index, 0), WRITES_MAX) + 5)
+        position = f"/v1/changes?wait=1s&index={newest_page['Index']}"
         for node in (node for node in cluster.nodes.values() if node.running):
-            for how in (
-                f"&history={seen['History']}",
-                f"&history={seen['History']}&stale",
+            for query in (
+                f"&history={newest_page['History']}",
+                f"&history={newest_page['History']}&stale",
                 *[""] * (self._ending == "backup"),
             ):
-                answer = await self._surely("GET", position + how, node=node)
-                check_refused(answer.status, answer.body, f"after {self._ending}, {position}{how}")
+                answer = await self._surely("GET", position + query, node=node)
+                check_refused(answer.status, answer.body, f"after {self._ending}, {position}{query}")
 
     async def _add_server(self) -> None:
         """Add a server, which replays the log or receives a snapshot.
@@ -226,7 +228,7 @@ class JournalRun:
         """
         cluster = self._cluster
         await self._write_keys("before", 3)
-        seen = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
+        newest_page = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
         flags = {
             **cluster.servers[1].flags,
             "node_name": "server4",
@@ -240,7 +242,7 @@ class JournalRun:
         page = json.loads(
             (await self._surely("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)).body
         )
-        check_forgotten(page["Changes"], lambda row: row["Index"] <= seen["Index"])
+        check_forgotten(page["Changes"], lambda row: row["Index"] <= newest_page["Index"])
         present = json.loads((await self._surely("GET", "/v1/changes?newest&limit=1")).body)
         if page["History"] != present["History"]:
             raise Violation(f"I17 a position means the same on every server: {page['History']}, {present['History']}")
@@ -256,63 +258,67 @@ class JournalRun:
 
     async def _write(self, rng: random.Random) -> None:
         key, value = f"{rng.choice('ab')}/{rng.randrange(3)}", b"%d" % rng.randrange(9) * rng.choice((1, 600))
-        node, instance, what = f"ext{rng.randrange(2)}", f"i{rng.randrange(2)}", rng.randrange(12)
-        if what < 3:
-            await self._ask("PUT", f"/v1/kv/{key}?flags={what // 2}", value)
-        elif what == 3:
-            await self._ask("DELETE", rng.choice((f"/v1/kv/{key}", f"/v1/kv/{key[:2]}?recurse")))
-        elif what == 4:
+        node, instance, roll = f"ext{rng.randrange(2)}", f"i{rng.randrange(2)}", rng.randrange(12)
+        if roll < 3:
+            await self._request("PUT", f"/v1/kv/{key}?flags={roll // 2}", value)
+        elif roll == 3:
+            await self._request("DELETE", rng.choice((f"/v1/kv/{key}", f"/v1/kv/{key[:2]}?recurse")))
+        elif roll == 4:
             verbs = [(rng.choice(("set", "set", "delete", "delete-tree")), f"a/{rng.randrange(3)}") for _ in range(4)]
             verbs += [("check-not-exists", key)] * rng.randrange(2)
             text = base64.b64encode(value).decode()
-            await self._ask("PUT", "/v1/txn", [{"KV": {"Verb": v, "Key": k, "Value": text}} for v, k in verbs])
-        elif what < 9:
+            await self._request("PUT", "/v1/txn", [{"KV": {"Verb": v, "Key": k, "Value": text}} for v, k in verbs])
+        elif roll < 9:
             check = {"CheckID": f"c-{instance}", "ServiceID": instance, "Status": rng.choice(STATUSES), "Output": key}
             service = {"ID": instance, "Service": rng.choice(("web", "web", "db"))}
             body = {"Node": node, "Address": "10.9.0.1", "Service": service, "Check": check}
-            await self._ask("PUT", "/v1/catalog/register", body)
-        elif what == 9:
-            await self._ask("PUT", "/v1/catalog/deregister", {"Node": node, "ServiceID": rng.choice(("", instance))})
+            await self._request("PUT", "/v1/catalog/register", body)
+        elif roll == 9:
+            await self._request(
+                "PUT", "/v1/catalog/deregister", {"Node": node, "ServiceID": rng.choice(("", instance))}
+            )
         else:  # a lock that ends with its check or its node
             session = {"Node": node, "Checks": [f"c-{instance}"], "NodeChecks": [], "LockDelay": "1ms"}
-            made = await self._ask(
+            response = await self._request(
                 "PUT", "/v1/session/create", {**session, "Behavior": rng.choice(("release", "delete"))}
             )
-            if made.status == 200:
+            if response.status == 200:
                 self.counts["sessions"] += 1
-                await self._ask("PUT", f"/v1/kv/{key}?acquire={json.loads(made.body)['ID']}", value)
+                await self._request("PUT", f"/v1/kv/{key}?acquire={json.loads(response.body)['ID']}", value)
 
     async def _begin(self, index: int, prefix: str = "") -> Replica:
         """Start a replica from a fresh read of the state, at `index` or later."""
         while (first := self._states.first_from(index)) is None:
-            await self._ask("PUT", "/v1/kv/b/0", b"%f" % self._rng.random())
+            await self._request("PUT", "/v1/kv/b/0", b"%f" % self._rng.random())
             await asyncio.sleep(0.1)
         return Replica(self._states, first, prefix)
 
     async def _read(self, number: int, prefix: str) -> None:
         replica = self._replicas[number] = await self._begin(0, prefix)
         while True:
-            how = f"{self._rng.choice(('', '&stale'))}&limit={self._rng.choice((1, 3, 100))}&prefix={prefix}"
+            query = f"{self._rng.choice(('', '&stale'))}&limit={self._rng.choice((1, 3, 100))}&prefix={prefix}"
             # The first reader acts like a client that predates this parameter.
-            how += f"&history={replica.history}" if number else ""
-            forgotten = self._states.forgotten()
-            answer = await self._ask("GET", f"/v1/changes?values&wait=2s&index={replica.index}{how}")
+            query += f"&history={replica.history}" if number else ""
+            forgotten_indexes = self._states.forgotten()
+            answer = await self._request("GET", f"/v1/changes?values&wait=2s&index={replica.index}{query}")
             if answer.status == 410:
                 self.counts["gone"] += 1
-                told = json.loads(answer.body)
-                if "future" in told["Reason"]:
-                    raise Violation(f"I17 an index that a server gave is not in the future: {told}")
-                if "another history" in told["Reason"] and not self.counts["removed"] + len(self._cluster.restored):
-                    raise Violation(f"I17 a position that a server gave is of its history: {told}")
-                replica = self._replicas[number] = await self._begin(told["Index"], prefix)
+                error_body = json.loads(answer.body)
+                if "future" in error_body["Reason"]:
+                    raise Violation(f"I17 an index that a server gave is not in the future: {error_body}")
+                if "another history" in error_body["Reason"] and not self.counts["removed"] + len(
+                    self._cluster.restored
+                ):
+                    raise Violation(f"I17 a position that a server gave is of its history: {error_body}")
+                replica = self._replicas[number] = await self._begin(error_body["Index"], prefix)
             elif answer.status == 200:
                 replica.take(page := json.loads(answer.body))
-                self._check_values(page["Changes"], forgotten)
+                self._check_values(page["Changes"], forgotten_indexes)
                 self.counts["changes"] += len(page["Changes"])
             await asyncio.sleep(self._rng.choice((0.05, 0.2, 0.2, 3.0 if number == 1 and self._writes else 0.1)))
 
-    def _check_values(self, rows: list[Row], forgotten: dict[str, int]) -> None:
-        check_forgotten(rows, lambda row: row["Index"] <= forgotten.get(row["Key"], 0))
+    def _check_values(self, rows: list[Row], forgotten_indexes: dict[str, int]) -> None:
+        check_forgotten(rows, lambda row: row["Index"] <= forgotten_indexes.get(row["Key"], 0))
         self.counts["values"] += sum("Value" in row for row in rows)
 
     async def _audit(self, node: Node) -> None:
@@ -320,10 +326,10 @@ class JournalRun:
         if not await self._forget_once():
             raise Unmet("a calm cluster does not confirm that it forgets")
         oldest_s = make_env(self._world, node.host).clock.wall_ns() / 1e9 - self._max_age_s
-        whole = await self._ask("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)
-        if whole.status != 200:
-            raise Unmet(f"the journal of {node.name} cannot be read: {whole}")
-        page = json.loads(whole.body)
+        response = await self._request("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)
+        if response.status != 200:
+            raise Unmet(f"the journal of {node.name} cannot be read: {response}")
+        page = json.loads(response.body)
         self._check_values(page["Changes"], self._states.forgotten())
         check_forgotten(page["Changes"], lambda row: datetime.fromisoformat(row["Time"]).timestamp() < oldest_s)
         first = self._states.first_from(page["Since"]["Index"])
@@ -336,6 +342,6 @@ class JournalRun:
 def run_seed(seed: int) -> Counter[str]:
     """Run one seed and return its counts. Raises Violation, Unmet or SimError."""
     with World(seed) as world:
-        run = JournalRun(world, ending_of(seed))
+        run = JournalRun(world, ending_for_seed(seed))
         world.run(run.scenario())
         return run.counts

@@ -32,7 +32,7 @@ def run_sim(seed: int, scenario: Callable[[World], Coroutine[Any, Any, T]], **op
         return result
 
 
-def _leftovers() -> list[str]:
+def _pending_work() -> list[str]:
     loop = asyncio.get_running_loop()
     left = [repr(task) for task in asyncio.all_tasks() if task is not asyncio.current_task()]
     left += [repr(timer) for timer in getattr(loop, "_scheduled", []) if not timer.cancelled()]
@@ -45,7 +45,7 @@ async def until_clean() -> None:
     """Wait at the end of a test for connections to see their peer close. `left_clean` reports any that remain."""
     loop = asyncio.get_running_loop()
     end = loop.time() + CLOSING_S
-    while _leftovers() and loop.time() < end:
+    while _pending_work() and loop.time() < end:
         await asyncio.sleep(0.005)
 
 
@@ -58,7 +58,7 @@ async def left_clean() -> AsyncIterator[None]:
     yield
     for _ in range(SETTLE_TURNS):
         await asyncio.sleep(0)
-    left = _leftovers()
+    left = _pending_work()
     assert not left, "left behind:\n" + "\n".join(left)
     assert not errors, "unhandled:\n" + "\n".join(errors)
 

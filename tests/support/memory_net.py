@@ -74,7 +74,7 @@ class Recorder:
         return self
 
     def messages(self, level):
-        return [message for at, message, _ in self.lines if at == level]
+        return [message for line_level, message, _ in self.lines if line_level == level]
 
 
 class MemoryTransport(asyncio.Transport):
@@ -198,10 +198,10 @@ class MemoryNet:
             raise DialRefused(f"dial tcp {host}:{port}: connect: connection refused")
         self._port += 1
         local, remote = (self.host, self._port), (host, port)
-        ours, theirs = MemoryTransport(local, remote), MemoryTransport(remote, local)
-        ours.peer, theirs.peer = theirs, ours
-        theirs.protocol, ours.protocol = self.network[host, port](), factory()
-        self.transports.append(ours)
-        theirs.protocol.connection_made(theirs)
-        ours.protocol.connection_made(ours)
-        return ours, ours.protocol
+        client_side, server_side = MemoryTransport(local, remote), MemoryTransport(remote, local)
+        client_side.peer, server_side.peer = server_side, client_side
+        server_side.protocol, client_side.protocol = self.network[host, port](), factory()
+        self.transports.append(client_side)
+        server_side.protocol.connection_made(server_side)
+        client_side.protocol.connection_made(client_side)
+        return client_side, client_side.protocol

@@ -26,10 +26,10 @@ def log_into(lines: list[str]):
     return LogStream(write=lines.append, wall_ns=int).logger("proxy")
 
 
-async def eventually(look, wanted=True) -> None:
-    """Wait until `look()`, which may be async, returns `wanted`."""
+async def eventually(look, expected=True) -> None:
+    """Wait until `look()`, which may be async, returns `expected`."""
     async with timeout(PATIENCE_S):
-        while (await found if inspect.isawaitable(found := look()) else found) != wanted:
+        while (await result if inspect.isawaitable(result := look()) else result) != expected:
             await asyncio.sleep(0.02)
 
 
@@ -40,7 +40,7 @@ async def echo(reader, writer) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serving(host: str, handler=echo, **options):
+async def serve_application(host: str, handler=echo, **options):
     """Run an application and yield its address."""
     tasks = set()
 
@@ -59,7 +59,7 @@ async def serving(host: str, handler=echo, **options):
 
 
 @contextlib.asynccontextmanager
-async def connected(address, **options):
+async def open_streams(address, **options):
     """Open streams to a (host, port) address or a Unix socket."""
     async with timeout(PATIENCE_S):
         if isinstance(address, str):
@@ -74,10 +74,10 @@ async def connected(address, **options):
                 await writer.wait_closed()
 
 
-async def echoes(address, data: bytes = b"hello", **options) -> bool:
+async def can_echo(address, data: bytes = b"hello", **options) -> bool:
     """Return whether a new connection echoes the data, or False if it is refused or closed without a reply."""
     try:
-        async with connected(address, **options) as (reader, writer):
+        async with open_streams(address, **options) as (reader, writer):
             writer.write(data)
             assert await reader.readexactly(len(data)) == data
     except asyncio.IncompleteReadError as error:
@@ -88,7 +88,7 @@ async def echoes(address, data: bytes = b"hello", **options) -> bool:
     return True
 
 
-def uri_of(service: str, datacenter: str = "dc1", trust_domain: str = TRUST_DOMAIN) -> str:
+def spiffe_uri(service: str, datacenter: str = "dc1", trust_domain: str = TRUST_DOMAIN) -> str:
     return f"spiffe://{trust_domain}/ns/default/dc/{datacenter}/svc/{service}"
 
 
@@ -104,11 +104,11 @@ class Root:
         return {"CertPEM": pem, "PrivateKeyPEM": issuing.key_pem(key), "ServiceURI": uris[0]}
 
     @staticmethod
-    def _template(name, key, **more) -> issuing.CertificateTemplate:
+    def _template(name, key, **fields) -> issuing.CertificateTemplate:
         validity = (datetime.now(UTC) - timedelta(hours=1), datetime.now(UTC) + timedelta(hours=1))
         subject, serial = issuing.common_name(name), x509.random_serial_number()
         return issuing.CertificateTemplate(
-            serial=serial, subject=subject, public_key=key.public_key(), validity=validity, **more
+            serial=serial, subject=subject, public_key=key.public_key(), validity=validity, **fields
         )
 
 
@@ -163,7 +163,7 @@ class ScriptedAgent:
         if path.endswith("/roots"):
             return {"TrustDomain": TRUST_DOMAIN, "Roots": [{"RootCert": root.pem} for root in self.roots]}
         if "/leaf/" in path:
-            return self.roots[0].leaf(uri_of(path.rpartition("/")[2]))
+            return self.roots[0].leaf(spiffe_uri(path.rpartition("/")[2]))
         if path.endswith("/match"):
             return {query["name"][0]: self.intentions}
         if path.endswith("/authorize"):

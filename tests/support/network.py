@@ -30,7 +30,7 @@ def _enter(namespace: int) -> None:
 
 
 @functools.cache
-def _own() -> int | None:
+def _create_namespace() -> int | None:
     global _outer
     if not os.path.exists(CURRENT):
         return None
@@ -47,9 +47,9 @@ def _own() -> int | None:
 
 def go_offline() -> bool:
     """Move this thread into the process's private network. Return False if one cannot be created."""
-    if (own := _own()) is not None:
-        _enter(own)
-    return own is not None
+    if (namespace_fd := _create_namespace()) is not None:
+        _enter(namespace_fd)
+    return namespace_fd is not None
 
 
 def go_online() -> None:
@@ -64,12 +64,12 @@ def online() -> Iterator[None]:
     if _outer is None:
         yield
         return
-    with inside(f"/proc/self/fd/{_outer}"):
+    with enter_namespace(f"/proc/self/fd/{_outer}"):
         yield
 
 
 @contextmanager
-def inside(namespace: str) -> Iterator[None]:
+def enter_namespace(namespace: str) -> Iterator[None]:
     """Run the block with this thread in the network namespace at the given /proc path. Raises OSError."""
     with open(CURRENT, "rb") as before, open(namespace, "rb") as other:
         _enter(other.fileno())

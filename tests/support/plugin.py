@@ -26,7 +26,7 @@ from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
 TIER_MARKERS = ("heavy", "process", "docker", "long")
-TOGETHER = re.compile(
+SAME_WORKER_PATTERN = re.compile(
     r"cli/test_recordings.py::\w+\[\w+|test_ui_passes_browser_suite\[\w+|test_(install|matrix|tutorials|vectors)\.py"
 )
 CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
@@ -46,9 +46,9 @@ def pytest_configure() -> None:
     if not (seed := os.environ.setdefault(FIRST_FRESH, str(secrets.randbelow(10**9)))).isdecimal():
         raise pytest.UsageError(f"${FIRST_FRESH} is a number, not {seed!r}")
     for name in filter(os.environ.get, ("CONSUL", *programs.CONSULS.values())):
-        if not (found := shutil.which(os.environ[name])):
+        if not (executable := shutil.which(os.environ[name])):
             raise pytest.UsageError(f"${name} names no program: {os.environ[name]}")
-        os.environ[name] = os.path.abspath(found)  # agents run in folders of their own
+        os.environ[name] = os.path.abspath(executable)  # agents run in folders of their own
     for name in [name for name in os.environ if name.startswith("CONSUL_") and name not in programs.CONSULS.values()]:
         del os.environ[name]
     os.environ["PYCONSUL_PRELOAD"] = "0"  # it costs each agent process up to a second; test_preload.py turns it on
@@ -82,7 +82,7 @@ class Scheduling(LoadScopeScheduling):
             return "containers"
         if SYSTEMD.search(nodeid):
             return "systemd"
-        return found[0] if (found := TOGETHER.search(nodeid)) else nodeid
+        return match[0] if (match := SAME_WORKER_PATTERN.search(nodeid)) else nodeid
 
     def remove_node(self, node: Any) -> str | None:
         """The test that a worker died in. Only the tests after it go to others: xdist would repeat it, or hang."""
@@ -143,8 +143,8 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Agent]]:
 @pytest.fixture
 def net() -> Iterator[str]:
     """The first three parts of loopback addresses that are this test's alone."""
-    with claimed_net("127.0.5") as claimed:
-        yield claimed
+    with claimed_net("127.0.5") as prefix:
+        yield prefix
 
 
 @pytest.fixture(scope="session")

@@ -93,13 +93,13 @@ class AgentProcess:
 
     # --- its life -------------------------------------------------------------------------------------------------
 
-    def start(self: Self, *more: str) -> Self:
-        """Start the agent with the extra arguments `more`, without waiting for it to be ready."""
-        with contextlib.ExitStack() as opened:
-            log = opened.enter_context(self.log_path.open("ab"))
-            errors = opened.enter_context(self.errors_path.open("ab")) if self.errors_path else subprocess.STDOUT
+    def start(self: Self, *extra_args: str) -> Self:
+        """Start the agent with the extra arguments `extra_args`, without waiting for it to be ready."""
+        with contextlib.ExitStack() as stack:
+            log = stack.enter_context(self.log_path.open("ab"))
+            errors = stack.enter_context(self.errors_path.open("ab")) if self.errors_path else subprocess.STDOUT
             self.process = subprocess.Popen(
-                [*self.words, *more],
+                [*self.words, *extra_args],
                 cwd=self.folder, env={**os.environ, **self.environ},
                 stdin=subprocess.DEVNULL, stdout=log, stderr=errors,
             )  # fmt: skip

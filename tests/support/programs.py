@@ -38,7 +38,7 @@ def call(*command: str | Path, cwd: Path | None = None) -> str:
     return done.stdout.strip()
 
 
-def installed(name: str, pins: tuple[Path, ...], install: Callable[[Path], None]) -> Path:
+def ensure_installed(name: str, pins: tuple[Path, ...], install: Callable[[Path], None]) -> Path:
     """Return the cache directory for `pins`, running `install` first if necessary. Raises Missing."""
     text = f"{sys.version_info[:2]}".encode() + b"".join(path.read_bytes() for path in pins)
     folder = cache() / "installed" / f"{name}-{hashlib.sha256(text).hexdigest()[:16]}"

@@ -135,7 +135,7 @@ class Member:
             fatal=self.fatal.append,
             policy=self.policy,
         )
-        node.on_leadership(lambda leading, term: self.events.append((leading, term)))
+        node.on_leadership(lambda is_leader, term: self.events.append((is_leader, term)))
         await node.start()
 
         handlers = set()
@@ -210,14 +210,14 @@ class Cluster:
         return [m for m in self.members.values() if m.process.running and m.node is not None and not m.fatal]
 
     async def leader(self, *, without=(), within_s=30):
-        found = []
+        leaders = []
 
         def look():
-            found[:] = [m for m in self.alive() if m.node.is_leader and m not in without]
-            return len(found) == 1
+            leaders[:] = [m for m in self.alive() if m.node.is_leader and m not in without]
+            return len(leaders) == 1
 
         await until(look, within_s)
-        return found[0]
+        return leaders[0]
 
     async def write(self, data, *, within_s=30):
         """Write data, retrying like a client until it is acknowledged."""
@@ -249,7 +249,7 @@ async def until(condition, within_s=30):
             await asyncio.sleep(0.005)
 
 
-def small(**changes):
+def raft_config(**changes):
     return replace(RaftConfig(), **changes)
 
 

@@ -190,8 +190,8 @@ class Script:
     def deliver(self, *words: str) -> None:
         """Deliver the oldest messages: `deliver`, `deliver 3`, `deliver 1>2`, `deliver 2 1>2`."""
         count = int(words[0]) if words and words[0].isdigit() else 1
-        way = next((word for word in words if ">" in word), "")
-        for parcel in self._pick(way)[:count]:
+        direction = next((word for word in words if ">" in word), "")
+        for parcel in self._pick(direction)[:count]:
             self.queue.remove(parcel)
             self.hand_over(parcel)
 
@@ -278,8 +278,8 @@ class Script:
             self.lines.append(f"{parcel.way} {text_of(parcel.request or parcel.answer)}")
 
     # -- machinery ----------------------------------------------------------------------------------------------
-    def _pick(self, way: str) -> list[Parcel]:
-        return [parcel for parcel in self.queue if way in ("", parcel.way)]
+    def _pick(self, direction: str) -> list[Parcel]:
+        return [parcel for parcel in self.queue if direction in ("", parcel.way)]
 
     def say(self, node: Node, text: str) -> None:
         """Add a line to the output."""
@@ -305,11 +305,11 @@ class Script:
 
     def lose(self, parcel: Parcel) -> None:
         """Drop a message, so that the requester gets no response."""
-        asker = parcel.source if parcel.request is not None else parcel.target
-        if asker.raft is not None and asker.life == parcel.life:
+        requester = parcel.source if parcel.request is not None else parcel.target
+        if requester.raft is not None and requester.life == parcel.life:
             self.lines.append(f"{parcel.way} lost: {text_of(parcel.request or parcel.answer)}")
-            asker.raft.received_reply(parcel.sequence, None, self.now)
-            self.pump(asker)
+            requester.raft.received_reply(parcel.sequence, None, self.now)
+            self.pump(requester)
 
     def pump(self, node: Node) -> None:
         """Carry out a node's pending work and add it to the output."""
@@ -322,7 +322,7 @@ class Script:
             ready = raft.ready(self.now)
             if ready is None:
                 break
-            self._tell(node, ready)
+            self._report_events(node, ready)
             for effect in ready.before_sync:
                 self._leave(node, effect)
             for entry in ready.committed:
@@ -341,33 +341,35 @@ class Script:
         ready, raft = node.storing, node.raft
         assert ready is not None and raft is not None
         node.storing = None
-        received = node.streams.pop(ready.install.token) if ready.install else None
-        node.disk.store(ready, received)
+        snapshot_stream = node.streams.pop(ready.install.token) if ready.install else None
+        node.disk.store(ready, snapshot_stream)
         if self.judge is not None:
             self.judge.check_stored(ready.entries)
         self.say(node, f"# {storage_text(ready)}")
         done = CompletedWork(stable_index=node.disk.last)
-        if received is not None:
-            node.machine = received.copy()
-            done = CompletedWork(installed=True, snapshot_id=f"s{received.index}")
+        if snapshot_stream is not None:
+            node.machine = snapshot_stream.copy()
+            done = CompletedWork(installed=True, snapshot_id=f"s{snapshot_stream.index}")
         for effect in ready.after_sync:
             self._leave(node, effect)
         raft.advance(done, self.now)
 
-    def _tell(self, node: Node, ready: Ready) -> None:
+    def _report_events(self, node: Node, ready: Ready) -> None:
         for event in ready.events:
-            told = "".join(f" {name}={value}" for name, value in event.fields if value not in ("", node.server.address))
-            self.say(node, f"* {event.name}{told}")
+            details = "".join(
+                f" {name}={value}" for name, value in event.fields if value not in ("", node.server.address)
+            )
+            self.say(node, f"* {event.name}{details}")
 
     def _leave(self, node: Node, effect: Outgoing) -> None:
         if self.judge is not None:
             self.judge.check_sent(node, effect)
         if isinstance(effect, Reply):
-            asker, life, sequence, _ = node.tokens.pop(effect.token)
+            requester, life, sequence, _ = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)
             answer = effect.error or effect.message
-            self.say(node, f"> n{asker.id[1:]} {text_of(answer)}")
-            self.queue.append(Parcel(node, asker, life, sequence, answer=answer))
+            self.say(node, f"> n{requester.id[1:]} {text_of(answer)}")
+            self.queue.append(Parcel(node, requester, life, sequence, answer=answer))
             return
         assert isinstance(effect, Request)
         target = next(other for other in self.nodes if other.id == effect.to.id)
@@ -380,7 +382,7 @@ class Script:
 def names(configuration: Configuration) -> str:
     """Format a configuration as `n1,n2,(n3)`, with non-voters in parentheses."""
     servers = configuration.servers or ()
-    return ",".join(one.id if one.suffrage == Suffrage.VOTER else f"({one.id})" for one in servers) or "-"
+    return ",".join(server.id if server.suffrage == Suffrage.VOTER else f"({server.id})" for server in servers) or "-"
 
 
 def entry_text(entry: LogEntry) -> str:
@@ -400,8 +402,8 @@ def storage_text(ready: Ready) -> str:
     """Describe the contents of one storage transaction."""
     parts = []
     if ready.hard_state is not None:
-        hard: HardState = ready.hard_state
-        parts.append(f"term={hard.term} vote={hard.voted_for.decode() or '-'}@{hard.vote_term}")
+        hard_state: HardState = ready.hard_state
+        parts.append(f"term={hard_state.term} vote={hard_state.voted_for.decode() or '-'}@{hard_state.vote_term}")
     if ready.truncate_from is not None:
         parts.append(f"truncate from {ready.truncate_from}")
     if ready.entries:
@@ -428,8 +430,8 @@ def text_of(message: RaftRequest | RaftResponse | str | None) -> str:
             f"Append term={message.term} prev={message.prev_log_entry}/{message.prev_log_term} "
             f"commit={message.leader_commit_index} [{span}]"
         )
-    shown = ("term", "granted", "success", "last_log", "no_retry_backoff", "last_log_index", "last_log_term")
-    told = " ".join(f"{key}={getattr(message, key)}" for key in shown if hasattr(message, key))
+    field_names = ("term", "granted", "success", "last_log", "no_retry_backoff", "last_log_index", "last_log_term")
+    details = " ".join(f"{key}={getattr(message, key)}" for key in field_names if hasattr(message, key))
     kind = type(message).__name__
     name = f"re {kind.removesuffix('Response')}" if kind.endswith("Response") else kind.removesuffix("Request")
-    return f"{name} {told}".strip()
+    return f"{name} {details}".strip()

@@ -30,11 +30,11 @@ def authority():
     return Authority()
 
 
-class Unasked(Exception):
+class NotPrefetched(Exception):
     """The command needs a response that has not been fetched yet."""
 
 
-class Fetched(http_api.API):
+class PrefetchedAPI(http_api.API):
     """An HTTP client that serves prefetched responses, because the command cannot wait in virtual time."""
 
     def __init__(self):
@@ -44,7 +44,7 @@ class Fetched(http_api.API):
     def reply(self, call):
         target = self.target(call)
         if target not in self.answers:
-            raise Unasked(target)
+            raise NotPrefetched(target)
         return self.answers[target]
 
 
@@ -63,7 +63,8 @@ class SecuredCluster:
             tokens = {"initial_management": ROOT, "agent": self.secrets[name]}
             node = self.cluster.add(
                 name, ADDRESSES[name], **({"server": True, "bootstrap_expect": 3} if name[0] == "s" else {}),
-                retry_join=[ADDRESSES[each] for each in ("s1", "s2", "s3") if each != name], retry_interval="3s",
+                retry_join=[ADDRESSES[server_name] for server_name in ("s1", "s2", "s3") if server_name != name],
+                retry_interval="3s",
                 encrypt=KEY, acl={"enabled": True, "default_policy": "deny", "tokens": tokens}, log_level="INFO",
                 ports={"dns": -1, "serf_wan": -1}, connect={"enabled": True},
                 telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **TLS_SETTINGS, **flags,
@@ -124,22 +125,22 @@ class SecuredCluster:
 
     async def troubleshoot(self, name):
         """Run `troubleshoot` on a machine, and return its exit code and output."""
-        fetched = Fetched()
+        prefetched = PrefetchedAPI()
         while True:
             try:
-                outcome = diagnose_agent([fetched], lambda address, port: "")
+                outcome = diagnose_agent([prefetched], lambda address, port: "")
                 break
-            except Unasked as unasked:
+            except NotPrefetched as unasked:
                 answer = await self.api(name).ask(f"GET {unasked}", token=self.recovery(name))
-                fetched.answers[str(unasked)] = Reply(answer.status, 0, answer.body)
+                prefetched.answers[str(unasked)] = Reply(answer.status, 0, answer.body)
         text = io.StringIO()
         return print_outcome(Context(text, text, io.BytesIO(), {}, make_env=dict), outcome), text.getvalue()
 
     async def until_well(self, within_s=60.0):
         """Wait until no agent has a finding."""
         deadline = self.world.loop.time() + within_s
-        while found := [each for name in self.nodes for each in await self.findings(name)]:
-            assert self.world.loop.time() < deadline, found
+        while findings := [finding for name in self.nodes for finding in await self.findings(name)]:
+            assert self.world.loop.time() < deadline, findings
             await asyncio.sleep(3)
 
 

@@ -29,8 +29,8 @@ def until_closed(connection: socket.socket, timeout_s: float = CLOSE_S) -> bytes
     connection.settimeout(timeout_s)
     answer = b""
     with contextlib.suppress(ConnectionResetError):
-        while piece := connection.recv(65536):
-            answer += piece
+        while chunk := connection.recv(65536):
+            answer += chunk
     return answer
 
 

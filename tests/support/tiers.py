@@ -12,16 +12,16 @@ FIRST_FRESH = "PYCONSUL_TEST_SEED"
 """The variable with the first fresh seed. It is drawn for each run and printed; set it to repeat a run."""
 
 
-def fresh(count: int) -> range:
+def fresh_seeds(count: int) -> range:
     first = int(os.environ[FIRST_FRESH])
     return range(first, first + count)
 
 
-def seeds(fixed: Iterable[int], *marks: pytest.MarkDecorator, long: int) -> list[Any]:
-    """The `fixed` seeds with `marks`, and `long` fresh ones."""
+def seed_params(fixed_seeds: Iterable[int], *marks: pytest.MarkDecorator, long: int) -> list[Any]:
+    """The `fixed_seeds` seeds with `marks`, and `long` fresh ones."""
     return [
-        *(pytest.param(seed, marks=marks) for seed in fixed),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in fresh(long)),
+        *(pytest.param(seed, marks=marks) for seed in fixed_seeds),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in fresh_seeds(long)),
     ]
 
 

@@ -72,7 +72,7 @@ class Vault:
         self.period_s, self.lifetime_s = 3600, float("inf")
         self.tokens = {TOKEN: (now(), now())}
         """Maps each token to the times of its creation and last renewal."""
-        self.destroyed = set()
+        self.destroyed_secret_ids = set()
         """Secret IDs whose login is refused."""
         self.logins_fail = False
         self.logins, self.active = [], ""
@@ -98,8 +98,8 @@ class Vault:
         writer.close()
 
     def _left_s(self, token):
-        made, renewed = self.tokens.get(token, (0, 0))
-        return min(renewed + self.period_s, made + self.lifetime_s) - self.now()
+        created_at, renewed_at = self.tokens.get(token, (0, 0))
+        return min(renewed_at + self.period_s, created_at + self.lifetime_s) - self.now()
 
     def _answer(self, path, body, token):
         if self.active:
@@ -111,7 +111,9 @@ class Vault:
         if mount and rest == "ca/pem":
             return (200, issuing.certificate_pem(mount.issuers[mount.default][1])) if mount.issuers else (204, "")
         if mount and rest.startswith(("ca_chain", "issuers?")):
-            pems = [issuing.certificate_pem(each) for each in (mount.issuers[mount.default][1], *mount.above)]
+            pems = [
+                issuing.certificate_pem(certificate) for certificate in (mount.issuers[mount.default][1], *mount.above)
+            ]
             return 200, "".join(pems) if rest == "ca_chain" else {"data": {"keys": [*range(len(mount.issuers))]}}
         if mount and rest.startswith("issuer/") and rest.endswith("/pem"):
             return 200, issuing.certificate_pem(mount.issuers[int(rest.split("/")[1])][1])
@@ -119,7 +121,7 @@ class Vault:
             self.logins.append((path, body))
             if self.logins_fail:
                 return 500, {"errors": ["no directory"]}
-            if body.get("secret_id") in self.destroyed:
+            if body.get("secret_id") in self.destroyed_secret_ids:
                 return 400, {"errors": ["invalid role or secret ID"]}
             self.tokens[token := f"login-{len(self.logins)}"] = self.now(), self.now()
             return 200, {"auth": {"client_token": token}}

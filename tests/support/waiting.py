@@ -23,9 +23,9 @@ NOT_YET = (OSError, http.client.HTTPException, ValueError, LookupError)
 
 def until(look: Callable[[], T], timeout_s: float, *, every_s: float | None = None) -> T:
     """Poll `look` and return its first true result, or its last result on timeout."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     while True:
-        result, waited_s = look(), time.monotonic() - began
+        result, waited_s = look(), time.monotonic() - started_at
         if result or waited_s >= timeout_s:
             return result
         time.sleep(every_s or min(PAUSE_S_MIN + waited_s / 10, PAUSE_S_MAX))
@@ -52,27 +52,27 @@ def wait_for(
             return None
         return last
 
-    if found := until(tried, timeout_s, every_s=every_s):
-        return found
+    if result := until(tried, timeout_s, every_s=every_s):
+        return result
     raise error(f"{what}: not within {timeout_s:g} s, last: {detail() if detail else repr(last)}")
 
 
-async def eventually(holds: Callable[[], object], timeout_s: float = PATIENCE_S) -> bool:
-    """Poll `holds`, which may be async, and return whether it becomes true. For tests that run an event loop."""
+async def eventually(condition: Callable[[], object], timeout_s: float = PATIENCE_S) -> bool:
+    """Poll `condition`, which may be async, and return whether it becomes true. For tests that run an event loop."""
     end = time.monotonic() + timeout_s
-    while not (await result if inspect.isawaitable(result := holds()) else result):
+    while not (await result if inspect.isawaitable(result := condition()) else result):
         if time.monotonic() >= end:
             return False
         await asyncio.sleep(PAUSE_S_MAX)
     return True
 
 
-def becomes(look: Callable[[], object], wanted: object, what: str) -> None:
-    """Wait until `look` returns `wanted`. Raises AssertionError on timeout."""
-    wait_for(lambda: look() == wanted, what, detail=lambda: f"{look()!r} is not {wanted!r}")
+def wait_for_value(look: Callable[[], object], expected: object, description: str) -> None:
+    """Wait until `look` returns `expected`. Raises AssertionError on timeout."""
+    wait_for(lambda: look() == expected, description, detail=lambda: f"{look()!r} is not {expected!r}")
 
 
-class Calm:
+class QuietPeriod:
     """Tracks a quiet period in which a disturbance count does not grow. Each disturbance restarts the period."""
 
     def __init__(self, count: Callable[[], int], span_s: float) -> None:

@@ -71,51 +71,55 @@ def ask(server: Server, line: str, body: object = None, token: str = ROOT) -> An
 
 def start(agents: Fleet, make: Make) -> tuple[Server, Server, str]:
     """Start two servers with the same data, without and with ACLs. Return them and a token that can read the data."""
-    (plain,), (guarded,) = agents.cluster(make), agents.cluster(make, 1, [ACLS])
-    until(lambda: guarded.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, f"{make.label} has no ACLs")
-    for server in (plain, guarded):
+    (plain_server,), (acl_server,) = agents.cluster(make), agents.cluster(make, 1, [ACLS])
+    until(lambda: acl_server.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, f"{make.label} has no ACLs")
+    for server in (plain_server, acl_server):
         dns.fill(server)
         for first in range(0, KEYS, 50):
-            ask(server, "PUT /v1/txn", [{"KV": {"Verb": "set", "Key": f"bench{first + at}"}} for at in range(50)])
-    ask(guarded, "PUT /v1/acl/policy", {"Name": "reader", "Rules": RULES})
-    secret = ask(guarded, "PUT /v1/acl/token", {"Policies": [{"Name": "reader"}]})["SecretID"]
-    ask(guarded, "PUT /v1/agent/token/default", {"Token": secret})
-    return plain, guarded, secret
+            ask(
+                server,
+                "PUT /v1/txn",
+                [{"KV": {"Verb": "set", "Key": f"bench{first + offset}"}} for offset in range(50)],
+            )
+    ask(acl_server, "PUT /v1/acl/policy", {"Name": "reader", "Rules": RULES})
+    secret = ask(acl_server, "PUT /v1/acl/token", {"Policies": [{"Name": "reader"}]})["SecretID"]
+    ask(acl_server, "PUT /v1/agent/token/default", {"Token": secret})
+    return plain_server, acl_server, secret
 
 
-def in_turn(plain: Server, guarded: Server, rounds: int, measure: Callable[[Server], Any]) -> list[tuple[Any, Any]]:
+def in_turn(plain: Server, acl_server: Server, rounds: int, measure: Callable[[Server], Any]) -> list[tuple[Any, Any]]:
     """Return each round's results without and with ACLs, after one warm-up round."""
-    found = []
+    results = []
     for number in range(rounds + 1):
         order = 1 if number % 2 else -1
-        without, with_acls = [measure(server) for server in (plain, guarded)[::order]][::order]
-        found.append((without, with_acls))
-    return found[1:]
+        without, with_acls = [measure(server) for server in (plain, acl_server)[::order]][::order]
+        results.append((without, with_acls))
+    return results[1:]
 
 
-def rates(plain: Server, guarded: Server, secret: str, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
+def rates(plain: Server, acl_server: Server, secret: str, args: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
     """Measure the request rates. Each result has a title, the measurement and whether it is within its limit."""
 
     def read(path: str, script: str, server: Server) -> Any:
-        header = f'wrk.headers["X-Consul-Token"] = "{secret}"\n' if server is guarded else ""
-        load = wrk([server], path, chosen.seconds, script=header + script)
+        header = f'wrk.headers["X-Consul-Token"] = "{secret}"\n' if server is acl_server else ""
+        load = wrk([server], path, args.seconds, script=header + script)
         if load.errors:
             raise RuntimeError(f"{server.name}: {load.errors} errors for {path}")
         return load
 
     for subject, (path, script) in READS.items():
-        loads = in_turn(plain, guarded, chosen.rounds, partial(read, path, script))
+        loads = in_turn(plain, acl_server, args.rounds, partial(read, path, script))
         ratios = [on.rate / off.rate for off, on in loads]
         more_us = statistics.median(on.cpu_us - off.cpu_us for off, on in loads)
         base_us = statistics.median(off.cpu_us for off, _ in loads)
-        kept = statistics.median(ratios) >= RATE_MIN and (subject != "one key" or more_us <= TOKEN_US_MAX)
-        yield subject, f"with/without {spread(ratios)}, cpu {base_us:.1f} {more_us:+.1f} us a request", kept
-    pairs = in_turn(plain, guarded, chosen.rounds, lambda at: dns.rate(at, "web.service.consul A", 1, chosen.seconds))
+        within_limit = statistics.median(ratios) >= RATE_MIN and (subject != "one key" or more_us <= TOKEN_US_MAX)
+        yield subject, f"with/without {spread(ratios)}, cpu {base_us:.1f} {more_us:+.1f} us a request", within_limit
+    pairs = in_turn(plain, acl_server, args.rounds, lambda at: dns.rate(at, "web.service.consul A", 1, args.seconds))
     ratios = [on / off for off, on in pairs]
     yield "DNS", f"with/without {spread(ratios)}", statistics.median(ratios) >= RATE_MIN
 
 
-def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
+def size(server: Server, args: argparse.Namespace) -> Iterator[tuple[str, str, bool]]:
     """Measure memory use and login time with many tokens. The results have the same form as in `rates`."""
 
     def policy(number: int) -> None:
@@ -123,17 +127,21 @@ def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str,
         ask(server, "PUT /v1/acl/policy", {"Name": f"p{number}", "Rules": rules})
 
     def token(number: int) -> None:
-        made = ask(server, "PUT /v1/acl/token", {"Policies": [{"Name": f"p{number % chosen.policies}"}]})
-        secrets.append(made["SecretID"])
+        created_token = ask(server, "PUT /v1/acl/token", {"Policies": [{"Name": f"p{number % args.policies}"}]})
+        secrets.append(created_token["SecretID"])
 
     secrets: list[str] = []
     before = server.memory_kib()
     with ThreadPoolExecutor(WRITERS) as pool:
-        list(pool.map(policy, range(chosen.policies)))
-        list(pool.map(token, range(chosen.tokens)))
+        list(pool.map(policy, range(args.policies)))
+        list(pool.map(token, range(args.tokens)))
         list(pool.map(partial(ask, server, "GET /v1/kv/bench0", None), secrets))
-    grown = (server.memory_kib() - before) / 1024
-    yield "memory", f"{grown:.1f} MiB for {chosen.tokens} tokens, {chosen.policies} policies", grown <= MEMORY_MIB_MAX
+    growth_mib = (server.memory_kib() - before) / 1024
+    yield (
+        "memory",
+        f"{growth_mib:.1f} MiB for {args.tokens} tokens, {args.policies} policies",
+        growth_mib <= MEMORY_MIB_MAX,
+    )
 
     key = p256_key()
     config = {"JWTValidationPubKeys": [public_pem(key)], "ClaimMappings": {"sub": "name"}}
@@ -142,9 +150,9 @@ def size(server: Server, chosen: argparse.Namespace) -> Iterator[tuple[str, str,
     times_ms = []
     for number in range(LOGINS):
         login = {"AuthMethod": "m", "BearerToken": jwt(key, {"sub": f"s{number}", "iat": int(time.time())})}
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         ask(server, "GET /v1/health/service/web", token=ask(server, "POST /v1/acl/login", login, "")["SecretID"])
-        times_ms.append((time.perf_counter() - began) * 1e3)
+        times_ms.append((time.perf_counter() - started_at) * 1e3)
     yield "login to use", f"{spread(times_ms)} ms", statistics.median(times_ms) < LOGIN_MS_MAX
 
 
@@ -153,18 +161,18 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=5, seconds=3)
     options.add_argument("--tokens", type=int, default=10_000)
     options.add_argument("--policies", type=int, default=1000)
-    chosen = options.parse_args(arguments)
+    args = options.parse_args(arguments)
     need_wrk()
-    missed = []
-    with makes(chosen) as found:
-        for make in found:
-            with fleet(chosen) as agents:
-                plain, guarded, secret = start(agents, make)
+    missed_limits = []
+    with makes(args) as builds:
+        for make in builds:
+            with fleet(args) as agents:
+                plain_server, acl_server, secret = start(agents, make)
                 # Measure memory first, because a process does not release memory that it has used.
-                for part in (size(guarded, chosen), rates(plain, guarded, secret, chosen)):
-                    for subject, text, kept in part:
+                for part in (size(acl_server, args), rates(plain_server, acl_server, secret, args)):
+                    for subject, text, within_limit in part:
                         print(f"acl {subject:<20} {make.label:<8} {text}", flush=True)
-                        if make.label == OURS and not kept:
-                            missed.append(subject)
-    print(f"missed: {'; '.join(missed)}" if missed else "all limits met", flush=True)
-    return int(bool(missed))
+                        if make.label == OURS and not within_limit:
+                            missed_limits.append(subject)
+    print(f"missed: {'; '.join(missed_limits)}" if missed_limits else "all limits met", flush=True)
+    return int(bool(missed_limits))

@@ -29,15 +29,17 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
     ]
     for _ in range(options.rounds):
         with fleet(options, multiplier=multiplier) as agents:
-            began = time.monotonic()
+            started_at = time.monotonic()
             servers = start_together(agents, make, options.net)
             listening = at_once([lambda server=server: _answers(server) for server in servers])
-            leading = at_once([lambda server=server: leader_address(server) != "" for server in servers])
-            written = at_once([lambda first=servers[0]: _writes(first)])
+            leader_times = at_once([lambda server=server: leader_address(server) != "" for server in servers])
+            write_times = at_once([lambda first=servers[0]: _writes(first)])
             answers = max(listening())
-            leads = min(leading())
+            elected_at = min(leader_times())
             for figure, value in zip(
-                figures, (leads - began, max(leads - answers, 0.0), written()[0] - began), strict=True
+                figures,
+                (elected_at - started_at, max(elected_at - answers, 0.0), write_times()[0] - started_at),
+                strict=True,
             ):
                 figure.times.append(value)
     return figures

@@ -56,7 +56,7 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=8.0)
     parser.add_argument("--connections", type=int, default=32)
-    given = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="measure-ca-") as name, claimed_net("127.25.23") as net:
         folder, address = Path(name), f"{net}.1"
         program = [sys.executable, "-c", SAMPLER, str(folder / "lag.json")]
@@ -64,14 +64,18 @@ def main(arguments: list[str]) -> int:
         try:
             if not until(lambda: signs(agent), 60):
                 raise SystemExit(f"the server did not sign a certificate:\n{agent.log()}")
-            began, cpu_s = time.monotonic(), agent.cpu_s()
-            count = asyncio.run(load(address, given.connections, began + given.seconds))
-            ended, cpu_s = time.monotonic(), agent.cpu_s() - cpu_s
+            started_at, cpu_s = time.monotonic(), agent.cpu_s()
+            count = asyncio.run(load(address, args.connections, started_at + args.seconds))
+            ended_at, cpu_s = time.monotonic(), agent.cpu_s() - cpu_s
         finally:
             agent.stop()
-        samples = [each[1:] for each in json.loads((folder / "lag.json").read_text()) if began <= each[0] <= ended]
-    rate, stall_s = count / (ended - began), max(lag for lag, _ in samples)
-    own_s = max(lag - queued for lag, queued in samples)
+        samples = [
+            sample[1:]
+            for sample in json.loads((folder / "lag.json").read_text())
+            if started_at <= sample[0] <= ended_at
+        ]
+    rate, stall_s = count / (ended_at - started_at), max(lag for lag, _ in samples)
+    own_s = max(lag - queued_s for lag, queued_s in samples)
     print(f"{rate:.0f} leaves/s (goal {RATE_MIN}), {cpu_s / count * 1e3:.2f} ms of processor time each")
     print(
         f"longest stall {stall_s * 1e3:.1f} ms (goal {STALL_S_MAX * 1e3:.0f}),",

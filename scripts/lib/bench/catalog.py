@@ -57,15 +57,15 @@ def register(server: Server, services: int, nodes: int, connections: int) -> flo
 
     bodies = [row(number, nodes) for number in range(services)]
     threads = [threading.Thread(target=send, args=(first,)) for first in range(connections)]
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    taken = time.perf_counter() - began
+    elapsed_s = time.perf_counter() - started_at
     if failures:
         raise RuntimeError(f"{server.make.label}: {failures[0]}")
-    return taken
+    return elapsed_s
 
 
 def main(arguments: list[str]) -> int:
@@ -74,36 +74,36 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--services", type=int, default=10_000)
     options.add_argument("--nodes", type=int, default=100)
     options.add_argument("--connections", type=int, default=8)
-    chosen = options.parse_args(arguments)
-    taken: dict[str, list[float]] = {}
+    args = options.parse_args(arguments)
+    durations: dict[str, list[float]] = {}
     resident: dict[str, list[float]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
+    with makes(args) as builds, fleet(args) as agents:
 
         def measure(make: Make) -> None:
             (server,) = agents.cluster(make)
             cpu = server.cpu_s()
-            seconds = register(server, chosen.services, chosen.nodes, chosen.connections)
+            seconds = register(server, args.services, args.nodes, args.connections)
             cpu = server.cpu_s() - cpu
             time.sleep(SETTLE_S)
             mib = server.memory_kib() / 1024
             status, body = server.request("GET", "/v1/catalog/services")
-            assert status == 200 and len(json.loads(body)) == chosen.services + 1, (status, len(body))
-            taken.setdefault(make.label, []).append(seconds)
+            assert status == 200 and len(json.loads(body)) == args.services + 1, (status, len(body))
+            durations.setdefault(make.label, []).append(seconds)
             resident.setdefault(make.label, []).append(mib)
-            print(f"catalog {make.label:<8} registered in {seconds:6.1f} s, {cpu / chosen.services * 1e6:5.0f} us of "
+            print(f"catalog {make.label:<8} registered in {seconds:6.1f} s, {cpu / args.services * 1e6:5.0f} us of "
                   f"CPU time each, resident {mib:6.1f} MiB", flush=True)  # fmt: skip
             agents.stop(server)
 
-        for number in range(chosen.rounds):
-            for make in found if number % 2 else reversed(found):
+        for number in range(args.rounds):
+            for make in builds if number % 2 else reversed(builds):
                 measure(make)
-    limit = max([SECONDS_MAX, *(statistics.median(taken[CONSUL]),) * (CONSUL in taken)])
-    ours, memory = statistics.median(taken[OURS]), statistics.median(resident[OURS])
-    kept = ours <= limit and memory <= RESIDENT_MIB_MAX
-    for label in taken:
+    limit = max([SECONDS_MAX, *(statistics.median(durations[CONSUL]),) * (CONSUL in durations)])
+    our_seconds, memory = statistics.median(durations[OURS]), statistics.median(resident[OURS])
+    within_limits = our_seconds <= limit and memory <= RESIDENT_MIB_MAX
+    for label in durations:
         if label != OURS:
-            print(f"catalog ours/{label}: time {ours / statistics.median(taken[label]):.2f}, memory "
+            print(f"catalog ours/{label}: time {our_seconds / statistics.median(durations[label]):.2f}, memory "
                   f"{memory / statistics.median(resident[label]):.2f}")  # fmt: skip
-    print(f"catalog: {ours:.1f} s (limit {limit:.1f}), {memory:.1f} MiB (limit {RESIDENT_MIB_MAX:.0f}): "
-          f"{'kept' if kept else 'missed'}")  # fmt: skip
-    return int(not kept)
+    print(f"catalog: {our_seconds:.1f} s (limit {limit:.1f}), {memory:.1f} MiB (limit {RESIDENT_MIB_MAX:.0f}): "
+          f"{'kept' if within_limits else 'missed'}")  # fmt: skip
+    return int(not within_limits)

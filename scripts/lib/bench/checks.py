@@ -84,14 +84,14 @@ class Targets:
         self._loop.run_forever()
 
     async def _listen(self, ports: int) -> None:
-        asked = self.asked
+        probe_times = self.asked
 
         class HTTP(asyncio.Protocol):
             def connection_made(self, transport: asyncio.BaseTransport) -> None:
                 self.transport = transport
 
             def data_received(self, data: bytes) -> None:
-                asked[data.split(b" ", 2)[1].decode()].append(time.monotonic())
+                probe_times[data.split(b" ", 2)[1].decode()].append(time.monotonic())
                 assert isinstance(self.transport, asyncio.Transport)
                 self.transport.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok")
                 self.transport.close()
@@ -99,17 +99,17 @@ class Targets:
         def tcp(port: int) -> type[asyncio.Protocol]:
             class TCP(asyncio.Protocol):
                 def connection_made(self, transport: asyncio.BaseTransport) -> None:
-                    asked[f"tcp {port}"].append(time.monotonic())
+                    probe_times[f"tcp {port}"].append(time.monotonic())
 
             return TCP
 
         server = await self._loop.create_server(HTTP, "127.0.0.1", 0)
         self.http_port = server.sockets[0].getsockname()[1]
         for _ in range(ports):
-            made: list[type[asyncio.Protocol]] = []
-            server = await self._loop.create_server(lambda made=made: made[0](), "127.0.0.1", 0)  # type: ignore[misc]
+            protocols: list[type[asyncio.Protocol]] = []
+            server = await self._loop.create_server(lambda protocols=protocols: protocols[0](), "127.0.0.1", 0)  # type: ignore[misc]
             port = server.sockets[0].getsockname()[1]
-            made.append(tcp(port))
+            protocols.append(tcp(port))
             self.tcp_ports.append(port)
 
     def close(self) -> None:
@@ -141,10 +141,10 @@ def agent(folder: Path, address: str, flags: list[str], *, lag: Path | None = No
     return AgentProcess(words, address, folder / f"log.{name}").start()
 
 
-def ask(asked: AgentProcess, path: str) -> tuple[int, str, bytes]:
+def ask(agent: AgentProcess, path: str) -> tuple[int, str, bytes]:
     """Send a GET and return (status, X-Consul-Index, body). The status is 0 if there is no response."""
     try:
-        reply = asked.call("GET", path, timeout_s=5)
+        reply = agent.call("GET", path, timeout_s=5)
     except OSError:
         return 0, "", b""
     return reply.status, reply.headers.get("x-consul-index", ""), reply.body
@@ -158,23 +158,23 @@ def passing(server: AgentProcess, node: str) -> int:
 
 def gaps(runs: dict[str, list[float]], begin: float, end: float, interval_s: float) -> tuple[list[float], list[str]]:
     """Return how late each run started, and the checks that missed an interval."""
-    late, missed = [], []
+    delays, missed_checks = [], []
     for name, times in runs.items():
-        inside = [moment for moment in times if begin <= moment <= end]
-        if not inside or inside[0] - begin > interval_s + LATE_S or end - inside[-1] > interval_s + LATE_S:
-            missed.append(name)
-        for before, after in itertools.pairwise(inside):
-            late.append(after - before - interval_s)
-            if late[-1] > interval_s:
-                missed.append(name)
-    return late, missed
+        window = [moment for moment in times if begin <= moment <= end]
+        if not window or window[0] - begin > interval_s + LATE_S or end - window[-1] > interval_s + LATE_S:
+            missed_checks.append(name)
+        for before, after in itertools.pairwise(window):
+            delays.append(after - before - interval_s)
+            if delays[-1] > interval_s:
+                missed_checks.append(name)
+    return delays, missed_checks
 
 
-def measure(chosen: argparse.Namespace, folder: Path) -> bool:
+def measure(args: argparse.Namespace, folder: Path) -> bool:
     """Run the benchmark and return whether all goals were met."""
-    server_at, client_at = f"{chosen.net}.11", f"{chosen.net}.12"
-    targets = Targets(chosen.checks // 3 + 1)
-    (folder / "checks.json").write_text(json.dumps(configuration(chosen.checks, targets, folder, chosen.interval)))
+    server_at, client_at = f"{args.net}.11", f"{args.net}.12"
+    targets = Targets(args.checks // 3 + 1)
+    (folder / "checks.json").write_text(json.dumps(configuration(args.checks, targets, folder, args.interval)))
     server = agent(folder, server_at, ["-server", "-bootstrap"])
     agents = [server]
     try:
@@ -182,14 +182,16 @@ def measure(chosen: argparse.Namespace, folder: Path) -> bool:
         flags = [f"-retry-join={server_at}", "-retry-interval=1s", f"-config-file={folder}/checks.json"]
         client = agent(folder, client_at, flags, lag=folder / "lag.json")
         agents.append(client)
-        wanted = chosen.checks + 1  # serfHealth
-        limit_s = 60 + 3 * chosen.interval
-        wait_for(lambda: passing(server, "n12") == wanted, timeout_s=limit_s, every_s=0.2, what="all checks pass")
+        expected_count = args.checks + 1  # serfHealth
+        limit_s = 60 + 3 * args.interval
+        wait_for(
+            lambda: passing(server, "n12") == expected_count, timeout_s=limit_s, every_s=0.2, what="all checks pass"
+        )
         time.sleep(2)
         index = ask(server, "/v1/health/node/n12")[1]
-        used, began = processor_s(client.pid), time.monotonic()
-        time.sleep(chosen.seconds)
-        after, ended = processor_s(client.pid), time.monotonic()
+        cpu_before, started_at = processor_s(client.pid), time.monotonic()
+        time.sleep(args.seconds)
+        after, ended_at = processor_s(client.pid), time.monotonic()
         index_after = ask(server, "/v1/health/node/n12")[1]
         client.stop()
     except BaseException:
@@ -197,37 +199,37 @@ def measure(chosen: argparse.Namespace, folder: Path) -> bool:
             print(log.name, log.read_text(errors="replace")[-2000:], sep="\n", file=sys.stderr)
         raise
     finally:
-        for each in agents:
-            each.kill()
+        for process in agents:
+            process.kill()
         targets.close()
     runs = dict(targets.asked)
     offset = time.monotonic() - time.clock_gettime(time.CLOCK_BOOTTIME)
     for file in folder.glob("runs.*"):
         runs[file.name] = [float(line) + offset for line in file.read_text().split()]
     samples = json.loads((folder / "lag.json").read_text())
-    samples = [(lag, max(0.0, lag - queued)) for moment, lag, queued in samples if began <= moment <= ended]
+    samples = [(lag, max(0.0, lag - queued_s)) for moment, lag, queued_s in samples if started_at <= moment <= ended_at]
     lags, own_lags = [lag for lag, _ in samples], [lag for _, lag in samples]
-    seconds = ended - began
-    own, children = ((b - a) / seconds for a, b in zip(used, after, strict=True))
-    late, missed = gaps(runs, began, ended, chosen.interval)
+    seconds = ended_at - started_at
+    cpu_share, children = ((b - a) / seconds for a, b in zip(cpu_before, after, strict=True))
+    delays, missed_checks = gaps(runs, started_at, ended_at, args.interval)
     p99 = statistics.quantiles(own_lags, n=100)[98]
-    print(f"checks: {chosen.checks} every {chosen.interval} s, {seconds:.0f} s, {len(runs)} targets probed")
-    for name, these in (("loop lag", lags), ("without waiting for a processor", own_lags)):
-        high, most = statistics.quantiles(these, n=100)[98] * 1e3, max(these) * 1e3
-        print(f"  {name}: median {statistics.median(these) * 1e3:.1f} ms, p99 {high:.1f} ms, max {most:.1f} ms")
-    print(f"  processor: {own:.0%} of one core, scripts {children:.0%}")
-    behind = statistics.quantiles(late, n=100)[98] * 1e3
-    print(f"  runs: {len(late)}, p99 start delay {behind:.0f} ms, missed {len(missed)}")
+    print(f"checks: {args.checks} every {args.interval} s, {seconds:.0f} s, {len(runs)} targets probed")
+    for name, values in (("loop lag", lags), ("without waiting for a processor", own_lags)):
+        high, max_ms = statistics.quantiles(values, n=100)[98] * 1e3, max(values) * 1e3
+        print(f"  {name}: median {statistics.median(values) * 1e3:.1f} ms, p99 {high:.1f} ms, max {max_ms:.1f} ms")
+    print(f"  processor: {cpu_share:.0%} of one core, scripts {children:.0%}")
+    delay_p99_ms = statistics.quantiles(delays, n=100)[98] * 1e3
+    print(f"  runs: {len(delays)}, p99 start delay {delay_p99_ms:.0f} ms, missed {len(missed_checks)}")
     print(f"  catalog index: {index} before, {index_after} after")
-    kept = {
+    goals = {
         f"own loop lag p99 below {LAG_P99_S_MAX * 1e3:.0f} ms": p99 < LAG_P99_S_MAX,
-        f"at most {CPU_SHARE_MAX:.0%} of one processor": own <= CPU_SHARE_MAX,
-        "no missed interval": not missed and len(runs) == chosen.checks,
+        f"at most {CPU_SHARE_MAX:.0%} of one processor": cpu_share <= CPU_SHARE_MAX,
+        "no missed interval": not missed_checks and len(runs) == args.checks,
         "anti-entropy wrote nothing": index == index_after,
     }
-    for promise, true in kept.items():
+    for promise, true in goals.items():
         print(f"  {'ok' if true else 'BROKEN'}: {promise}")
-    return all(kept.values())
+    return all(goals.values())
 
 
 def main(arguments: list[str]) -> int:
@@ -239,9 +241,9 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--interval", type=int, default=10, help="seconds between runs of each check (10)")
     parser.add_argument("--seconds", type=float, default=60, help="length of the measurement (60)")
     parser.add_argument("--net", default="127.0.61", help="agents listen on NET.11 and NET.12 (127.0.61)")
-    chosen = parser.parse_args(arguments)
+    args = parser.parse_args(arguments)
     with tempfile.TemporaryDirectory(prefix="bench-", dir="/var/tmp") as scratch:
-        return 0 if measure(chosen, Path(scratch)) else 1
+        return 0 if measure(args, Path(scratch)) else 1
 
 
 if __name__ == "__main__":

@@ -48,36 +48,36 @@ def main(arguments: list[str]) -> int:
             require_free(options.net, ports, (2, 3, 4))
         except Missing as error:
             sys.exit(f"measure: {error}")
-        at = Loopback(python=options.python, net=options.net, ports=ports)
+        cluster = Loopback(python=options.python, net=options.net, ports=ports)
         try:
-            began = time.monotonic()
-            at.start("server1", ["-server", "-bootstrap-expect", "3"])
-            first = at.ip("server1")
+            started_at = time.monotonic()
+            cluster.start("server1", ["-server", "-bootstrap-expect", "3"])
+            first = cluster.ip("server1")
 
             def answers() -> None:
                 http(first, ports.http, "/v1/status/leader")  # noqa: B023
 
             until(answers, 30, 0.01)
-            answer_s.append(time.monotonic() - began)
-            at.remove("server1")
+            answer_s.append(time.monotonic() - started_at)
+            cluster.remove("server1")
 
-            began = time.monotonic()
+            started_at = time.monotonic()
             for number in (1, 2, 3):
                 join = [] if number == 1 else ["-retry-join", first, "-retry-interval", "1s"]
-                at.start(f"server{number}", ["-server", "-bootstrap-expect", "3", *join])
+                cluster.start(f"server{number}", ["-server", "-bootstrap-expect", "3", *join])
 
             def leads() -> None:
                 assert http(first, ports.http, "/v1/status/leader"), "no leader"  # noqa: B023
 
             until(leads, 60, 0.01)
-            leader_s.append(time.monotonic() - began)
+            leader_s.append(time.monotonic() - started_at)
             time.sleep(10)
-            status = Path(f"/proc/{at.process('server2').pid}/status").read_text()
+            status = Path(f"/proc/{cluster.process('server2').pid}/status").read_text()
             resident = re.search(r"VmRSS:\s+(\d+)", status)
             assert resident is not None, status
             resident_kb.append(int(resident[1]))
         finally:
-            at.close()
+            cluster.close()
     print(f"image size                                {image_size(options.image)}")
     print(f"first leader of three empty servers       {statistics.median(leader_s):.2f} s")
     print(f"memory of an idle follower (RSS)          {statistics.median(resident_kb) / 1024:.0f} MiB")

@@ -79,17 +79,17 @@ def watch(agent: Server, path: str, write: Write, secrets: Sequence[str], watche
         ]
         index = agent.call("GET", path).headers["x-consul-index"]
         for number in range(writes):
-            for at, link in enumerate(links):
-                headers = {"Accept-Encoding": "gzip", "X-Consul-Token": secrets[at % len(secrets)]}
+            for position, link in enumerate(links):
+                headers = {"Accept-Encoding": "gzip", "X-Consul-Token": secrets[position % len(secrets)]}
                 link.request("GET", f"{path}index={index}", headers=headers)
             time.sleep(SETTLE_S)
             write(number)
             replies = (link.getresponse() for link in links)
             answers = {(reply.status, reply.headers["X-Consul-Index"], reply.read()) for reply in replies}
-            (status, later, body), *others = answers
-            if others or status != 200 or later == index or not json.loads(gzip.decompress(body)):
+            (status, new_index, body), *other_answers = answers
+            if other_answers or status != 200 or new_index == index or not json.loads(gzip.decompress(body)):
                 raise RuntimeError(f"{path}: {[(*answer[:2], answer[2][:100]) for answer in answers]}")
-            index = later
+            index = new_index
 
 
 def terms(servers: Sequence[Server]) -> list[str]:
@@ -109,23 +109,23 @@ def measure(name: str, work: Callable[[], None], agents: Sequence[Server], folde
     longest_s = max(
         (float(turn) for old, new in zip(before, turns(), strict=True) for turn in new[len(old) :]), default=0.0
     )
-    elected = terms(agents[:-1]) != term
-    print(f"{name:<40}{longest_s * 1e3:>16.0f}{used_s / writes * 1e3:>24.0f}{'  ELECTION' * elected}", flush=True)
-    return longest_s <= LIMIT_S and not elected
+    had_election = terms(agents[:-1]) != term
+    print(f"{name:<40}{longest_s * 1e3:>16.0f}{used_s / writes * 1e3:>24.0f}{'  ELECTION' * had_election}", flush=True)
+    return longest_s <= LIMIT_S and not had_election
 
 
 def main(arguments: list[str]) -> int:
     """Run the benchmark and return the exit code."""
-    made = parser(__doc__, rounds=1, seconds=0)
-    made.add_argument("--watchers", type=count, default=500)
-    made.add_argument("--writes", type=count, default=20)
-    made.add_argument("--only", nargs="+", choices=SUBJECTS, default=list(SUBJECTS))
-    made.add_argument(
+    arg_parser = parser(__doc__, rounds=1, seconds=0)
+    arg_parser.add_argument("--watchers", type=count, default=500)
+    arg_parser.add_argument("--writes", type=count, default=20)
+    arg_parser.add_argument("--only", nargs="+", choices=SUBJECTS, default=list(SUBJECTS))
+    arg_parser.add_argument(
         "--tokens", nargs="+", type=count, default=[1, 50], help="number of tokens that the watchers share (1 50)"
     )
-    options = made.parse_args(arguments)
+    options = arg_parser.parse_args(arguments)
     allow_connections(options.watchers)
-    holds = True
+    all_passed = True
     with TemporaryDirectory(prefix="bench-") as folder, fleet(options) as agents:
         make = Make(OURS, (options.python, "-m", "scripts.lib.bench.turns", folder), ROOT)
         servers = agents.cluster(make, 3, CONFIG)
@@ -137,8 +137,8 @@ def main(arguments: list[str]) -> int:
             path, write = SUBJECTS[subject](leader)
             write(0)
             places = {"leader": leader, "follower": servers[1], "client": client}
-            for (place, agent), number in itertools.product(places.items(), options.tokens):
+            for (role, agent), number in itertools.product(places.items(), options.tokens):
                 work = partial(watch, agent, path, write, secrets[:number], options.watchers, options.writes)
-                name = f"{subject} at the {place}, tokens: {number}"
-                holds &= measure(name, work, [*servers, client], Path(folder), options.writes)
-    return int(not holds)
+                name = f"{subject} at the {role}, tokens: {number}"
+                all_passed &= measure(name, work, [*servers, client], Path(folder), options.writes)
+    return int(not all_passed)

@@ -81,29 +81,31 @@ async def program(role: str, consul: Consul, url: str, token: str) -> AsyncItera
         sys.executable, ROOT / "examples/discovery/shop.py", role, env=environ, stdout=asyncio.subprocess.DEVNULL
     )
     try:
-        (found,) = await anext(each async for each in consul.watch_instances(role, timeout=START_TIMEOUT_S) if each)
-        yield f"http://{found.address}:{found.port}"
+        (instance,) = await anext(
+            instances async for instances in consul.watch_instances(role, timeout=START_TIMEOUT_S) if instances
+        )
+        yield f"http://{instance.address}:{instance.port}"
     finally:
         process.kill()
         await process.wait()
 
 
-async def ratios(by_name: Get, by_address: Get, url: str, chosen: argparse.Namespace) -> list[float]:
+async def ratios(by_name: Get, by_address: Get, url: str, args: argparse.Namespace) -> list[float]:
     """Return each round's ratio of CPU time by name to CPU time by address, after one warm-up round."""
-    found = []
-    for _ in range(chosen.rounds + 1):
-        used, end = [0.0, 0.0], time.monotonic() + chosen.seconds
+    results = []
+    for _ in range(args.rounds + 1):
+        cpu_s, end = [0.0, 0.0], time.monotonic() + args.seconds
         while time.monotonic() < end:
             for side, (get, target) in enumerate(((by_name, BY_NAME), (by_address, url))):
-                began = time.process_time()
+                cpu_before = time.process_time()
                 answer = await get(target)
-                used[side] += time.process_time() - began
+                cpu_s[side] += time.process_time() - cpu_before
                 answer.raise_for_status()
-        found.append(used[0] / used[1])
-    return found[1:]
+        results.append(cpu_s[0] / cpu_s[1])
+    return results[1:]
 
 
-async def costs(consul: Consul, token: str, url: str, chosen: argparse.Namespace) -> dict[str, list[float]]:
+async def costs(consul: Consul, token: str, url: str, args: argparse.Namespace) -> dict[str, list[float]]:
     """Measure the overhead for httpx's sync and async clients."""
 
     def awaitable(client: httpx.Client) -> Get:
@@ -114,25 +116,25 @@ async def costs(consul: Consul, token: str, url: str, chosen: argparse.Namespace
 
     with (
         sync.Consul(consul.url, token=token) as blocking,
-        httpx.Client(transport=blocking.httpx_transport()) as named,
-        httpx.Client(transport=httpx.HTTPTransport()) as plain,
+        httpx.Client(transport=blocking.httpx_transport()) as discovery_client,
+        httpx.Client(transport=httpx.HTTPTransport()) as plain_client,
     ):
-        found = {"httpx": await ratios(awaitable(named), awaitable(plain), url, chosen)}
+        results = {"httpx": await ratios(awaitable(discovery_client), awaitable(plain_client), url, args)}
     async with (
         httpx.AsyncClient(transport=consul.httpx_transport()) as by_name,
         httpx.AsyncClient(transport=httpx.AsyncHTTPTransport()) as by_address,
     ):
-        return found | {"httpx on asyncio": await ratios(by_name.get, by_address.get, url, chosen)}
+        return results | {"httpx on asyncio": await ratios(by_name.get, by_address.get, url, args)}
 
 
 @contextlib.asynccontextmanager
 async def load(url: str, clients: int) -> AsyncIterator[Counter[str]]:
     """Send requests while the block runs, and count their statuses and errors."""
     outcomes: Counter[str] = Counter()
-    ended = asyncio.Event()
+    stop = asyncio.Event()
 
     async def client() -> None:
-        while not ended.is_set():
+        while not stop.is_set():
             try:
                 async with session.get(url) as answer:
                     await answer.read()
@@ -146,7 +148,7 @@ async def load(url: str, clients: int) -> AsyncIterator[Counter[str]]:
         try:
             yield outcomes
         finally:
-            ended.set()
+            stop.set()
             await running
 
 
@@ -166,7 +168,7 @@ async def lose_quorum(agents: Fleet, servers: list[Server], outage_s: float) -> 
     await asyncio.sleep(CALM_S)
 
 
-async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: argparse.Namespace) -> dict[str, str]:
+async def measure(agents: Fleet, servers: list[Server], agent: Server, args: argparse.Namespace) -> dict[str, str]:
     """Run the measurements and return a table row."""
     async with Consul(agent.url, token=MANAGEMENT) as admin:
         await admin.acl.create_policy("shop", RULES)
@@ -180,28 +182,30 @@ async def measure(agents: Fleet, servers: list[Server], agent: Server, chosen: a
         stock, front = [
             await stack.enter_async_context(program(role, consul, url, token)) for role in ("stock", "front")
         ]
-        cost = await costs(consul, token, f"{stock}/items", chosen)
+        cost = await costs(consul, token, f"{stock}/items", args)
         relay.requests = 0
-        async with load(front, chosen.clients) as outcomes:
-            await lose_quorum(agents, servers, chosen.outage)
-        asked = relay.requests
+        async with load(front, args.clients) as outcomes:
+            await lose_quorum(agents, servers, args.outage)
+        consul_requests = relay.requests
     total = outcomes.total()
-    goals = {f"{name} under {RATIO_MAX:g}": median(found) < RATIO_MAX for name, found in cost.items()}
+    goals = {f"{name} under {RATIO_MAX:g}": median(samples) < RATIO_MAX for name, samples in cost.items()}
     goals[f"no failed requests (got {dict(outcomes)})"] = outcomes["200"] == total
-    goals[f"under {PER_THOUSAND_MAX:g} for 1,000"] = 1000 * asked < PER_THOUSAND_MAX * total
+    goals[f"under {PER_THOUSAND_MAX:g} for 1,000"] = 1000 * consul_requests < PER_THOUSAND_MAX * total
     return {
-        "agents": agent.make.label, **{f"{name}, by name / by address": spread(found) for name, found in cost.items()},
-        "requests": f"{total:,}", "failed": f"{total - outcomes['200']:,}", "to Consul": f"{asked:,}",
-        "for 1,000": f"{1000 * asked / total:.2f}", "missed": "; ".join(goal for goal in goals if not goals[goal]),
+        "agents": agent.make.label,
+        **{f"{name}, by name / by address": spread(samples) for name, samples in cost.items()},
+        "requests": f"{total:,}", "failed": f"{total - outcomes['200']:,}", "to Consul": f"{consul_requests:,}",
+        "for 1,000": f"{1000 * consul_requests / total:.2f}",
+        "missed": "; ".join(goal for goal in goals if not goals[goal]),
     }  # fmt: skip
 
 
-def row_of(make: Make, chosen: argparse.Namespace) -> dict[str, str]:
+def row_of(make: Make, args: argparse.Namespace) -> dict[str, str]:
     """Start one implementation's agents and return their table row."""
-    with fleet(chosen) as agents:
+    with fleet(args) as agents:
         servers = agents.cluster(make, 3, [ACLS])
         until(lambda: _has_acls(servers[0]), START_TIMEOUT_S, "ACLs are not ready")
-        return asyncio.run(measure(agents, servers, agents.client(make, servers, [ACLS]), chosen))
+        return asyncio.run(measure(agents, servers, agents.client(make, servers, [ACLS]), args))
 
 
 def _has_acls(server: Server) -> bool:
@@ -213,9 +217,9 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=9, seconds=1)
     options.add_argument("--clients", type=count, default=200)
     options.add_argument("--outage", type=float, default=60, help="seconds without a quorum (60)")
-    chosen = options.parse_args(arguments)
-    with makes(chosen) as found:
-        rows = [row_of(make, chosen) for make in found]
-    failed = sum(bool(row["missed"]) for row in rows)
-    print(f"\n{table(rows)}\n\n{len(rows) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+    args = options.parse_args(arguments)
+    with makes(args) as builds:
+        rows = [row_of(make, args) for make in builds]
+    failure_count = sum(bool(row["missed"]) for row in rows)
+    print(f"\n{table(rows)}\n\n{len(rows) - failure_count} passed, {failure_count} failed")
+    return 1 if failure_count else 0

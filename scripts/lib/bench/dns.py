@@ -81,8 +81,8 @@ LATENCY = re.compile(r"^> (?:NOERROR|NXDOMAIN) \S+ \S+ ([\d.]+)", re.MULTILINE)
 def fill(agent: Server, cold: int = 0) -> None:
     """Register the catalog entries that the cases query, plus `cold` extra nodes."""
 
-    def operation(kind: str, row: dict[str, object], **more: str) -> dict[str, object]:
-        return {kind: {"Verb": "set", kind: row, **more}}
+    def operation(kind: str, row: dict[str, object], **fields: str) -> dict[str, object]:
+        return {kind: {"Verb": "set", kind: row, **fields}}
 
     operations = []
     for service, prefix, net, instances in (("web", "golden", 1, 3), ("many", "n", 2, 100)):
@@ -102,10 +102,10 @@ def fill(agent: Server, cold: int = 0) -> None:
 @contextlib.contextmanager
 def changes(leader: Server) -> Iterator[None]:
     """Keep changing the address of one service instance while the block runs."""
-    over = threading.Event()
+    stop = threading.Event()
 
     def change() -> None:
-        while not over.wait(CHANGE_EVERY_S - time.monotonic() % CHANGE_EVERY_S):
+        while not stop.wait(CHANGE_EVERY_S - time.monotonic() % CHANGE_EVERY_S):
             row = {"Node": "golden2", "Address": f"10.1.1.{int(time.monotonic() / CHANGE_EVERY_S) % 250 + 1}"}
             leader.put("/v1/catalog/register", json.dumps(row).encode())
 
@@ -114,7 +114,7 @@ def changes(leader: Server) -> Iterator[None]:
         try:
             yield
         finally:
-            over.set()
+            stop.set()
         changer.result()
 
 
@@ -183,19 +183,19 @@ def dnsperf(
              "-q", str(OUTSTANDING), *options],
             stdout=output, stdin=subprocess.DEVNULL, check=True,
         )  # fmt: skip
-        used = meter.read()
+        usage = meter.read()
         output.seek(0)
         text = output.read()
-    sent, good, duration = (
+    sent_match, good_match, duration = (
         SENT.search(text),
         re.search(rf"Response codes:.*\b{rcode} (\d+)", text),
         DURATION.search(text),
     )
-    if not (sent and good and duration):
+    if not (sent_match and good_match and duration):
         sys.exit(f"bench: {agents[0].address} does not answer {questions[0]}:\n{text[-1000:]}")
     times = sorted(map(float, LATENCY.findall(text))) or [0.0]
     p50, p99 = times[len(times) // 2], times[len(times) * 99 // 100]
-    return Load(int(good[1]), float(duration[1]), p50, p99, int(sent[1]) - int(good[1]), *used)
+    return Load(int(good_match[1]), float(duration[1]), p50, p99, int(sent_match[1]) - int(good_match[1]), *usage)
 
 
 def rate(agent: Server, question: str, sockets: int, seconds: float) -> float:
@@ -211,7 +211,7 @@ class Comparison:
 
     def __init__(self, clusters: dict[str, Datacenter], anchor: Nsd | None, options: argparse.Namespace) -> None:
         self._clusters, self._anchor, self._options = clusters, anchor, options
-        self._unasked: dict[tuple[str, str], Iterator[int]] = defaultdict(itertools.count)
+        self._unused_numbers: dict[tuple[str, str], Iterator[int]] = defaultdict(itertools.count)
 
     def run(self, name: str, sockets: int) -> Rounds:
         """Run all rounds of one case."""
@@ -220,11 +220,13 @@ class Comparison:
         def measure(label: str, seconds: float) -> Load:
             def generate(agents: Sequence[AgentProcess]) -> Load:
                 if case.question == COLD:
-                    numbers = itertools.islice(self._unasked[label, case.way], COLD_NAMES)
+                    numbers = itertools.islice(self._unused_numbers[label, case.way], COLD_NAMES)
                     return dnsperf(agents, [COLD.format(number) for number in numbers], sockets, "-n", "1", "-v")
                 load = dnsperf(agents, [case.question], sockets, "-l", f"{seconds:g}")
-                timed = dnsperf(agents, [case.question], sockets, "-l", f"{seconds / 2:g}", "-v")
-                return replace(load, p50_s=timed.p50_s, p99_s=timed.p99_s, errors=load.errors + timed.errors)
+                latency_load = dnsperf(agents, [case.question], sockets, "-l", f"{seconds / 2:g}", "-v")
+                return replace(
+                    load, p50_s=latency_load.p50_s, p99_s=latency_load.p99_s, errors=load.errors + latency_load.errors
+                )
 
             if label == NSD:
                 return generate([self._anchor])
@@ -244,40 +246,40 @@ def profiled(make: Make, file: str) -> Make:
 
 def main(arguments: list[str]) -> int:
     """Run the cases."""
-    wanted = parser(__doc__, rounds=5, seconds=0.4)
-    wanted.add_argument("cases", nargs="*", metavar="CASE", help=f"of: {', '.join(CASES)}")
-    wanted.add_argument("--sockets", type=count, nargs="+", default=[20])
-    wanted.add_argument(
+    arg_parser = parser(__doc__, rounds=5, seconds=0.4)
+    arg_parser.add_argument("cases", nargs="*", metavar="CASE", help=f"of: {', '.join(CASES)}")
+    arg_parser.add_argument("--sockets", type=count, nargs="+", default=[20])
+    arg_parser.add_argument(
         "--profile", metavar="FILE", help="write a cProfile profile of the agent that the last case queries"
     )
-    wanted.add_argument(
+    arg_parser.add_argument(
         "--config", metavar="JSON", type=json.loads, default={}, help="extra configuration for all agents"
     )
-    options = wanted.parse_args(arguments)
+    options = arg_parser.parse_args(arguments)
     if unknown := [case for case in options.cases if case not in CASES]:
-        wanted.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
+        arg_parser.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
     if shutil.which("dnsperf") is None:
         sys.exit("bench: no `dnsperf` on this machine (Debian package dnsperf)")
     names = list(dict.fromkeys(options.cases or CASES))
     has_cold = any(CASES[name].question == COLD for name in names)
     cold = COLD_NAMES * (options.rounds + 1) * len(options.sockets) if has_cold else 0
     with (
-        makes(options) as found,
+        makes(options) as builds,
         tempfile.TemporaryDirectory(prefix="bench-") as scratch,
         nsd(f"{options.net}.10", Path(scratch), cold) as anchor,
         fleet(options) as agents,
     ):
         if options.profile:
-            found[0] = profiled(found[0], options.profile)
+            builds[0] = profiled(builds[0], options.profile)
         config = Path(scratch) / "agent.json"
         config.write_text(json.dumps({"connect": {"enabled": False}, "log_level": "warn"} | options.config))
         clusters = datacenters(
-            agents, found, 3, client=True, fill=lambda at: fill(at, cold), extra=[f"-config-file={config}"]
+            agents, builds, 3, client=True, fill=lambda at: fill(at, cold), extra=[f"-config-file={config}"]
         )
         comparison = Comparison(clusters, anchor, options)
         results = [comparison.run(name, sockets) for name in names for sockets in options.sockets]
         if options.profile:
-            asked = clusters[OURS].entry(CASES[names[-1]].way)
-            asked.signal(signal.SIGINT)
-            asked.wait()
+            profiled_agent = clusters[OURS].entry(CASES[names[-1]].way)
+            profiled_agent.signal(signal.SIGINT)
+            profiled_agent.wait()
     return conclude(results)

@@ -104,10 +104,10 @@ def pytest_run() -> list[float]:
     command = [sys.executable, "-m", "pytest", "-q", "-p", "pyconsul_agent.pytest_plugin"]
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "test_fresh.py").write_text(TESTS)
-        began, before = time.perf_counter(), sum(os.times()[2:4])
+        started_at, before = time.perf_counter(), sum(os.times()[2:4])
         done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
         assert "200 passed" in done.stdout, done.stdout + done.stderr
-        return [time.perf_counter() - began, sum(os.times()[2:4]) - before]
+        return [time.perf_counter() - started_at, sum(os.times()[2:4]) - before]
 
 
 def compare_clients() -> None:
@@ -120,18 +120,20 @@ def compare_clients() -> None:
 
 def main(arguments: list[str]) -> int:
     """Run the benchmark and print the medians."""
-    chosen = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
+    args = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
     compile_python(sys.executable, ROOT)
     rounds: list[dict[str, list[float]]] = []
-    for _ in range(chosen.rounds):
+    for _ in range(args.rounds):
         done = subprocess.run([sys.executable, "-c", ROUND], cwd=ROOT, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         rounds.append({**json.loads(done.stdout), "pytest with 200 fresh agents, s": pytest_run()})
     for name in rounds[0]:
-        wall, *processor = (statistics.median(values) for values in zip(*(one[name] for one in rounds), strict=True))
-        what, _, unit = name.rpartition(", ")
+        wall, *processor = (
+            statistics.median(values) for values in zip(*(timings[name] for timings in rounds), strict=True)
+        )
+        subject, _, unit = name.rpartition(", ")
         of_processor = f", {processor[0]:.1f} of it CPU time" if processor else ""
-        goal = f" (goal: at most {GOALS[what]})" if what in GOALS else ""
-        print(f"embed, {what}: {wall:.1f} {unit}{of_processor}{goal}", flush=True)
+        goal = f" (goal: at most {GOALS[subject]})" if subject in GOALS else ""
+        print(f"embed, {subject}: {wall:.1f} {unit}{of_processor}{goal}", flush=True)
     compare_clients()
     return 0

@@ -31,22 +31,22 @@ def fill(server: Server) -> None:
     server.transact([{"KV": {"Verb": "set", "Key": key, "Value": "eA=="}} for key in KEYS])
 
 
-async def growth_kib(agents: Sequence[Server], reads: int) -> list[int]:
-    """Return each agent's memory growth in KiB while `reads` reads block on the first agent."""
+async def growth_kib(agents: Sequence[Server], read_count: int) -> list[int]:
+    """Return each agent's memory growth in KiB while `read_count` reads block on the first agent."""
     index = int(agents[0].call("GET", f"/v1/kv/{KEYS[-1]}").headers["x-consul-index"])
     before = [agent.memory_kib() for agent in agents]
-    waiting = await dial(agents[0], [(KEYS[number % len(KEYS)], index) for number in range(reads)])
+    blocked_reads = await dial(agents[0], [(KEYS[number % len(KEYS)], index) for number in range(read_count)])
     try:
-        used = 0.0
+        last_cpu_s = 0.0
         async with asyncio.timeout(REST_TIMEOUT_S):
-            while (now := sum(agent.cpu_s() for agent in agents)) - used > REST_CPU_S:
-                used = now
+            while (now := sum(agent.cpu_s() for agent in agents)) - last_cpu_s > REST_CPU_S:
+                last_cpu_s = now
                 await asyncio.sleep(REST_S)
-        if ended := sum(not read.is_waiting for read in waiting):
-            print(f"{agents[0].name} ended {ended:,} of the {reads:,} blocking reads early", flush=True)
+        if ended_count := sum(not read.is_waiting for read in blocked_reads):
+            print(f"{agents[0].name} ended {ended_count:,} of the {read_count:,} blocking reads early", flush=True)
         return [agent.memory_kib() - old for agent, old in zip(agents, before, strict=True)]
     finally:
-        for read in waiting:
+        for read in blocked_reads:
             read.transport.abort()
 
 
@@ -54,37 +54,37 @@ def main(arguments: list[str]) -> int:
     """Measure each implementation."""
     options = parser(__doc__, rounds=1, seconds=3)
     options.add_argument("--reads", type=count, default=10_000)
-    chosen = options.parse_args(arguments)
-    allow_connections(chosen.reads)
-    extra = [f"-hcl=limits {{ http_max_conns_per_client = {chosen.reads + 200} }}"]
-    forwarded = min(chosen.reads, FORWARDED_MAX)
+    args = options.parse_args(arguments)
+    allow_connections(args.reads)
+    extra = [f"-hcl=limits {{ http_max_conns_per_client = {args.reads + 200} }}"]
+    forwarded_reads = min(args.reads, FORWARDED_MAX)
     kib: dict[str, dict[str, int]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
-        singles = datacenters(agents, found, 1, fill=fill, extra=extra)
-        clusters = datacenters(agents, found, 3, client=True, fill=fill, extra=extra)
-        time.sleep(chosen.seconds)
+    with makes(args) as builds, fleet(args) as agents:
+        singles = datacenters(agents, builds, 1, fill=fill, extra=extra)
+        clusters = datacenters(agents, builds, 3, client=True, fill=fill, extra=extra)
+        time.sleep(args.seconds)
         for label, cluster in clusters.items():
-            ways = {"leader": LEADER, "follower": FOLLOWER, "client agent": CLIENT}
-            kib[label] = {f"idle {role}": cluster.entry(way).memory_kib() for role, way in ways.items()}
+            routes = {"leader": LEADER, "follower": FOLLOWER, "client agent": CLIENT}
+            kib[label] = {f"idle {role}": cluster.entry(route).memory_kib() for role, route in routes.items()}
         for label, cluster in clusters.items():
-            for reads, asked in (
-                (chosen.reads, {"a server": singles[label].leader()}),
-                (forwarded, {"a client agent": cluster.entry(CLIENT), "that agent's server": cluster.leader()}),
+            for read_count, targets in (
+                (args.reads, {"a server": singles[label].leader()}),
+                (forwarded_reads, {"a client agent": cluster.entry(CLIENT), "that agent's server": cluster.leader()}),
             ):
-                grown = asyncio.run(growth_kib(list(asked.values()), reads))
-                for (place, agent), size in zip(asked.items(), grown, strict=True):
-                    kib[label][f"{reads:,} blocked reads, at {place}"] = size
+                growths_kib = asyncio.run(growth_kib(list(targets.values()), read_count))
+                for (location, agent), size in zip(targets.items(), growths_kib, strict=True):
+                    kib[label][f"{read_count:,} blocked reads, at {location}"] = size
                     agents.stop(agent)
     rows = []
-    for name, ours in kib[OURS].items():
-        above = [
-            f"above {label}" for label in kib if label not in (OURS, CONSUL) and ours > kib[label][name] * TOLERANCE
+    for name, our_kib in kib[OURS].items():
+        excesses = [
+            f"above {label}" for label in kib if label not in (OURS, CONSUL) and our_kib > kib[label][name] * TOLERANCE
         ]
         rows.append(
-            {"MiB": name, **{label: f"{kib[label][name] / 1024:.1f}" for label in kib}, "missed": "".join(above)}
+            {"MiB": name, **{label: f"{kib[label][name] / 1024:.1f}" for label in kib}, "missed": "".join(excesses)}
         )
     print(f"\n{table(rows)}")
-    failed = sum(bool(row["missed"]) for row in rows)
-    if chosen.against:
-        print(f"\n{len(rows) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+    failure_count = sum(bool(row["missed"]) for row in rows)
+    if args.against:
+        print(f"\n{len(rows) - failure_count} passed, {failure_count} failed")
+    return 1 if failure_count else 0

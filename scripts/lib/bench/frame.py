@@ -49,20 +49,22 @@ def count(text: str) -> int:
 
 def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.ArgumentParser:
     """Return a parser with the options that all benchmarks share."""
-    made = argparse.ArgumentParser(
+    arg_parser = argparse.ArgumentParser(
         prog="scripts/bench", description=doc, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    made.add_argument("--rounds", type=count, default=rounds, help=f"number of rounds ({rounds})")
-    made.add_argument("--seconds", type=float, default=seconds, help=f"seconds per measurement ({seconds:g})")
-    made.add_argument("--against", metavar="REV", help="also measure this commit of the project")
-    made.add_argument("--general", action="store_true", help="also measure this checkout without its fast paths")
-    made.add_argument("--no-consul", action="store_true", help="do not measure Consul")
-    made.add_argument("--net", default="127.0.60", help="agents listen on NET.11 and up, on Consul's ports (127.0.60)")
-    made.add_argument(
+    arg_parser.add_argument("--rounds", type=count, default=rounds, help=f"number of rounds ({rounds})")
+    arg_parser.add_argument("--seconds", type=float, default=seconds, help=f"seconds per measurement ({seconds:g})")
+    arg_parser.add_argument("--against", metavar="REV", help="also measure this commit of the project")
+    arg_parser.add_argument("--general", action="store_true", help="also measure this checkout without its fast paths")
+    arg_parser.add_argument("--no-consul", action="store_true", help="do not measure Consul")
+    arg_parser.add_argument(
+        "--net", default="127.0.60", help="agents listen on NET.11 and up, on Consul's ports (127.0.60)"
+    )
+    arg_parser.add_argument(
         "--data", default="/var/tmp", help="where to put the data directories; use a real disk (/var/tmp)"
     )
-    made.add_argument("--python", default=sys.executable, help="Python interpreter for the pyconsul agents")
-    return made
+    arg_parser.add_argument("--python", default=sys.executable, help="Python interpreter for the pyconsul agents")
+    return arg_parser
 
 
 # --- implementations and agents -------------------------------------------------------------------------------
@@ -81,24 +83,24 @@ class Make:
 def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
     """Provide the implementations to measure: this checkout, then any that the options add. Precompiles Python code."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
-        found = [Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)]
+        builds = [Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)]
         tree = Path(scratch) / "tree"
         print(f"interpreter: {interpreter(options.python)}; {os.cpu_count()} processors", flush=True)
         try:
             if options.against:
                 git("worktree", "add", "--detach", "--force", str(tree), options.against)
                 label = git("rev-parse", "--short", options.against)
-                found.append(Make(label, (options.python, "-m", "pyconsul_agent"), tree))
-            side_by_side(found, lambda make: compile_python(options.python, make.folder))
+                builds.append(Make(label, (options.python, "-m", "pyconsul_agent"), tree))
+            side_by_side(builds, lambda make: compile_python(options.python, make.folder))
             if options.general:
-                found.append(Make("general", ("env", f"{ENV_VAR}=0", *found[0].command), ROOT))
+                builds.append(Make("general", ("env", f"{ENV_VAR}=0", *builds[0].command), ROOT))
             if not options.no_consul:
                 try:
-                    found.append(Make(CONSUL, (real_consul(),), Path(scratch)))
-                    print(f"{CONSUL}: {first_line(*found[-1].command, 'version')}", flush=True)
+                    builds.append(Make(CONSUL, (real_consul(),), Path(scratch)))
+                    print(f"{CONSUL}: {first_line(*builds[-1].command, 'version')}", flush=True)
                 except Missing as error:
                     print(f"skipping Consul: {error}", flush=True)
-            yield found
+            yield builds
         finally:
             if tree.exists():
                 git("worktree", "remove", "--force", str(tree))
@@ -155,12 +157,12 @@ class Server(AgentProcess):
     """A running agent, usually a server."""
 
     def __init__(
-        self, make: Make, name: str, address: str, folder: Path, flags: Sequence[str], fixed: Sequence[str]
+        self, make: Make, name: str, address: str, folder: Path, flags: Sequence[str], fixed_flags: Sequence[str]
     ) -> None:
-        """Set up the agent. `fixed` contains the arguments that are not specific to this agent."""
+        """Set up the agent. `fixed_flags` contains the arguments that are not specific to this agent."""
         self.make, self.name, self.flags = make, name, tuple(flags)
         super().__init__(
-            words_of(make.command, name, address, folder / name, *fixed, *flags),
+            words_of(make.command, name, address, folder / name, *fixed_flags, *flags),
             address, folder / f"{name}.log", folder=make.folder, environ={"PYTHONPATH": str(make.folder)},
         )  # fmt: skip
 
@@ -225,9 +227,9 @@ class Fleet:
         address = self._address()
         return self._launch(make, f"{make.label}-{address.rpartition('.')[2]}", address, flags)
 
-    def again(self, server: Server, *, moved: bool = False) -> Server:
-        """Restart a stopped server with the same flags and data. If `moved` is true, give it a new address."""
-        return self._launch(server.make, server.name, self._address() if moved else server.address, server.flags)
+    def again(self, server: Server, *, new_address: bool = False) -> Server:
+        """Restart a stopped server with the same flags and data. If `new_address` is true, give it a new address."""
+        return self._launch(server.make, server.name, self._address() if new_address else server.address, server.flags)
 
     def _address(self) -> str:
         return f"{self._net}.{next(self._hosts)}"
@@ -237,20 +239,20 @@ class Fleet:
         joins = [f"-retry-join={server.address}" for server in servers]
         address = self._address()
         name = f"{make.label}-{address.rpartition('.')[2]}"
-        made = self._launch(make, name, address, [*joins, "-retry-interval=1s", *extra], server=False)
-        until(lambda: leader_of(made) != "", START_TIMEOUT_S, f"{make.label}: the client agent sees no leader")
-        return made
+        agent = self._launch(make, name, address, [*joins, "-retry-interval=1s", *extra], server=False)
+        until(lambda: leader_of(agent) != "", START_TIMEOUT_S, f"{make.label}: the client agent sees no leader")
+        return agent
 
     def restart(self, server: Server) -> Server:
         """Restart a stopped single server with its existing data."""
         return self._launch(server.make, server.name, server.address, ["-bootstrap"])
 
     def _launch(self, make: Make, name: str, address: str, flags: Sequence[str], *, server: bool = True) -> Server:
-        fixed = ["-disable-host-node-id", f"-hcl=performance{{raft_multiplier={self._multiplier}}}"]
-        fixed.append("-hcl=disable_update_check=true")
-        made = Server(make, name, address, self._folder, flags, [*(["-server"] if server else []), *fixed])
-        self._servers.append(made.start())
-        return made
+        fixed_flags = ["-disable-host-node-id", f"-hcl=performance{{raft_multiplier={self._multiplier}}}"]
+        fixed_flags.append("-hcl=disable_update_check=true")
+        agent = Server(make, name, address, self._folder, flags, [*(["-server"] if server else []), *fixed_flags])
+        self._servers.append(agent.start())
+        return agent
 
     def stop(self, server: Server) -> None:
         """Stop one agent immediately."""
@@ -266,15 +268,15 @@ class Fleet:
 def fleet(options: argparse.Namespace, *, multiplier: int = 1) -> Iterator[Fleet]:
     """Yield a Fleet. On failure, print the end of each agent's log."""
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
-        made = Fleet(options.net, Path(scratch), multiplier)
+        agents = Fleet(options.net, Path(scratch), multiplier)
         try:
-            yield made
+            yield agents
         except BaseException:
             for log in sorted(Path(scratch).glob("*.log")):
                 print(f"--- {log.name}\n{log.read_text(errors='replace')[-2000:]}", file=sys.stderr)
             raise
         finally:
-            made.close()
+            agents.close()
 
 
 def leader_of(server: Server) -> str:
@@ -385,7 +387,7 @@ class Meter:
 
     def __init__(self, servers: Sequence[AgentProcess]) -> None:
         self._servers = servers
-        self._began, self._busy = self._used(), Busy()
+        self._baseline, self._busy = self._used(), Busy()
 
     def _used(self) -> list[float]:
         times = os.times()
@@ -393,7 +395,7 @@ class Meter:
 
     def read(self) -> tuple[float, float, float, tuple[float, ...]]:
         """Return `cpu_s`, `others`, `generator_s` and `cpu_by_process_s` of a Load."""
-        generator, *servers = (now - began for now, began in zip(self._used(), self._began, strict=True))
+        generator, *servers = (now - before for now, before in zip(self._used(), self._baseline, strict=True))
         return sum(servers), self._busy.others(sum(servers) + generator), generator, tuple(servers)
 
 
@@ -405,10 +407,10 @@ class Busy:
 
     def others(self, own_s: float) -> float:
         """Return the share of CPU capacity (0 to 1) used by other processes, given our own CPU time `own_s`."""
-        used, total = _processors()
+        busy_s, total = _processors()
         if total <= self._total:
             return 0.0
-        return max(0.0, (used - self._used - own_s) / (total - self._total))
+        return max(0.0, (busy_s - self._used - own_s) / (total - self._total))
 
 
 def _processors() -> tuple[float, float]:

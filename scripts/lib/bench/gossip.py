@@ -31,8 +31,8 @@ def main(arguments: list[str]) -> int:
     }
     if unknown := [name for name in options.names if name not in jobs]:
         parser.error(f"unknown figure {', '.join(unknown)}; choose from: {', '.join(jobs)}")
-    chosen = [job for name, listed in jobs.items() if not options.names or name in options.names for job in listed]
-    return 0 if all(figure.holds for figure in figures.run(chosen)) else 1
+    selected_jobs = [job for name, group in jobs.items() if not options.names or name in options.names for job in group]
+    return 0 if all(figure.holds for figure in figures.run(selected_jobs)) else 1
 
 
 def leave_jobs(net: str, rounds: int) -> list:

@@ -34,7 +34,7 @@ class Figure:
     @property
     def holds(self) -> bool:
         """Whether every time is within the bounds."""
-        return all(self.least_s <= each <= self.most_s for each in self.times)
+        return all(self.least_s <= seconds <= self.most_s for seconds in self.times)
 
     def line(self) -> str:
         """Format the result as one line of output."""
@@ -84,39 +84,41 @@ def failure(net: str, rounds: int) -> list[Figure]:
     """Kill one of four agents, and measure the time until all the others mark it as failed."""
     times = []
     with agents_at(net) as start:
-        *others, victim = four(start, net)
+        *survivors, victim = four(start, net)
         for _ in range(rounds):
-            began = time.monotonic()
+            started_at = time.monotonic()
             victim.kill()
-            times.append(seconds_until(lambda: all(member_status(agent, "m4") == "failed" for agent in others), began))
+            times.append(
+                seconds_until(lambda: all(member_status(agent, "m4") == "failed" for agent in survivors), started_at)
+            )
             victim = start(OURS, "m4", 4, f"-retry-join={net}.1", *RETRY)
-            wait(lambda: all(member_status(agent, "m4") == "alive" for agent in others))
+            wait(lambda: all(member_status(agent, "m4") == "alive" for agent in survivors))
             time.sleep(SETTLE_S)
     return [Figure("peers mark a killed agent as failed, 4 members", tuple(times), 8.0, 4.0)]
 
 
 def move(net: str, rounds: int) -> list[Figure]:
     """Restart a killed client with its data at a new address, and measure the time until all members see it there."""
-    whole, heard = [], []
+    since_start, since_response = [], []
     with agents_at(net) as start:
-        *others, mover = four(start, net)
+        *peers, mover = four(start, net)
         for number in range(rounds):
             mover.kill()
-            began = time.monotonic()
+            started_at = time.monotonic()
             mover = start(OURS, "m4", 100 + number, f"-retry-join={net}.1", *RETRY)
             where = f"{mover.address}:8301"
             wait(lambda: mover.peek("/v1/agent/self"))  # noqa: B023
             up = time.monotonic()
 
             def moved(where: str = where) -> bool:
-                return all(pool(agent).get("m4", ("", ""))[:2] == ("alive", where) for agent in others)
+                return all(pool(agent).get("m4", ("", ""))[:2] == ("alive", where) for agent in peers)
 
-            whole.append(seconds_until(moved, began))
-            heard.append(max(0.0, began + whole[-1] - up))
+            since_start.append(seconds_until(moved, started_at))
+            since_response.append(max(0.0, started_at + since_start[-1] - up))
             time.sleep(SETTLE_S)
     return [
-        Figure("moved agent is alive everywhere, from the start of its process", tuple(whole), 3.0),
-        Figure("moved agent is alive everywhere, from its first HTTP response", tuple(heard), 3.0),
+        Figure("moved agent is alive everywhere, from the start of its process", tuple(since_start), 3.0),
+        Figure("moved agent is alive everywhere, from its first HTTP response", tuple(since_response), 3.0),
     ]
 
 
@@ -124,7 +126,7 @@ def move_from_silence(net: str, rounds: int) -> list[Figure]:
     """Measure a move where the old address is silent, as if its host were gone. The old process is only suspended."""
     times = []
     with agents_at(net) as start:
-        *others, old = four(start, net)
+        *peers, old = four(start, net)
         data = old.data_dir
         for number in range(rounds):
             old.signal(signal.SIGSTOP)
@@ -135,7 +137,7 @@ def move_from_silence(net: str, rounds: int) -> list[Figure]:
             up = time.monotonic()
 
             def moved(where: str = where) -> bool:
-                return all(pool(agent).get("m4", ("", ""))[:2] == ("alive", where) for agent in others)
+                return all(pool(agent).get("m4", ("", ""))[:2] == ("alive", where) for agent in peers)
 
             times.append(seconds_until(moved, up))
             old.kill()
@@ -161,15 +163,15 @@ def leave(net: str, rounds: int, program: Program, make: str) -> list[Figure]:
     ]
 
 
-def _leave(start: Callable[..., Agent], program: Program, first: Agent, name: str, number: int, *more: str) -> float:
-    agent = start(program, name, number, f"-retry-join={first.address}", *RETRY, *more)
+def _leave(start: Callable[..., Agent], program: Program, first: Agent, name: str, number: int, *flags: str) -> float:
+    agent = start(program, name, number, f"-retry-join={first.address}", *RETRY, *flags)
     wait(lambda: member_status(first, name) == "alive" and leader_known(agent))
     time.sleep(SETTLE_S)
-    began = time.monotonic()
+    started_at = time.monotonic()
     answer = agent.request("PUT", "/v1/agent/leave")
     assert answer.status == 200, answer
     agent.ended()
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
 def leave_together(net: str, rounds: int, program: Program, make: str) -> list[Figure]:
@@ -181,13 +183,13 @@ def leave_together(net: str, rounds: int, program: Program, make: str) -> list[F
             b = start(program, "b", 2 * number + 2, f"-retry-join={a.address}", *RETRY)
             wait(lambda: member_status(a, "b") == "alive" and member_status(b, "a") == "alive")  # noqa: B023
             time.sleep(SETTLE_S)
-            began = time.monotonic()
+            started_at = time.monotonic()
             threads = [threading.Thread(target=agent.interrupt) for agent in (a, b)]
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
-            times.append(time.monotonic() - began)
+            times.append(time.monotonic() - started_at)
     return [Figure(f"two clients leave simultaneously, {make}", tuple(times), LIMIT_S)]
 
 

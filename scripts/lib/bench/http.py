@@ -131,7 +131,7 @@ def compare(name: str, clusters: dict[str, Datacenter], options: argparse.Namesp
     def measure(label: str, seconds: float) -> Load:
         # A short round does not reach all keys, so each round must start at a different one.
         script = f"local first = {random.randrange(MANY)}\n{SCRIPTS.get(case.script, '')}"
-        return clusters[label].measure(case.way, lambda asked: wrk(asked, case.path, seconds, script=script))
+        return clusters[label].measure(case.way, lambda targets: wrk(targets, case.path, seconds, script=script))
 
     warm_s = MANY_WARM_S if case.script == "many" else WARM_S
     return alternate(f"http {name}", list(clusters), options, measure, goal=case.goal, warm_s=warm_s)
@@ -141,15 +141,17 @@ def main(arguments: list[str]) -> int:
     """Run the cases."""
     options = parser(__doc__, rounds=5, seconds=0.6)
     options.add_argument("cases", nargs="*", metavar="CASE")
-    chosen = options.parse_args(arguments)
-    if unknown := [case for case in chosen.cases if case not in CASES]:
+    args = options.parse_args(arguments)
+    if unknown := [case for case in args.cases if case not in CASES]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
     need_wrk()
     results = []
-    with makes(chosen) as found:
-        for alone in (True, False):
-            if names := [name for name in chosen.cases or CASES if (CASES[name].way == LEADER) == alone]:
-                with fleet(chosen) as agents:
-                    clusters = datacenters(agents, found, 1 if alone else 3, client=not alone, fill=fill)
-                    results += [compare(name, clusters, chosen) for name in names]
+    with makes(args) as builds:
+        for single_server in (True, False):
+            if names := [name for name in args.cases or CASES if (CASES[name].way == LEADER) == single_server]:
+                with fleet(args) as agents:
+                    clusters = datacenters(
+                        agents, builds, 1 if single_server else 3, client=not single_server, fill=fill
+                    )
+                    results += [compare(name, clusters, args) for name in names]
     return conclude(results)

@@ -32,13 +32,13 @@ def processor_s(identity: str) -> float:
     return 0.0
 
 
-def first_answer_s(at: Containers, node: Node) -> tuple[float, float]:
+def first_answer_s(containers: Containers, node: Node) -> tuple[float, float]:
     """Start a container afresh, and return the wall-clock and CPU seconds until its first response."""
-    at.remove_container(node)
-    at.create(node)
+    containers.remove_container(node)
+    containers.create(node)
     deadline = time.monotonic() + PATIENCE_S
     while time.monotonic() < deadline:
-        connection = http.client.HTTPConnection(at.host(node), 8500, timeout=1)
+        connection = http.client.HTTPConnection(containers.host(node), 8500, timeout=1)
         try:
             connection.request("GET", "/v1/agent/self")
             connection.getresponse().read()
@@ -48,9 +48,9 @@ def first_answer_s(at: Containers, node: Node) -> tuple[float, float]:
         finally:
             connection.close()
         now = datetime.datetime.now(datetime.UTC)
-        found = at.inspect(node)
-        began = datetime.datetime.fromisoformat(found["State"]["StartedAt"][:26].rstrip("Z") + "+00:00")
-        return (now - began).total_seconds(), processor_s(found["Id"])
+        details = containers.inspect(node)
+        started_at = datetime.datetime.fromisoformat(details["State"]["StartedAt"][:26].rstrip("Z") + "+00:00")
+        return (now - started_at).total_seconds(), processor_s(details["Id"])
     raise TimeoutError(f"{node.name} is not responding")
 
 
@@ -69,19 +69,19 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--runs", type=int, default=7)
     options = parser.parse_args(arguments)
     print(f"image: {int(docker('image', 'inspect', '-f', '{{.Size}}', options.image)) / 1e6:.0f} MB")
-    at = Containers(options.image, "pyconsul-figures", "172.28.6", "127.28.6", servers=3, clients=1)
-    at.create_network()
+    containers = Containers(options.image, "pyconsul-figures", "172.28.6", "127.28.6", servers=3, clients=1)
+    containers.create_network()
     try:
-        one = at.servers[0]
-        times, used = zip(*(first_answer_s(at, one) for _ in range(options.runs)), strict=True)
+        server = containers.servers[0]
+        times, cpu_times = zip(*(first_answer_s(containers, server) for _ in range(options.runs)), strict=True)
         print(f"start to first HTTP response: median {statistics.median(times):.2f} s, max {max(times):.2f} s")
-        print(f"processor time until then: median {statistics.median(used):.2f} s")
-        for node in at.nodes.values():
+        print(f"processor time until then: median {statistics.median(cpu_times):.2f} s")
+        for node in containers.nodes.values():
             if node.state == "absent":
-                at.create(node)
-        print(docker("exec", one.name, "pyconsul", "troubleshoot", "-wait", "60s"))
+                containers.create(node)
+        print(docker("exec", server.name, "pyconsul", "troubleshoot", "-wait", "60s"))
         time.sleep(10)
-        print("memory:", ", ".join(f"{name} {memory_mib(node):.0f} MiB" for name, node in at.nodes.items()))
+        print("memory:", ", ".join(f"{name} {memory_mib(node):.0f} MiB" for name, node in containers.nodes.items()))
     finally:
-        at.remove()
+        containers.remove()
     return 0

@@ -28,17 +28,17 @@ def main(arguments: list[str]) -> int:
     """Run the benchmark for each cluster size."""
     options = parser(__doc__, rounds=5, seconds=1)
     options.add_argument("--servers", type=int, nargs="*", default=[1, 3])
-    chosen = options.parse_args(arguments)
+    args = options.parse_args(arguments)
     need_wrk()
     results = []
-    with makes(chosen) as found:
-        for count in chosen.servers:
-            with fleet(chosen) as agents:
-                clusters = datacenters(agents, found, count)
+    with makes(args) as builds:
+        for count in args.servers:
+            with fleet(args) as agents:
+                clusters = datacenters(agents, builds, count)
 
                 def measure(label: str, seconds: float, clusters=clusters) -> Load:
-                    return clusters[label].measure(LEADER, lambda asked: wrk(asked, "/", seconds, script=SCRIPT))
+                    return clusters[label].measure(LEADER, lambda targets: wrk(targets, "/", seconds, script=SCRIPT))
 
                 title = f"kv put, {count} server{'s' if count > 1 else ''}"
-                results.append(alternate(title, list(clusters), chosen, measure))
+                results.append(alternate(title, list(clusters), args, measure))
     return conclude(results)

@@ -37,31 +37,31 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--keys", type=int, default=100_000)
     options.add_argument("--bytes", type=int, default=100)
-    chosen = options.parse_args(arguments)
+    args = options.parse_args(arguments)
     figures: dict[str, list[tuple[str, float]]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
+    with makes(args) as builds, fleet(args) as agents:
 
         def measure(make: Make) -> list[tuple[str, float]]:
             (server,) = agents.cluster(make)
             rows = [("idle MiB", server.memory_kib() / 1024)]
-            began = time.perf_counter()
-            fill(server, chosen.keys, chosen.bytes)
-            rows.append(("fill s", time.perf_counter() - began))
-            rows.append((f"with {chosen.keys} keys MiB", server.memory_kib() / 1024))
+            started_at = time.perf_counter()
+            fill(server, args.keys, args.bytes)
+            rows.append(("fill s", time.perf_counter() - started_at))
+            rows.append((f"with {args.keys} keys MiB", server.memory_kib() / 1024))
             agents.stop(server)
-            began = time.perf_counter()
-            again = agents.restart(server)
-            until(lambda: leader_of(again) != "", 60, "no leader after the restart")
-            until(lambda: again.request("GET", "/v1/kv/bench/00/00000000")[0] == 200, 60, "the keys are gone")
-            rows.append(("restart until keys load s", time.perf_counter() - began))
-            rows.append(("after the restart MiB", again.memory_kib() / 1024))
-            agents.stop(again)
+            started_at = time.perf_counter()
+            restarted = agents.restart(server)
+            until(lambda: leader_of(restarted) != "", 60, "no leader after the restart")
+            until(lambda: restarted.request("GET", "/v1/kv/bench/00/00000000")[0] == 200, 60, "the keys are gone")
+            rows.append(("restart until keys load s", time.perf_counter() - started_at))
+            rows.append(("after the restart MiB", restarted.memory_kib() / 1024))
+            agents.stop(restarted)
             return rows
 
-        for make in found:
+        for make in builds:
             figures[make.label] = measure(make)
     for number, (name, ours) in enumerate(figures[OURS]):
-        others = [f"{label} {rows[number][1]:.2f}, ours/{label} {ours / rows[number][1]:.2f}"
+        comparisons = [f"{label} {rows[number][1]:.2f}, ours/{label} {ours / rows[number][1]:.2f}"
                   for label, rows in figures.items() if label != OURS]  # fmt: skip
-        print(f"memory, {name}: ours {ours:.2f}" + "".join(f"; {text}" for text in others), flush=True)
+        print(f"memory, {name}: ours {ours:.2f}" + "".join(f"; {text}" for text in comparisons), flush=True)
     return 0

@@ -35,30 +35,32 @@ def measure(options: argparse.Namespace, make: Make, multiplier: int) -> list[Fi
 
 def _moved(options: argparse.Namespace, make: Make, multiplier: int, count: int) -> list[Figure]:
     text = f"{count} of {SERVERS} servers moved, leader and writes"
-    whole, after = Figure(f"{text}, from their start", LIMIT), Figure(f"{text}, from first response", LIMIT)
+    from_start, after = Figure(f"{text}, from their start", LIMIT), Figure(f"{text}, from first response", LIMIT)
     with fleet(options, multiplier=multiplier) as agents:
         addresses = SERVERS + count * options.rounds
         servers = start_together(agents, make, options.net, addresses)
         for number in range(options.rounds):
             settle(servers)
-            moving = [(number + each) % SERVERS for each in range(count)]
+            moving = [(number + offset) % SERVERS for offset in range(count)]
             for index in moving:
                 agents.stop(servers[index])
-            began = time.monotonic()
+            started_at = time.monotonic()
             for index in moving:
-                servers[index] = agents.again(servers[index], moved=True)
+                servers[index] = agents.again(servers[index], new_address=True)
             until(lambda: all(_listens(server) for server in servers), SETTLE_TIMEOUT_S, "no answer")
             up = time.monotonic()
             _until_healed(servers, number)
-            whole.times.append(time.monotonic() - began)
+            from_start.times.append(time.monotonic() - started_at)
             after.times.append(time.monotonic() - up)
-            print(f"    {count} moved, round {number + 1}: {whole.times[-1]:.2f} s", flush=True)
-    return [whole, after]
+            print(f"    {count} moved, round {number + 1}: {from_start.times[-1]:.2f} s", flush=True)
+    return [from_start, after]
 
 
 def _until_healed(servers: list[Server], number: int) -> None:
     end = time.monotonic() + SETTLE_TIMEOUT_S
-    while not (all(leader_address(server) for server in servers) and all(_writes(each, number) for each in servers)):
+    while not (
+        all(leader_address(server) for server in servers) and all(_writes(target, number) for target in servers)
+    ):
         if time.monotonic() > end:
             raise TimeoutError("no leader after the move")
         time.sleep(POLL_S)

@@ -96,26 +96,27 @@ def options_of(doc: str | None) -> argparse.ArgumentParser:
     return options
 
 
-def run(chosen: argparse.Namespace, measure: Measure) -> int:
+def run(args: argparse.Namespace, measure: Measure) -> int:
     """Measure pyconsul, and Consul if requested, at each multiplier. Return 1 if pyconsul exceeds a limit."""
-    chosen.no_consul = not chosen.consul
-    good = True
-    with makes(chosen) as found:
-        for multiplier in chosen.multipliers:
-            for make in found:
-                busy, before, began = Busy(), os.times(), time.monotonic()
-                figures = measure(chosen, make, multiplier)
+    args.no_consul = not args.consul
+    all_passed = True
+    with makes(args) as builds:
+        for multiplier in args.multipliers:
+            for make in builds:
+                busy, before, started_at = Busy(), os.times(), time.monotonic()
+                figures = measure(args, make, multiplier)
                 after = os.times()
-                own = sum(after[:4]) - sum(before[:4])
+                own_cpu_s = sum(after[:4]) - sum(before[:4])
                 for figure in figures:
                     print(f"multiplier {multiplier}, {make.label:7} {figure.line()}", flush=True)
-                    good = good and (figure.holds or make.label == CONSUL)
+                    all_passed = all_passed and (figure.holds or make.label == CONSUL)
                 print(
-                    f"    took {time.monotonic() - began:.0f} s, others used {busy.others(own) * 100:.0f}% of the "
+                    f"    took {time.monotonic() - started_at:.0f} s, "
+                    f"others used {busy.others(own_cpu_s) * 100:.0f}% of the "
                     f"machine, load {os.getloadavg()[0]:.1f}",
                     flush=True,
                 )
-    return 0 if good else 1
+    return 0 if all_passed else 1
 
 
 @contextlib.contextmanager
@@ -141,15 +142,15 @@ def leader_address(server: Server) -> str:
 
 def leader_among(servers: Sequence[Server]) -> Server:
     """Wait until all servers agree on the leader, and return it."""
-    found: list[Server] = []
+    leaders: list[Server] = []
 
     def agree() -> bool:
-        known = {leader_address(server) for server in servers}
-        found[:] = [server for server in servers if known == {server.address}]
-        return bool(found)
+        leader_addresses = {leader_address(server) for server in servers}
+        leaders[:] = [server for server in servers if leader_addresses == {server.address}]
+        return bool(leaders)
 
     until(agree, SETTLE_TIMEOUT_S, "the servers do not agree on a leader")
-    return found[0]
+    return leaders[0]
 
 
 def settle(servers: Sequence[Server]) -> Server:
@@ -182,7 +183,7 @@ class Writers:
     def __init__(self, servers: Sequence[Server], *, every_s: float = 0.01) -> None:
         self._servers = list(servers)
         self._every_s = every_s
-        self._over = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._write()))
         self.acknowledged: list[tuple[float, float]] = []
         """The send and response times of every successful write."""
@@ -193,7 +194,7 @@ class Writers:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._over.set()
+        self._stop_event.set()
         self._thread.join()
 
     def outage(self, since: float, fault: float | None = None) -> float:
@@ -204,7 +205,7 @@ class Writers:
         fault = fault or time.monotonic()
         end = time.monotonic() + OUTAGE_MAX_S
         while True:
-            answers = [answered for left, answered in self.acknowledged if left > fault]
+            answers = [answered_at for left, answered_at in self.acknowledged if left > fault]
             if answers:
                 return min(answers) - since
             if time.monotonic() > end:
@@ -213,14 +214,18 @@ class Writers:
 
     def longest_gap(self, since: float, until_: float) -> float:
         """Return the longest interval without an acknowledged write between `since` and `until_`."""
-        times = [since, *sorted(answered for _, answered in self.acknowledged if since < answered < until_), until_]
+        times = [
+            since,
+            *sorted(answered_at for _, answered_at in self.acknowledged if since < answered_at < until_),
+            until_,
+        ]
         return max(later - earlier for earlier, later in itertools.pairwise(times))
 
     async def _write(self) -> None:
         running: set[asyncio.Task[None]] = set()
         number = 0
-        while not self._over.is_set():
-            task = asyncio.create_task(self._one(self._servers[number % len(self._servers)], number))
+        while not self._stop_event.is_set():
+            task = asyncio.create_task(self._write_once(self._servers[number % len(self._servers)], number))
             running.add(task)
             task.add_done_callback(running.discard)
             number += 1
@@ -229,17 +234,17 @@ class Writers:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
-    async def _one(self, server: Server, number: int) -> None:
+    async def _write_once(self, server: Server, number: int) -> None:
         left = time.monotonic()
         try:
             async with asyncio.timeout(GIVE_UP_S):
-                answer = await self._ask(server, number)
+                answer = await self._send_request(server, number)
         except OSError:
             return
         if answer.startswith(b"HTTP/1.1 200") and answer.rstrip().endswith(b"true"):
             self.acknowledged.append((left, time.monotonic()))
 
-    async def _ask(self, server: Server, number: int) -> bytes:
+    async def _send_request(self, server: Server, number: int) -> bytes:
         reader, writer = await asyncio.open_connection(server.address, HTTP_PORT)
         try:
             writer.write(

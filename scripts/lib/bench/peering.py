@@ -100,9 +100,9 @@ def establish(acceptor: Server, dialer: Server) -> float:
     until(lambda: acceptor.tried(*request)[0] == 200, READY_S, f"{acceptor.name} did not generate a peering token")
     token = call(acceptor, "POST /v1/peering/token", body)["PeeringToken"]
     time.sleep(1)  # Consul's server may still be waiting for its certificate
-    began = time.monotonic()
+    started_at = time.monotonic()
     call(dialer, "POST /v1/peering/establish", {**body, "PeeringToken": token})
-    return began
+    return started_at
 
 
 class Imports:
@@ -135,7 +135,7 @@ class Imports:
     def completed_at(self) -> float:
         """Return the time of the first sample that includes all imports."""
         self.sample()
-        return next(at for at, index in self._samples if index >= self._last_index)
+        return next(sampled_at for sampled_at, index in self._samples if index >= self._last_index)
 
     def _has_arrived(self, name: str) -> bool:
         rows = call(self._server, f"GET /v1/health/service/{name}?peer={PEER}")
@@ -149,9 +149,9 @@ class Imports:
 def arrival_s(pair: list[Server], services: int, timeout_s: float) -> float:
     """Peer the pair, and return the seconds until both have all imports. Raises TimeoutError."""
     sides = [Imports(server, services) for server in pair]
-    began = establish(*pair)
+    started_at = establish(*pair)
     while any(side.missing for side in sides):
-        if time.monotonic() - began > timeout_s:
+        if time.monotonic() - started_at > timeout_s:
             raise TimeoutError(describe_stall(pair, sides, services))
         time.sleep(SAMPLE_S)
         for side in sides:
@@ -159,20 +159,20 @@ def arrival_s(pair: list[Server], services: int, timeout_s: float) -> float:
         if all(side.is_quiet() for side in sides):
             for side in sides:
                 side.read_until_missing()
-    return max(side.completed_at() for side in sides) - began
+    return max(side.completed_at() for side in sides) - started_at
 
 
 def describe_stall(pair: list[Server], sides: list[Imports], services: int) -> str:
     """Describe a pair's progress, and whether it has stalled."""
-    arrived = " and ".join(str(services - side.count_missing()) for side in sides)
+    arrived_counts = " and ".join(str(services - side.count_missing()) for side in sides)
     states = " and ".join(call(server, f"GET /v1/peering/{PEER}")["State"] for server in pair)
     verdict = "deadlock, nothing arrives any more" if all(side.is_quiet() for side in sides) else "still importing"
-    return f"{verdict}: {arrived} of {services} have arrived, and the states are {states}"
+    return f"{verdict}: {arrived_counts} of {services} have arrived, and the states are {states}"
 
 
 def latencies_s(exporter: Server, importer: Server, changes: int) -> list[float]:
     """Change a service's address repeatedly. Return the seconds until the peer's DNS had each. Raises TimeoutError."""
-    found = []
+    latencies = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.settimeout(REPLY_S)
         sock.connect((importer.address, DNS_PORT))
@@ -180,14 +180,14 @@ def latencies_s(exporter: Server, importer: Server, changes: int) -> list[float]
             address = f"198.51.100.{number % 250 + 1}"
             service = {"ID": "service-0", "Service": "service-0", "Port": 80, "Address": address}
             time.sleep(BETWEEN_CHANGES_S)
-            began = time.monotonic()
+            started_at = time.monotonic()
             call(exporter, "PUT /v1/catalog/register", {"Node": "host-0", "Address": "192.0.2.1", "Service": service})
             while address not in resolved(sock):
-                if time.monotonic() - began > GIVE_UP_S:
+                if time.monotonic() - started_at > GIVE_UP_S:
                     raise TimeoutError(f"a change has not reached the peer's DNS within {GIVE_UP_S:g} s")
                 time.sleep(PAUSE_S)
-            found.append(time.monotonic() - began)
-    return found[1:]  # the first one warms up
+            latencies.append(time.monotonic() - started_at)
+    return latencies[1:]  # the first one warms up
 
 
 def resolved(sock: socket.socket) -> list[str]:
@@ -212,14 +212,14 @@ def measure(agents: Fleet, make: Make, options: argparse.Namespace, folder: Path
         arrival_s(pair, 1, options.timeout)
         figures.latencies += latencies_s(*pair, options.changes)
     with exporting_pair(agents, make, options.services) as pair:
-        earlier = [len(turns_s(folder, server)) for server in pair]
+        turns_before = [len(turns_s(folder, server)) for server in pair]
         try:
             figures.arrivals.append(arrival_s(pair, options.services, options.timeout))
             figures.loaded_latencies += latencies_s(*pair, options.changes)
         except TimeoutError as error:
             figures.stalls += 1
             print(f"peering {make.label:<8} timed out: {error}", flush=True)
-        for server, skipped in zip(pair, earlier, strict=True):
+        for server, skipped in zip(pair, turns_before, strict=True):
             figures.longest_turn = max([figures.longest_turn, *turns_s(folder, server)[skipped:]])
 
 
@@ -232,7 +232,7 @@ def report(results: dict[str, Figures], options: argparse.Namespace) -> bool:
             f"{figures.stalls} of {options.rounds} rounds timed out"
         )
         for services, latencies in ((1, figures.latencies), (options.services, figures.loaded_latencies)):
-            print(f"{head} a change to DNS, {services} exported: {spread([each * 1e3 for each in latencies])} ms")
+            print(f"{head} a change to DNS, {services} exported: {spread([latency * 1e3 for latency in latencies])} ms")
     ours = results[OURS]
     print(f"peering {OURS:<8} longest turn: {ours.longest_turn * 1e3:.0f} ms (limit {TURN_S_MAX * 1e3:.0f} ms)")
     is_kept = not ours.stalls and ours.longest_turn <= TURN_S_MAX
@@ -254,12 +254,12 @@ def main(arguments: list[str]) -> int:
         if not os.environ.get("CONSUL_116"):
             sys.exit("bench: set CONSUL_116 to the binary of Consul 1.16.4, or pass --no-consul")
         os.environ["CONSUL"] = os.environ["CONSUL_116"]
-    with makes(options) as found, tempfile.TemporaryDirectory() as folder, fleet(options) as agents:
-        found[0] = replace(found[0], command=(options.python, "-m", "scripts.lib.bench.turns", folder))
-        results = {make.label: Figures() for make in found}
+    with makes(options) as builds, tempfile.TemporaryDirectory() as folder, fleet(options) as agents:
+        builds[0] = replace(builds[0], command=(options.python, "-m", "scripts.lib.bench.turns", folder))
+        results = {make.label: Figures() for make in builds}
         busy = Busy()
         for number in range(options.rounds):
-            for make in reversed(found) if number % 2 else found:
+            for make in reversed(builds) if number % 2 else builds:
                 measure(agents, make, options, Path(folder), results[make.label])
         load = busy.others(0)
     is_kept = report(results, options)

@@ -17,6 +17,6 @@ def main(arguments: list[str]) -> int:
         ("a full packet encoded, us", encoding_us, measure.PACKET_US_MAX),
         ("a full packet decoded, us", decoding_us, measure.PACKET_US_MAX),
     ]
-    for what, value, most in rows:
-        print(f"{what}: {value:.2f} (goal {most:.2f})")
-    return int(any(value > most for _, value, most in rows))
+    for label, value, goal in rows:
+        print(f"{label}: {value:.2f} (goal {goal:.2f})")
+    return int(any(value > goal for _, value, goal in rows))

@@ -64,8 +64,8 @@ async def measured(url: str) -> None:
     from pyconsul_agent.proxy.running import Proxy
     from tests.support.mesh import log_into
 
-    plain = await asyncio.get_running_loop().create_server(PlainEnd, sock=socket.create_server(PLAIN))
-    async with plain, Consul(url) as consul, Proxy(Caller(consul), log_into([])) as proxy:
+    plain_server = await asyncio.get_running_loop().create_server(PlainEnd, sock=socket.create_server(PLAIN))
+    async with plain_server, Consul(url) as consul, Proxy(Caller(consul), log_into([])) as proxy:
         await proxy.apply(ProxyConfig("db", (Listener(PUBLIC, LocalService(APPLICATION, 10)),)))
         while await asyncio.to_thread(sys.stdin.readline):
             print(time.process_time(), flush=True)
@@ -85,58 +85,59 @@ def ends(application, context):
     """Connect and yield the caller's and application's sockets. Without a TLS context, use the plain relay."""
     sock = socket.create_connection(PUBLIC if context else PLAIN)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    with context.wrap_socket(sock) if context else sock as caller, application.accept()[0] as served:
-        served.sendall(b"!")
+    with context.wrap_socket(sock) if context else sock as caller, application.accept()[0] as accepted:
+        accepted.sendall(b"!")
         receive(caller, 1)
-        yield caller, served
+        yield caller, accepted
 
 
 def receive(sock, count: int) -> None:
     buffer = bytearray(min(count, MIB))
     while count:
-        received = sock.recv_into(buffer)
-        assert received, "closed early"
-        count -= received
+        size = sock.recv_into(buffer)
+        assert size, "closed early"
+        count -= size
 
 
 def transfer(child, sender, receiver) -> tuple[float, float]:
     """Transfer data and return the throughput in MiB per CPU second and per wall-clock second."""
     block = bytes(MIB)
     thread = threading.Thread(target=lambda: [sender.sendall(block) for _ in range(ROUND_MIB)])
-    used, began = processor_s(child), time.perf_counter()
+    cpu_before, started_at = processor_s(child), time.perf_counter()
     thread.start()
     receive(receiver, ROUND_MIB * MIB)
     thread.join()
-    return ROUND_MIB / (processor_s(child) - used), ROUND_MIB / (time.perf_counter() - began)
+    return ROUND_MIB / (processor_s(child) - cpu_before), ROUND_MIB / (time.perf_counter() - started_at)
 
 
 def throughput(child, application, context, name: str, order: int) -> bool:
-    with ends(application, context) as secured, ends(application, None) as plain:
-        rounds = [transfer(child, *secured[::order]) + transfer(child, *plain[::order]) for _ in range(ROUNDS)]
-    ours, ours_clock, theirs, theirs_clock = map(statistics.median, zip(*rounds, strict=True))
+    with ends(application, context) as tls_ends, ends(application, None) as plain_ends:
+        rounds = [transfer(child, *tls_ends[::order]) + transfer(child, *plain_ends[::order]) for _ in range(ROUNDS)]
+    proxy_rate, ours_clock, relay_rate, theirs_clock = map(statistics.median, zip(*rounds, strict=True))
     print(
-        f"{name}: {ours:.0f} MiB/s, plain relay {theirs:.0f}: {ours / theirs:.0%} (goal {SHARE_MIN:.0%}); "
+        f"{name}: {proxy_rate:.0f} MiB/s, plain relay {relay_rate:.0f}: "
+        f"{proxy_rate / relay_rate:.0%} (goal {SHARE_MIN:.0%}); "
         f"wall clock {ours_clock:.0f} and {theirs_clock:.0f}: {ours_clock / theirs_clock:.0%}"
     )
-    return ours / theirs >= SHARE_MIN
+    return proxy_rate / relay_rate >= SHARE_MIN
 
 
 def memory(child, application, context) -> list[bool]:
-    used, before, results = processor_s(child), resident_mib(child), []
+    cpu_before, before, results = processor_s(child), resident_mib(child), []
     with contextlib.ExitStack() as stack:
         pairs = [stack.enter_context(ends(application, context)) for _ in range(CONNECTIONS)]
-        print(f"a new connection: {(processor_s(child) - used) / CONNECTIONS * 1000:.1f} ms of processor time")
+        print(f"a new connection: {(processor_s(child) - cpu_before) / CONNECTIONS * 1000:.1f} ms of processor time")
         for kib in (1, 64):
             for pair in pairs:
                 for sender, receiver in (pair, pair[::-1]):
                     sender.sendall(bytes(kib << 10))
                     receive(receiver, kib << 10)
-            added = resident_mib(child) - before
+            growth_mib = resident_mib(child) - before
             print(
-                f"{CONNECTIONS} connections after {kib} KiB each way: {added:.1f} MiB (goal {MEMORY_MIB_MAX}) "
+                f"{CONNECTIONS} connections after {kib} KiB each way: {growth_mib:.1f} MiB (goal {MEMORY_MIB_MAX}) "
                 f"on top of {before:.0f}"
             )
-            results.append(added <= MEMORY_MIB_MAX)
+            results.append(growth_mib <= MEMORY_MIB_MAX)
     return results
 
 

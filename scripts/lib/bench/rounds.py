@@ -49,7 +49,7 @@ class Rounds:
         yield f"{self.title}:"
         for label, loads in self.loads.items():
             yield f"    {label} {_line(loads)}"
-            yield from (f"        way: {way}" for way in dict.fromkeys(load.way for load in loads) if way)
+            yield from (f"        way: {route}" for route in dict.fromkeys(load.way for load in loads) if route)
             if label != OURS:
                 rate, p99, cpu = (spread(self.ratios(label, figure)) for figure in ("rate", "p99_s", "cpu_us"))
                 yield f"        ours/{label}: requests/s {rate}, p99 {p99}, cpu/request {cpu}"
@@ -113,6 +113,9 @@ def table(rows: Sequence[dict[str, str]]) -> str:
 
 def conclude(results: Sequence[Rounds]) -> int:
     """Print the summary table and verdict, and return the exit code."""
-    failed = sum(any(result.faults()) for result in results)
-    print(f"\n{table([result.cells() for result in results])}\n\n{len(results) - failed} passed, {failed} failed")
-    return 1 if failed else 0
+    failure_count = sum(any(result.faults()) for result in results)
+    print(
+        f"\n{table([result.cells() for result in results])}\n\n{len(results) - failure_count} passed, "
+        f"{failure_count} failed"
+    )
+    return 1 if failure_count else 0

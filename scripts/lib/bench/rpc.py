@@ -102,17 +102,17 @@ class Times:
         return self.each[len(self.each) * hundredth // 100]
 
 
-def times(once: Callable[[], object], count: int, agents: Sequence[Server]) -> Times:
+def times(call: Callable[[], object], count: int, agents: Sequence[Server]) -> Times:
     """Time `count` sequential calls, after a warm-up with a tenth as many."""
     for _ in range(count // 10):
-        once()
-    taken: list[float] = []
+        call()
+    durations: list[float] = []
     cpu = sum(agent.cpu_s() for agent in agents)
     for _ in range(count):
-        began = time.perf_counter()
-        once()
-        taken.append(time.perf_counter() - began)
-    return Times(sorted(taken), (sum(agent.cpu_s() for agent in agents) - cpu) / count)
+        started_at = time.perf_counter()
+        call()
+        durations.append(time.perf_counter() - started_at)
+    return Times(sorted(durations), (sum(agent.cpu_s() for agent in agents) - cpu) / count)
 
 
 def measure(server: Server, client: Server, count: int) -> dict[str, Times]:
@@ -122,7 +122,7 @@ def measure(server: Server, client: Server, count: int) -> dict[str, Times]:
     try:
         entries = msgpack.decode(IndexedDirEntries, calls.call(KVS_GET.name, get)).entries
         assert entries and entries[0].key == KEY
-        found = {
+        timings = {
             "Status.Ping": times(lambda: calls.call(STATUS_PING.name, msgpack.encode(Empty())), count, [server]),
             "KVS.Get": times(lambda: calls.call(KVS_GET.name, get), count, [server]),
         }
@@ -136,43 +136,45 @@ def measure(server: Server, client: Server, count: int) -> dict[str, Times]:
             answer = connection.getresponse()
             assert answer.read().startswith(b"[") and answer.status == 200
 
-        found[name] = times(ask, count, [server, client])
+        timings[name] = times(ask, count, [server, client])
         connection.close()
-    return found
+    return timings
 
 
 def main(arguments: list[str]) -> int:
     """Measure each implementation in turn. Return 1 if a call takes more than LIMIT times as long as Consul's."""
     options = parser(__doc__, rounds=5, seconds=0)
     options.add_argument("--calls", type=int, default=2000)
-    chosen = options.parse_args(arguments)
+    args = options.parse_args(arguments)
     rounds: dict[str, list[dict[str, Times]]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
+    with makes(args) as builds, fleet(args) as agents:
         pairs: list[tuple[Make, Server, Server]] = []
-        for make in found:
+        for make in builds:
             (server,) = agents.cluster(make)
             client = agents.client(make, [server])
             status, _ = server.request("PUT", f"/v1/kv/{KEY.decode()}", b"x" * 64)
             assert status == 200
             pairs.append((make, server, client))
-        busy, own = Busy(), sum(each.cpu_s() for _, *both in pairs for each in both) + time.process_time()
-        for number in range(chosen.rounds):
+        busy, cpu_before = Busy(), sum(each.cpu_s() for _, *pair in pairs for each in pair) + time.process_time()
+        for number in range(args.rounds):
             for make, server, client in pairs if number % 2 else pairs[::-1]:
-                rounds.setdefault(make.label, []).append(measure(server, client, chosen.calls))
-        used = sum(each.cpu_s() for _, *both in pairs for each in both) + time.process_time() - own
-        others = busy.others(used)
-    missed = False
+                rounds.setdefault(make.label, []).append(measure(server, client, args.calls))
+        own_cpu_s = sum(each.cpu_s() for _, *pair in pairs for each in pair) + time.process_time() - cpu_before
+        others_share = busy.others(own_cpu_s)
+    limit_missed = False
     for name in rounds[OURS][0]:
-        for label, measured in rounds.items():
-            p50, p99 = ([each[name].part(part) for each in measured] for part in (50, 99))
-            cpu = statistics.median(each[name].cpu_s for each in measured)
+        for label, results in rounds.items():
+            p50, p99 = ([each[name].part(part) for each in results] for part in (50, 99))
+            cpu = statistics.median(each[name].cpu_s for each in results)
             line = f"rpc {name:<18} {label:<8} p50 {statistics.median(p50) * 1e6:6.0f} us p99 " \
                    f"{statistics.median(p99) * 1e6:6.0f} us cpu {cpu * 1e6:4.0f} us"  # fmt: skip
             if label != OURS:
-                ours = [each[name].part(50) for each in rounds[OURS]]
-                ratios = [mine / theirs for mine, theirs in zip(ours, p50, strict=True)]
+                our_medians = [each[name].part(50) for each in rounds[OURS]]
+                ratios = [our_median / their_median for our_median, their_median in zip(our_medians, p50, strict=True)]
                 line += f"  ours/{label} {spread(ratios)}"
-                missed = missed or (label == "consul" and statistics.median(ratios) > LIMIT)
+                limit_missed = limit_missed or (label == "consul" and statistics.median(ratios) > LIMIT)
             print(line, flush=True)
-    print(f"others used {others * 100:.0f}% of the machine; limit {LIMIT}: {'missed' if missed else 'kept'}")
-    return int(missed)
+    print(
+        f"others used {others_share * 100:.0f}% of the machine; limit {LIMIT}: {'missed' if limit_missed else 'kept'}"
+    )
+    return int(limit_missed)

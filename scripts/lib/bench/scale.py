@@ -24,26 +24,34 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--only", choices=("state", "subscriptions", "queries"), help="run only this part")
     options = parser.parse_args(arguments)
     causes = CAUSES if options.only in (None, "state") else {}
-    costs = [each for cause, (_, size) in causes.items() for each in growths(cause, size // options.divide)]
-    verdicts, many = [], AGENTS // options.divide
-    few = many // FACTOR
-    for way, streaming in (("subscriptions", True), ("blocking queries", False)):
-        if options.only and options.only not in way:
+    costs = [growth for cause, (_, size) in causes.items() for growth in growths(cause, size // options.divide)]
+    verdicts, large_count = [], AGENTS // options.divide
+    small_count = large_count // FACTOR
+    for mode, streaming in (("subscriptions", True), ("blocking queries", False)):
+        if options.only and options.only not in mode:
             continue
-        small, large = (fan_out(count, streaming=streaming, seed=options.seed) for count in (few, many))
-        costs.append(Growth(f"agents with {way}: lines to notify each", few, small.lines / few, large.lines / many))
+        small, large = (fan_out(count, streaming=streaming, seed=options.seed) for count in (small_count, large_count))
+        costs.append(
+            Growth(
+                f"agents with {mode}: lines to notify each",
+                small_count,
+                small.lines / small_count,
+                large.lines / large_count,
+            )
+        )
         verdicts.append(large.virtual_s <= SEEN_WITHIN_S)
-        for count, took in ((few, small), (many, large)):
+        for count, result in ((small_count, small), (large_count, large)):
             print(
-                f"{count:,} agents with {way}: all see the change after {took.virtual_s:.3f} s of virtual time; "
-                f"processor time: busiest server {max(took.processor_s):.3f} s, total {sum(took.processor_s):.3f} s",
+                f"{count:,} agents with {mode}: all see the change after {result.virtual_s:.3f} s of virtual time; "
+                f"processor time: busiest server {max(result.processor_s):.3f} s, "
+                f"total {sum(result.processor_s):.3f} s",
                 flush=True,
             )
     rows = [
-        {"cost": each.what, "N": f"{each.size:,}", "at N": f"{each.small:,.0f}",
-         f"at {FACTOR} N": f"{each.large:,.0f}" + ("" if each.holds else " GROWS")}
-        for each in costs
+        {"cost": growth.what, "N": f"{growth.size:,}", "at N": f"{growth.small:,.0f}",
+         f"at {FACTOR} N": f"{growth.large:,.0f}" + ("" if growth.holds else " GROWS")}
+        for growth in costs
     ]  # fmt: skip
-    verdicts += [each.holds for each in costs]
+    verdicts += [growth.holds for growth in costs]
     print(f"\n{table(rows)}")
     return 0 if all(verdicts) else 1

@@ -78,13 +78,13 @@ async def change(server: Server, sidecars: list[Sidecar], number: int) -> float:
     address = f"10.{100 + number // 100}.0.{100 + number % 100}"
     service = {"Service": "db", "Address": address, "Port": 5432, "Connect": {"Native": True}}
     body = json.dumps({"Node": "db", "Address": "10.0.0.1", "Service": service}).encode()
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     await asyncio.to_thread(server.put, "/v1/catalog/register", body)
-    while not all(address in each.endpoints and each.has_listeners for each in sidecars):
-        if time.perf_counter() - began > PATIENCE_S or any(each.has_ended for each in sidecars):
-            raise RuntimeError(f"{sum(address in each.endpoints for each in sidecars)} sidecars got the change")
+    while not all(address in sidecar.endpoints and sidecar.has_listeners for sidecar in sidecars):
+        if time.perf_counter() - started_at > PATIENCE_S or any(sidecar.has_ended for sidecar in sidecars):
+            raise RuntimeError(f"{sum(address in sidecar.endpoints for sidecar in sidecars)} sidecars got the change")
         await asyncio.sleep(0.02)
-    return max(each.changed_at for each in sidecars) - began
+    return max(sidecar.changed_at for sidecar in sidecars) - started_at
 
 
 async def follow(server: Server, client: Server, number: int, changes: int) -> list[tuple[str, float]]:
@@ -119,18 +119,18 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=1, seconds=0)
     options.add_argument("--sidecars", type=count, default=100)
     options.add_argument("--changes", type=count, default=20)
-    chosen = options.parse_args(arguments)
-    with makes(chosen) as found, fleet(chosen) as agents:
+    args = options.parse_args(arguments)
+    with makes(args) as builds, fleet(args) as agents:
 
         def measure(make: Make) -> list[tuple[str, float]]:
             (server,) = agents.cluster(make, extra=["-hcl=connect { enabled = true }"])
             client = agents.client(make, [server], extra=[f"-grpc-port={GRPC_PORT}", "-hcl=connect { enabled = true }"])
-            rows = asyncio.run(follow(server, client, chosen.sidecars, chosen.changes))
+            rows = asyncio.run(follow(server, client, args.sidecars, args.changes))
             agents.stop(client)
             agents.stop(server)
             return rows
 
-        for make in found:
+        for make in builds:
             for name, value in measure(make):
                 print(f"sidecars {make.label:<8} {name:<20} {value:10.1f}", flush=True)
     return 0

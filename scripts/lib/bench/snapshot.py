@@ -81,7 +81,7 @@ class Agent(AgentProcess):
 @contextmanager
 def stalls(agent: Agent) -> Iterator[list[float]]:
     """Poll the agent from a separate process while the block runs, and collect the latencies in milliseconds."""
-    waits: list[float] = []
+    stalls_ms: list[float] = []
     code = (
         "import http.client,sys,time,select\n"
         f"c=http.client.HTTPConnection({agent.address!r},{HTTP_PORT})\n"
@@ -96,41 +96,41 @@ def stalls(agent: Agent) -> Iterator[list[float]]:
     assert prober.stdout is not None
     prober.stdout.readline()
     try:
-        yield waits
+        yield stalls_ms
     finally:
         out, _ = prober.communicate("stop")
-        waits += [float(word) for word in out.split()]
+        stalls_ms += [float(word) for word in out.split()]
 
 
 def measured(agent: Agent, archive: bytes) -> dict[str, float]:
     """Run one round on a running server."""
-    found: dict[str, float] = {}
-    with stalls(agent) as waits:
-        began, cpu = time.monotonic(), agent.cpu_s()
-        restored = agent.call("PUT", "/v1/snapshot", archive, timeout_s=REQUEST_TIMEOUT_S)
-        found["restore s"], found["restore cpu s"] = time.monotonic() - began, agent.cpu_s() - cpu
-    if restored.status != 200:
-        raise RuntimeError(f"restore: {restored.status} {restored.body!r}")
-    found["restore stall ms"] = max(waits)
+    figures: dict[str, float] = {}
+    with stalls(agent) as stalls_ms:
+        started_at, cpu = time.monotonic(), agent.cpu_s()
+        restore_reply = agent.call("PUT", "/v1/snapshot", archive, timeout_s=REQUEST_TIMEOUT_S)
+        figures["restore s"], figures["restore cpu s"] = time.monotonic() - started_at, agent.cpu_s() - cpu
+    if restore_reply.status != 200:
+        raise RuntimeError(f"restore: {restore_reply.status} {restore_reply.body!r}")
+    figures["restore stall ms"] = max(stalls_ms)
     agent.until("PUT", "/v1/kv/bench/one-more", b"x")
-    with stalls(agent) as waits:
-        began, cpu = time.monotonic(), agent.cpu_s()
-        saved = agent.call("GET", "/v1/snapshot", timeout_s=REQUEST_TIMEOUT_S)
-        found["save s"], found["save cpu s"] = time.monotonic() - began, agent.cpu_s() - cpu
-    if saved.status != 200:
-        raise RuntimeError(f"save: {saved.status}")
-    found["save stall ms"], found["archive MiB"] = max(waits), len(saved.body) / 2**20
-    found["RSS MiB"] = agent.memory_mib()
-    found["peak MiB"] = agent.memory_mib("VmHWM")
+    with stalls(agent) as stalls_ms:
+        started_at, cpu = time.monotonic(), agent.cpu_s()
+        save_reply = agent.call("GET", "/v1/snapshot", timeout_s=REQUEST_TIMEOUT_S)
+        figures["save s"], figures["save cpu s"] = time.monotonic() - started_at, agent.cpu_s() - cpu
+    if save_reply.status != 200:
+        raise RuntimeError(f"save: {save_reply.status}")
+    figures["save stall ms"], figures["archive MiB"] = max(stalls_ms), len(save_reply.body) / 2**20
+    figures["RSS MiB"] = agent.memory_mib()
+    figures["peak MiB"] = agent.memory_mib("VmHWM")
     agent.kill()
-    began = time.monotonic()
+    started_at = time.monotonic()
     agent.start()
     agent.until("GET", "/v1/status/leader", any_status=True)
-    found["restart http s"], found["restart http cpu s"] = time.monotonic() - began, agent.cpu_s()
+    figures["restart http s"], figures["restart http cpu s"] = time.monotonic() - started_at, agent.cpu_s()
     agent.until("GET", "/v1/kv/bench/0000001")
-    found["restart data s"] = time.monotonic() - began
-    found["RSS restarted MiB"] = agent.memory_mib()
-    return found
+    figures["restart data s"] = time.monotonic() - started_at
+    figures["RSS restarted MiB"] = agent.memory_mib()
+    return figures
 
 
 def main(arguments: list[str]) -> int:
@@ -143,12 +143,12 @@ def main(arguments: list[str]) -> int:
     parser.add_argument("--data", default="/var/tmp", help="where to put the data directory; use a real disk")
     parser.add_argument("--python", default=sys.executable)
     parser.add_argument("--check", action="store_true", help="fail when a bound is exceeded")
-    chosen = parser.parse_args(arguments)
-    archive = archive_of(chosen.keys, chosen.value_bytes)
+    args = parser.parse_args(arguments)
+    archive = archive_of(args.keys, args.value_bytes)
     rounds: list[dict[str, float]] = []
-    for number in range(chosen.rounds):
-        with tempfile.TemporaryDirectory(prefix="bench-", dir=chosen.data) as folder:
-            agent = Agent(chosen.address, folder, chosen.python)
+    for number in range(args.rounds):
+        with tempfile.TemporaryDirectory(prefix="bench-", dir=args.data) as folder:
+            agent = Agent(args.address, folder, args.python)
             try:
                 agent.start()
                 agent.until("PUT", "/v1/kv/first", b"x")
@@ -158,14 +158,14 @@ def main(arguments: list[str]) -> int:
         print(
             f"round {number + 1}: {json.dumps({key: round(value, 3) for key, value in rounds[-1].items()})}", flush=True
         )
-    over = 0
+    exceeded_count = 0
     for name in rounds[0]:
         median = statistics.median(row[name] for row in rounds)
         bound = BOUNDS.get(name)
-        over += bound is not None and median > bound
+        exceeded_count += bound is not None and median > bound
         note = "" if bound is None else f"  (at most {bound:g}{'' if median <= bound else ', EXCEEDED'})"
         print(f"{name:20} median {median:8.3f}  max {max(row[name] for row in rounds):8.3f}{note}", flush=True)
-    return 1 if chosen.check and over else 0
+    return 1 if args.check and exceeded_count else 0
 
 
 if __name__ == "__main__":

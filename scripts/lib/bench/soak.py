@@ -66,32 +66,34 @@ def one_round(agent: Server, client: Server, number: int, threads: ThreadPoolExe
 
 def is_flat(name: str, samples: list[float]) -> bool:
     """Print an agent's memory use in each sixth of the run, and return whether it leveled off."""
-    sixths = [statistics.median(samples[len(samples) * at // 6 : len(samples) * (at + 1) // 6]) for at in range(6)]
+    sixths = [
+        statistics.median(samples[len(samples) * part // 6 : len(samples) * (part + 1) // 6]) for part in range(6)
+    ]
     flat = sixths[5] - sixths[3] <= max(GROWTH_FREE_MIB, sixths[3] * GROWTH_MAX)
-    print(f"{name:<10}{''.join(f'{each:8.1f}' for each in sixths)}  MiB  {'flat' if flat else 'GROWS'}")
+    print(f"{name:<10}{''.join(f'{median:8.1f}' for median in sixths)}  MiB  {'flat' if flat else 'GROWS'}")
     return flat
 
 
 def main(arguments: list[str]) -> int:
     """Run the benchmark and return the exit code."""
-    made = parser(__doc__, rounds=1, seconds=0)
-    made.add_argument("--minutes", type=float, default=30.0, help="at least 1 (30)")
-    made.add_argument("--rate", type=float, default=5.0, help="rounds per second, each with 17 requests (5)")
-    options = made.parse_args(arguments)
+    arg_parser = parser(__doc__, rounds=1, seconds=0)
+    arg_parser.add_argument("--minutes", type=float, default=30.0, help="at least 1 (30)")
+    arg_parser.add_argument("--rate", type=float, default=5.0, help="rounds per second, each with 17 requests (5)")
+    options = arg_parser.parse_args(arguments)
     make = Make(OURS, (options.python, "-m", "pyconsul_agent"), ROOT)
     with fleet(options, multiplier=5) as agents, ThreadPoolExecutor(1) as threads:
         servers = agents.cluster(make, 3, SHORT_MEMORIES)
         client = agents.client(make, servers)
-        everyone = [*servers, client]
+        all_agents = [*servers, client]
         samples: list[list[float]] = []
-        number, began = 0, time.monotonic()
-        while (elapsed_s := time.monotonic() - began) < max(1.0, options.minutes) * 60:
+        number, started_at = 0, time.monotonic()
+        while (elapsed_s := time.monotonic() - started_at) < max(1.0, options.minutes) * 60:
             one_round(client if number % 2 else servers[number // 2 % 3], client, number, threads)
             number += 1
             if elapsed_s >= len(samples) * SAMPLE_S:
-                samples.append([agent.memory_kib() / 1024 for agent in everyone])
-            time.sleep(max(0.0, began + number / options.rate - time.monotonic()))
+                samples.append([agent.memory_kib() / 1024 for agent in all_agents])
+            time.sleep(max(0.0, started_at + number / options.rate - time.monotonic()))
     print(f"{number} rounds")
     names = ("leader", "follower", "follower", "client")
-    verdicts = [is_flat(name, [row[at] for row in samples]) for at, name in enumerate(names)]
+    verdicts = [is_flat(name, [row[column] for row in samples]) for column, name in enumerate(names)]
     return int(not all(verdicts))

@@ -55,11 +55,11 @@ class Table:
 
     def token(self, rules: Sequence[str], name: str) -> str:
         """Create a token with one policy per entry in `rules`, and return its secret."""
-        made = [
+        policies = [
             self.ask(self.server, "PUT", "/v1/acl/policy", {"Name": f"{name}-{number}", "Rules": text})
             for number, text in enumerate(rules)
         ]
-        links = [{"ID": json.loads(policy)["ID"]} for policy in made]
+        links = [{"ID": json.loads(policy)["ID"]} for policy in policies]
         return json.loads(self.ask(self.server, "PUT", "/v1/acl/token", {"Policies": links}))["SecretID"]
 
     def transact(self, operations: Sequence[object]) -> None:
@@ -82,8 +82,8 @@ class Table:
     def read(self, path: str, token: str = "") -> None:
         """Measure a read on the server and on the client agent, and print the results."""
         target = f"{path}{'&' if '?' in path else '?'}token={token or self.reader}"
-        for where, agent in (("server", self.server), ("client", self.client)):
-            self.measure(f"{path} at the {where}", lambda agent=agent: self.ask(agent, "GET", target))
+        for role, agent in (("server", self.server), ("client", self.client)):
+            self.measure(f"{path} at the {role}", lambda agent=agent: self.ask(agent, "GET", target))
 
     def _turns(self, agent: Server) -> list[float]:
         return [float(line) for line in (self._folder / f"{agent.pid}.turns").read_text().split()]
@@ -147,15 +147,15 @@ def services(table: Table, scale: float) -> None:
 def watchers(table: Table, scale: float) -> None:
     """Measure waking all watchers of one key."""
     count = int(WATCHERS * scale)
-    for where, agent, most in (("server", table.server, count), ("client", table.client, WATCHERS_AT_A_CLIENT_MAX)):
-        table.ask(table.server, "PUT", "/v1/kv/watched", where)
+    for role, agent, limit in (("server", table.server, count), ("client", table.client, WATCHERS_AT_A_CLIENT_MAX)):
+        table.ask(table.server, "PUT", "/v1/kv/watched", role)
         index = json.loads(table.ask(table.server, "GET", "/v1/kv/watched"))[0]["ModifyIndex"]
-        links = [socket.create_connection((agent.address, HTTP_PORT), 120) for _ in range(min(count, most))]
+        links = [socket.create_connection((agent.address, HTTP_PORT), 120) for _ in range(min(count, limit))]
         try:
             for link in links:
                 link.sendall(b"GET /v1/kv/watched?index=%d HTTP/1.1\r\nHost: a\r\n\r\n" % index)
             until(lambda: _is_idle(table.server) and _is_idle(table.client), 120, "the watchers did not settle")
-            table.measure(f"{len(links)} watchers woken at the {where}", lambda links=links: _wake(table, links))
+            table.measure(f"{len(links)} watchers woken at the {role}", lambda links=links: _wake(table, links))
         finally:
             for link in links:
                 link.close()
@@ -186,10 +186,10 @@ PARTS = {part.__name__: part for part in (keys, watchers, policies, services)}
 
 def main(arguments: list[str]) -> int:
     """Run the benchmark and return the exit code."""
-    made = parser(__doc__, rounds=1, seconds=0)
-    made.add_argument("--scale", type=float, default=1.0, help="multiplier for all sizes (1)")
-    made.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
-    options = made.parse_args(arguments)
+    arg_parser = parser(__doc__, rounds=1, seconds=0)
+    arg_parser.add_argument("--scale", type=float, default=1.0, help="multiplier for all sizes (1)")
+    arg_parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
+    options = arg_parser.parse_args(arguments)
     raise_limit()
     with TemporaryDirectory(prefix="bench-") as folder, fleet(options) as agents:
         make = Make(OURS, (options.python, "-m", "scripts.lib.bench.turns", folder), ROOT)

@@ -36,23 +36,23 @@ def first(look, began: float) -> float:
 
 def start(agents: Fleet, make: Make) -> tuple[float, float]:
     """Start an agent, and return the seconds to its first response and its first leader."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     server = agents.start(make, ["-bootstrap"])
-    http_s = first(lambda: answers(server), began)
-    leader_s = first(lambda: leader_of(server), began)
+    http_s = first(lambda: answers(server), started_at)
+    leader_s = first(lambda: leader_of(server), started_at)
     agents.stop(server)
     return http_s, leader_s
 
 
 def command_s(make: Make, server: Server, arguments: tuple[str, ...]) -> float:
     """Run a command and return its duration in seconds."""
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     command = [*make.command, *arguments]
     if len(arguments) > 0 and arguments[0] != "version":
         command = [*make.command, *arguments[:-1], *split(arguments[-1], server.url)]
     done = subprocess.run(command, cwd=make.folder, capture_output=True, stdin=subprocess.DEVNULL, check=False)
     assert done.returncode == 0, done.stderr.decode()
-    return time.perf_counter() - began
+    return time.perf_counter() - started_at
 
 
 def split(last: str, url: str) -> list[str]:
@@ -62,24 +62,27 @@ def split(last: str, url: str) -> list[str]:
 
 def main(arguments: list[str]) -> int:
     """Measure each implementation in turn."""
-    chosen = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
+    args = parser(__doc__, rounds=5, seconds=0).parse_args(arguments)
     times: dict[str, dict[str, list[float]]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
-        servers = {make.label: agents.cluster(make)[0] for make in found}
+    with makes(args) as builds, fleet(args) as agents:
+        servers = {make.label: agents.cluster(make)[0] for make in builds}
         for server in servers.values():
             assert server.request("PUT", "/v1/kv/a", b"1")[0] == 200
-        for _ in range(chosen.rounds):
-            for make in found:
+        for _ in range(args.rounds):
+            for make in builds:
                 http_s, leader_s = start(agents, make)
                 row = times.setdefault(make.label, {})
                 row.setdefault("agent to first response", []).append(http_s)
                 row.setdefault("agent to first leader", []).append(leader_s)
                 for name, words in COMMANDS.items():
                     row.setdefault(f"consul {name}", []).append(command_s(make, servers[make.label], words))
-    for name, ours in times[OURS].items():
-        print(f"start, {name}: ours {statistics.median(ours) * 1e3:.0f} ms (min {min(ours) * 1e3:.0f})", flush=True)
+    for name, our_times in times[OURS].items():
+        print(
+            f"start, {name}: ours {statistics.median(our_times) * 1e3:.0f} ms (min {min(our_times) * 1e3:.0f})",
+            flush=True,
+        )
         for label, rows in times.items():
             if label != OURS:
-                ratio = spread([a / b for a, b in zip(ours, rows[name], strict=True)])
+                ratio = spread([a / b for a, b in zip(our_times, rows[name], strict=True)])
                 print(f"    {label} {statistics.median(rows[name]) * 1e3:.0f} ms, ours/{label} {ratio}")
     return 0

@@ -36,11 +36,11 @@ REQUEST = b"GET /v1/kv/bench?raw HTTP/1.1\r\nHost: x\r\n\r\n"
 
 def context_of(files: ServerFiles) -> ssl.SSLContext:
     """Return a client TLS context that presents the servers' certificate."""
-    made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    made.load_verify_locations(files.ca)
-    made.load_cert_chain(files.certificate, files.key)
-    made.check_hostname = False
-    return made
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(files.ca)
+    context.load_cert_chain(files.certificate, files.key)
+    context.check_hostname = False
+    return context
 
 
 @dataclass(frozen=True)
@@ -91,13 +91,13 @@ def handshake_us(server: Server, context: ssl.SSLContext, count: int, *, resume:
 
 def idle_kib(server: Server, context: ssl.SSLContext | None) -> float:
     """Return the agent's memory use per connection that is idle after one request, in KiB."""
-    opened = [asked(server, context) for _ in range(FIRST_CONNECTIONS)]
+    connections = [asked(server, context) for _ in range(FIRST_CONNECTIONS)]
     before = server.memory_kib()
-    opened += [asked(server, context) for _ in range(IDLE_CONNECTIONS)]
-    grown = server.memory_kib() - before
-    for connection in opened:
+    connections += [asked(server, context) for _ in range(IDLE_CONNECTIONS)]
+    growth_kib = server.memory_kib() - before
+    for connection in connections:
         connection.close()
-    return grown / IDLE_CONNECTIONS
+    return growth_kib / IDLE_CONNECTIONS
 
 
 def call_s(server: Server, context: ssl.SSLContext | None, count: int) -> float:
@@ -114,11 +114,11 @@ def compare(subject: str, pairs: Sequence[Pair], rounds: int, measure: Callable[
     ratios: dict[str, list[float]] = {}
     for number in range(rounds + 1):
         for pair in pairs if number % 2 else pairs[::-1]:
-            plain, secured = measure(pair.plain, False), measure(pair.secured, True)
+            without_tls, with_tls = measure(pair.plain, False), measure(pair.secured, True)
             if number:
-                ratios.setdefault(pair.make.label, []).append(secured / plain)
-    for label, found in ratios.items():
-        print(f"tls {subject:<24} {label:<8} with/without {spread(found)}", flush=True)
+                ratios.setdefault(pair.make.label, []).append(with_tls / without_tls)
+    for label, samples in ratios.items():
+        print(f"tls {subject:<24} {label:<8} with/without {spread(samples)}", flush=True)
     return statistics.median(ratios[OURS])
 
 
@@ -126,48 +126,52 @@ def main(arguments: list[str]) -> int:
     """Measure each implementation in turn. Return 1 if pyconsul misses a limit."""
     options = parser(__doc__, rounds=5, seconds=3)
     options.add_argument("--calls", type=int, default=2000)
-    chosen = options.parse_args(arguments)
+    args = options.parse_args(arguments)
     need_wrk()
-    missed: list[str] = []
+    missed_limits: list[str] = []
 
-    def demand(subject: str, kept: bool) -> None:
-        if not kept:
-            missed.append(subject)
+    def demand(subject: str, within_limit: bool) -> None:
+        if not within_limit:
+            missed_limits.append(subject)
 
-    with tempfile.TemporaryDirectory() as folder, makes(chosen) as found:
+    with tempfile.TemporaryDirectory() as folder, makes(args) as builds:
         files = ServerFiles(Path(folder), https_port=HTTPS_PORT)
         context = context_of(files)
-        with fleet(chosen) as agents:
-            pairs = [start(agents, make, files, 1) for make in found]
+        with fleet(args) as agents:
+            pairs = [start(agents, make, files, 1) for make in builds]
             for pair in pairs:  # measure memory first, because a process does not release it after use
-                plain, secured = idle_kib(pair.plain[0], None), idle_kib(pair.secured[0], context)
-                print(f"tls {'idle connection':<24} {pair.make.label:<8} {plain:.0f} KiB, with TLS {secured:.0f} KiB")
-                demand("idle connection", pair.make.label != OURS or secured - plain <= IDLE_KIB_MAX)
+                without_tls, with_tls = idle_kib(pair.plain[0], None), idle_kib(pair.secured[0], context)
+                print(
+                    f"tls {'idle connection':<24} {pair.make.label:<8} {without_tls:.0f} KiB, "
+                    f"with TLS {with_tls:.0f} KiB"
+                )
+                demand("idle connection", pair.make.label != OURS or with_tls - without_tls <= IDLE_KIB_MAX)
             shaken = {}
             for pair in pairs:
-                full, again = (handshake_us(pair.secured[0], context, 200, resume=resume) for resume in (False, True))
+                full, resumed = (handshake_us(pair.secured[0], context, 200, resume=resume) for resume in (False, True))
                 print(
-                    f"tls {'handshake and request':<24} {pair.make.label:<8} cpu {full:.0f} us, resumed {again:.0f} us"
+                    f"tls {'handshake and request':<24} {pair.make.label:<8} cpu {full:.0f} us, "
+                    f"resumed {resumed:.0f} us"
                 )
                 shaken[pair.make.label] = full
             demand("handshake", shaken[OURS] <= shaken.get("consul", shaken[OURS]))
             ratio = compare(
-                "call on the server port", pairs, chosen.rounds,
-                lambda servers, secured: call_s(servers[0], context if secured else None, chosen.calls),
+                "call on the server port", pairs, args.rounds,
+                lambda servers, with_tls: call_s(servers[0], context if with_tls else None, args.calls),
             )  # fmt: skip
             demand("call", ratio <= CALL_MAX)
 
-            def reads(servers: list[Server], secured: bool) -> float:
-                base = f"https://{servers[0].address}:{HTTPS_PORT}" if secured else ""
-                return wrk(servers, "/v1/kv/bench", chosen.seconds, base=base).rate
+            def reads(servers: list[Server], with_tls: bool) -> float:
+                base = f"https://{servers[0].address}:{HTTPS_PORT}" if with_tls else ""
+                return wrk(servers, "/v1/kv/bench", args.seconds, base=base).rate
 
-            demand("reads", compare("reads per second", pairs, chosen.rounds, reads) >= READ_MIN)
-        with fleet(chosen) as agents:
-            pairs = [start(agents, make, files, 3) for make in found]
+            demand("reads", compare("reads per second", pairs, args.rounds, reads) >= READ_MIN)
+        with fleet(args) as agents:
+            pairs = [start(agents, make, files, 3) for make in builds]
             ratio = compare(
-                "writes per second", pairs, chosen.rounds,
-                lambda servers, secured: wrk(servers, "/", chosen.seconds, script=WRITES).rate,
+                "writes per second", pairs, args.rounds,
+                lambda servers, with_tls: wrk(servers, "/", args.seconds, script=WRITES).rate,
             )  # fmt: skip
             demand("writes", ratio >= WRITE_MIN)
-    print(f"missed: {', '.join(missed)}" if missed else "all limits met", flush=True)
-    return int(bool(missed))
+    print(f"missed: {', '.join(missed_limits)}" if missed_limits else "all limits met", flush=True)
+    return int(bool(missed_limits))

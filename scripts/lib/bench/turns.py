@@ -27,9 +27,9 @@ def main() -> None:
             file.write(f"{now_s - before_s}\n")
         loop.call_later(TICK_S, tick, loop, now_s)
 
-    def run_ticking(runner: asyncio.Runner, work, **more):
+    def run_ticking(runner: asyncio.Runner, work, **kwargs):
         tick(runner.get_loop(), time.thread_time())
-        return run(runner, work, **more)
+        return run(runner, work, **kwargs)
 
     asyncio.Runner.run = run_ticking
     runpy.run_module("pyconsul_agent", run_name="__main__")

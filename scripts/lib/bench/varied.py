@@ -98,9 +98,9 @@ class BusySite(Site):
             while not stop.wait(start + len(latencies) / CHANGES_PER_S - time.monotonic()):
                 status = self._changes.choice(["passing", "critical"])
                 check = self._check(self._changes.randrange(self.services), 0, status)
-                body, began = {"Node": check["Node"], "SkipNodeUpdate": True, "Check": check}, time.monotonic()
+                body, started_at = {"Node": check["Node"], "SkipNodeUpdate": True, "Check": check}, time.monotonic()
                 ask(self.client, "PUT /v1/catalog/register", body)
-                latencies.append(time.monotonic() - began)
+                latencies.append(time.monotonic() - started_at)
 
         with ThreadPoolExecutor(1) as thread:
             writer = thread.submit(change)
@@ -142,8 +142,10 @@ def http(path: str, *, method: str = "GET", body: str = "nil", connections: int 
 
 def dns(site: BusySite, seconds: float, *, unique: bool = False) -> Load:
     """Look up random services, with a new tag in each question if `unique` is set."""
-    known = [f"s{number}.service.consul {kind}" for number in range(site.services) for kind in ("A", "AAAA", "SRV")]
-    questions = site.random.choices(known, k=int(seconds * QUESTIONS_PER_S))
+    known_questions = [
+        f"s{number}.service.consul {kind}" for number in range(site.services) for kind in ("A", "AAAA", "SRV")
+    ]
+    questions = site.random.choices(known_questions, k=int(seconds * QUESTIONS_PER_S))
     if unique:
         run = next(site.runs)
         questions = [f"t{run}-{number}.{question}" for number, question in enumerate(questions)]
@@ -209,14 +211,14 @@ def read_latencies(site: BusySite, seconds: float) -> list[float]:
     start, latencies = time.monotonic(), list[float]()
     with closing(HTTPConnection(site.client.address, HTTP_PORT, timeout=60)) as link:
         while time.monotonic() < start + seconds:
-            due = start + len(latencies) / READS_PER_S
-            time.sleep(max(0.0, due - time.monotonic()))
+            due_at = start + len(latencies) / READS_PER_S
+            time.sleep(max(0.0, due_at - time.monotonic()))
             link.request("GET", f"/v1/kv/app/k/{len(latencies) % KEYS}", headers={"X-Consul-Token": site.token})
             response = link.getresponse()
             body = response.read()
             if response.status != 200:
                 raise RuntimeError(f"{site.client.name} refused a read: {body[:300]!r}")
-            latencies.append(time.monotonic() - due)
+            latencies.append(time.monotonic() - due_at)
     return sorted(latencies)
 
 
@@ -229,11 +231,11 @@ async def deploy(site: BusySite, seconds: float) -> dict[str, float]:
         await asyncio.sleep(4 + site.services / 300)  # until every query blocks
         meter = Meter(site.agents)
         with site.changing() as writes:
-            reads = await asyncio.to_thread(read_latencies, site, 2 * seconds)
+            latencies = await asyncio.to_thread(read_latencies, site, 2 * seconds)
         cpu_s = meter.read()[0]
         for watcher in watchers:
             watcher.cancel()
-    p99_s = reads[len(reads) * 99 // 100]
+    p99_s = latencies[len(latencies) * 99 // 100]
     return {"cpu per change": cpu_s / len(writes), "read p99": p99_s, "write p50": median(writes)}
 
 
@@ -247,7 +249,7 @@ def deploy_rows(sites: dict[str, BusySite], options: argparse.Namespace) -> Iter
     for figure in rounds[OURS][0]:
         row = {"deploy": figure}
         for label, results in rounds.items():
-            row[f"ms, {label}"] = f"{median(each[figure] for each in results) * 1e3:.1f}"
+            row[f"ms, {label}"] = f"{median(result[figure] for result in results) * 1e3:.1f}"
             if label != OURS:
                 pairs = zip(results, rounds[OURS], strict=True)
                 row[f"{label} / ours"] = f"{median(other[figure] / ours[figure] for other, ours in pairs):.2f}"
@@ -266,24 +268,24 @@ def memory_row(label: str, site: BusySite) -> dict[str, str]:
 
 def main(arguments: list[str]) -> int:
     """Run the cases."""
-    options, known = parser(__doc__, rounds=5, seconds=3), [*CASES, "deploy"]
-    options.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(known))
+    options, all_cases = parser(__doc__, rounds=5, seconds=3), [*CASES, "deploy"]
+    options.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(all_cases))
     options.add_argument("--services", type=count, default=300, help="number of services (300)")
     options.add_argument("--seed", type=int, default=1, help="seed of the requests and changes (1)")
-    chosen = options.parse_args(arguments)
-    names = chosen.cases or known
-    if unknown := [name for name in names if name not in known]:
-        options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(known)}")
-    with secured(chosen) as (found, folder, agents):
+    args = options.parse_args(arguments)
+    names = args.cases or all_cases
+    if unknown := [name for name in names if name not in all_cases]:
+        options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(all_cases)}")
+    with secured(args) as (builds, folder, agents):
         sites = side_by_side(
-            found, lambda make: BusySite(*by_hand(agents, folder, make), services=chosen.services, seed=chosen.seed)
+            builds, lambda make: BusySite(*by_hand(agents, folder, make), services=args.services, seed=args.seed)
         )
         results = [
-            alternate(name, list(sites), chosen, partial(throughput, CASES[name], sites), warm_s=WARM_S)
+            alternate(name, list(sites), args, partial(throughput, CASES[name], sites), warm_s=WARM_S)
             for name in names
             if name in CASES
         ]
         if "deploy" in names:
-            print(f"\n{table(list(deploy_rows(sites, chosen)))}")
+            print(f"\n{table(list(deploy_rows(sites, args)))}")
         print(f"\n{table([memory_row(label, site) for label, site in sites.items()])}")
         return conclude(results) if results else 0

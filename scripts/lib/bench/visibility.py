@@ -35,13 +35,13 @@ def question(number: int, name: str) -> bytes:
 def visible_after(register: http.client.HTTPConnection, sock: socket.socket, name: str) -> float:
     """Register a service and return the seconds until it resolves in DNS. Raises TimeoutError."""
     body = json.dumps({"Name": name, "Port": 80})
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     register.request("PUT", "/v1/agent/service/register", body)
     answer = register.getresponse()
     answer.read()
     assert answer.status == 200, answer.status
     number = 0
-    while time.perf_counter() - began < GIVE_UP_S:
+    while time.perf_counter() - started_at < GIVE_UP_S:
         number += 1
         sock.send(question(number, name))
         try:
@@ -49,7 +49,7 @@ def visible_after(register: http.client.HTTPConnection, sock: socket.socket, nam
         except TimeoutError:
             continue
         if struct.unpack_from(">H", reply)[0] == number and struct.unpack_from(">H", reply, 6)[0] > 0:
-            return time.perf_counter() - began
+            return time.perf_counter() - started_at
         time.sleep(PAUSE_S)
     raise TimeoutError(f"{name} did not appear")
 
@@ -58,11 +58,11 @@ def main(arguments: list[str]) -> int:
     """Measure each implementation in turn. Return 1 if pyconsul's median exceeds the limit."""
     options = parser(__doc__, rounds=3, seconds=0)
     options.add_argument("--services", type=int, default=40)
-    chosen = options.parse_args(arguments)
-    seen: dict[str, list[list[float]]] = {}
-    with makes(chosen) as found, fleet(chosen) as agents:
+    args = options.parse_args(arguments)
+    times_by_label: dict[str, list[list[float]]] = {}
+    with makes(args) as builds, fleet(args) as agents:
         sets: list[tuple[Make, list[Server]]] = []
-        for make in found:
+        for make in builds:
             (server,) = agents.cluster(make)
             sets.append((make, [server, agents.client(make, [server]), agents.client(make, [server])]))
 
@@ -72,30 +72,33 @@ def main(arguments: list[str]) -> int:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(REPLY_S)
                 sock.connect((second.address, DNS_PORT))
-                times = [visible_after(register, sock, f"vis-{number}-{each}") for each in range(chosen.services)]
+                times = [visible_after(register, sock, f"vis-{number}-{each}") for each in range(args.services)]
             register.close()
             if number:
-                seen.setdefault(make.label, []).append(sorted(times))
+                times_by_label.setdefault(make.label, []).append(sorted(times))
 
-        busy, own = Busy(), sum(each.cpu_s() for _, members in sets for each in members) + time.process_time()
-        for number in range(chosen.rounds + 1):  # the first round is a warm-up
+        busy, cpu_before = Busy(), sum(each.cpu_s() for _, members in sets for each in members) + time.process_time()
+        for number in range(args.rounds + 1):  # the first round is a warm-up
             for make, members in sets if number % 2 else sets[::-1]:
                 measure(make, members, number)
-        used = sum(each.cpu_s() for _, members in sets for each in members) + time.process_time() - own
-        others = busy.others(used)
-    for label, rounds in seen.items():
-        every, middles = (
-            sorted(each for one in rounds for each in one),
-            [statistics.median(one) * 1e3 for one in rounds],
+        own_cpu_s = sum(each.cpu_s() for _, members in sets for each in members) + time.process_time() - cpu_before
+        others_share = busy.others(own_cpu_s)
+    for label, rounds in times_by_label.items():
+        all_times, middles = (
+            sorted(each for round_times in rounds for each in round_times),
+            [statistics.median(round_times) * 1e3 for round_times in rounds],
         )
-        print(f"visibility {label:<8} median {statistics.median(every) * 1e3:7.1f} ms (rounds "
-              f"{spread(middles)}), p90 {every[len(every) * 9 // 10] * 1e3:.1f} "
-              f"ms, worst {every[-1] * 1e3:.1f} ms of {len(every)}", flush=True)  # fmt: skip
-    ours = statistics.median(each for one in seen[OURS] for each in one)
-    if CONSUL in seen:
-        ratios = [statistics.median(a) / statistics.median(b) for a, b in zip(seen[OURS], seen[CONSUL], strict=True)]
+        print(f"visibility {label:<8} median {statistics.median(all_times) * 1e3:7.1f} ms (rounds "
+              f"{spread(middles)}), p90 {all_times[len(all_times) * 9 // 10] * 1e3:.1f} "
+              f"ms, worst {all_times[-1] * 1e3:.1f} ms of {len(all_times)}", flush=True)  # fmt: skip
+    our_median = statistics.median(each for round_times in times_by_label[OURS] for each in round_times)
+    if CONSUL in times_by_label:
+        ratios = [
+            statistics.median(a) / statistics.median(b)
+            for a, b in zip(times_by_label[OURS], times_by_label[CONSUL], strict=True)
+        ]
         print(f"visibility ours/consul: {spread(ratios)}")
-    kept = ours <= LIMIT_S
-    print(f"visibility: limit {LIMIT_S * 1e3:.0f} ms {'kept' if kept else 'missed'}; others used "
-          f"{others * 100:.0f}% of the machine")  # fmt: skip
-    return int(not kept)
+    within_limit = our_median <= LIMIT_S
+    print(f"visibility: limit {LIMIT_S * 1e3:.0f} ms {'kept' if within_limit else 'missed'}; others used "
+          f"{others_share * 100:.0f}% of the machine")  # fmt: skip
+    return int(not within_limit)

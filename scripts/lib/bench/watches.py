@@ -29,7 +29,7 @@ class Watch(asyncio.Protocol):
     """A blocking query that is repeated with the new index after each response."""
 
     def __init__(self, host: str, key: str, index: int) -> None:
-        self._ask = f"GET /v1/kv/{key}?index=%d&wait=600s HTTP/1.1\r\nHost: {host}\r\n\r\n"
+        self._request_template = f"GET /v1/kv/{key}?index=%d&wait=600s HTTP/1.1\r\nHost: {host}\r\n\r\n"
         self.key, self.index = key, index
         self.woken_at = 0.0
         self.transport: asyncio.Transport | None = None
@@ -49,7 +49,7 @@ class Watch(asyncio.Protocol):
         """Send a query that blocks until there is a change after the last index seen."""
         assert self.transport is not None
         self._seen = b""
-        self.transport.write((self._ask % self.index).encode())
+        self.transport.write((self._request_template % self.index).encode())
 
     def data_received(self, data: bytes) -> None:
         self._seen += data
@@ -72,60 +72,60 @@ async def watch(server: Server, watches: int, keys: int, writes: int) -> list[tu
         indexes[name] = int(json.loads(body)[0]["ModifyIndex"])
     await asyncio.sleep(SETTLE_S)
     files, before = server.descriptors(), server.memory_kib()
-    made = await dial(server, [(names[number % keys], indexes[names[number % keys]]) for number in range(watches)])
+    watchers = await dial(server, [(names[number % keys], indexes[names[number % keys]]) for number in range(watches)])
     await asyncio.sleep(SETTLE_S)
-    each = (server.memory_kib() - before) / watches
-    delays, others = await wakes(server, names, made, writes)
-    for waiting in made:
-        assert waiting.transport is not None
-        waiting.transport.abort()
-    began = time.perf_counter()
-    while server.descriptors() > files + SPARE_FILES and time.perf_counter() - began < GONE_TIMEOUT_S:
+    kib_per_watch = (server.memory_kib() - before) / watches
+    delays, spurious_wakes = await wakes(server, names, watchers, writes)
+    for watcher in watchers:
+        assert watcher.transport is not None
+        watcher.transport.abort()
+    started_at = time.perf_counter()
+    while server.descriptors() > files + SPARE_FILES and time.perf_counter() - started_at < GONE_TIMEOUT_S:
         await asyncio.sleep(0.02)
     return [
-        ("KiB each", each),
+        ("KiB each", kib_per_watch),
         ("wake-up p50 ms", delays[len(delays) // 2] * 1000),
         ("wake-up p99 ms", delays[len(delays) * 99 // 100] * 1000),
         ("missed in 0.5 s", float(writes * watches // keys - len(delays))),
-        ("others woken", float(others)),
-        (f"gone s (of {GONE_TIMEOUT_S:.0f})", time.perf_counter() - began),
+        ("others woken", float(spurious_wakes)),
+        (f"gone s (of {GONE_TIMEOUT_S:.0f})", time.perf_counter() - started_at),
     ]
 
 
 async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
     """Open a connection with a blocking query for each (key, index)."""
     loop = asyncio.get_running_loop()
-    made: list[Watch] = []
+    watchers: list[Watch] = []
     for begin in range(0, len(wanted), DIALS_AT_ONCE):
         part = [Watch(server.address, *each) for each in wanted[begin : begin + DIALS_AT_ONCE]]
         await asyncio.gather(
             *(loop.create_connection(lambda each=each: each, server.address, HTTP_PORT) for each in part)
         )
-        made += part
-    return made
+        watchers += part
+    return watchers
 
 
-async def wakes(server: Server, names: list[str], made: list[Watch], writes: int) -> tuple[list[float], int]:
+async def wakes(server: Server, names: list[str], watchers: list[Watch], writes: int) -> tuple[list[float], int]:
     """Return the sorted wake-up delays of the affected watchers, and the number of other watchers that woke."""
     delays: list[float] = []
-    others = 0
+    spurious_wakes = 0
     for number in range(writes):
-        name, began = names[number % len(names)], time.perf_counter()
+        name, started_at = names[number % len(names)], time.perf_counter()
         await asyncio.to_thread(server.request, "PUT", f"/v1/kv/{name}", b"y%d" % number)
         await asyncio.sleep(0.5)
-        woken = [each for each in made if each.woken_at > began]
-        delays += [each.woken_at - began for each in woken if each.key == name]
-        others += sum(each.key != name for each in woken)
-    return sorted(delays) or [float("inf")], others
+        woken = [watcher for watcher in watchers if watcher.woken_at > started_at]
+        delays += [watcher.woken_at - started_at for watcher in woken if watcher.key == name]
+        spurious_wakes += sum(watcher.key != name for watcher in woken)
+    return sorted(delays) or [float("inf")], spurious_wakes
 
 
 def allow_connections(count: int) -> None:
     """Raise the open file limit so that this process and its agents can open `count` connections, or exit."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = count + 2000
-    if hard != resource.RLIM_INFINITY and hard < needed:
-        sys.exit(f"bench: needs {needed} open files, the limit is {hard}")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    required_files = count + 2000
+    if hard_limit != resource.RLIM_INFINITY and hard_limit < required_files:
+        sys.exit(f"bench: needs {required_files} open files, the limit is {hard_limit}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (required_files, hard_limit))
 
 
 def main(arguments: list[str]) -> int:
@@ -134,19 +134,19 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--watches", type=int, default=10_000)
     options.add_argument("--keys", type=int, default=100)
     options.add_argument("--writes", type=int, default=50)
-    chosen = options.parse_args(arguments)
-    allow_connections(chosen.watches)
-    with makes(chosen) as found, fleet(chosen) as agents:
+    args = options.parse_args(arguments)
+    allow_connections(args.watches)
+    with makes(args) as builds, fleet(args) as agents:
 
         def measure(make: Make) -> list[tuple[str, float]]:
             (server,) = agents.cluster(
-                make, extra=[f"-hcl=limits {{ http_max_conns_per_client = {chosen.watches + 200} }}"]
+                make, extra=[f"-hcl=limits {{ http_max_conns_per_client = {args.watches + 200} }}"]
             )
-            rows = asyncio.run(watch(server, chosen.watches, chosen.keys, chosen.writes))
+            rows = asyncio.run(watch(server, args.watches, args.keys, args.writes))
             agents.stop(server)
             return rows
 
-        for make in found:
+        for make in builds:
             for name, value in measure(make):
                 print(f"watches {make.label:<8} {name:<18} {value:10.2f}", flush=True)
     return 0

@@ -36,11 +36,11 @@ SENT = re.compile(rf"([\d.]+):{SERVER_PORT}\s.*\bpid=(\d+),.*\bbytes_acked:(\d+)
 def sent_by(agent: Server) -> Counter[str]:
     """Return the bytes that an agent has sent to each address's server port, on connections that are still open."""
     command = ["ss", "-HOtinp", "state", "established", "dport", "=", f":{SERVER_PORT}"]
-    sent: Counter[str] = Counter()
+    sent_counts: Counter[str] = Counter()
     for address, pid, count in SENT.findall(subprocess.check_output(command, text=True)):
         if int(pid) == agent.pid:
-            sent[address] += int(count)
-    return sent
+            sent_counts[address] += int(count)
+    return sent_counts
 
 
 @dataclass
@@ -78,11 +78,11 @@ class Datacenter:
         """Whether the client agent sends default reads to the leader while its first server is a follower."""
         return len(self.servers) > 1 and self._steer(RELAYED) and self._reaches_leader()
 
-    def _steer(self, way: str) -> bool:
+    def _steer(self, route: str) -> bool:
         """Rotate the client agent's server list until requests take the given route."""
         assert self.client is not None
         for _ in range(STEER_TRIES):
-            if self._way_of("/v1/status/peers?stale") == way:
+            if self._way_of("/v1/status/peers?stale") == route:
                 return True
             self.client.request("GET", f"{FILLED}?stale&dc=none")  # after an error, a client uses its next server
         return False
@@ -104,21 +104,21 @@ class Datacenter:
     def _asked(self, before: Counter[str]) -> list[Server]:
         """Return the servers that the client has sent requests to since the `before` sample."""
         assert self.client is not None
-        sent = sent_by(self.client) - before
-        return [server for server in self.servers if sent[server.address] > STRAY_SHARE * sent.total()]
+        sent_counts = sent_by(self.client) - before
+        return [server for server in self.servers if sent_counts[server.address] > STRAY_SHARE * sent_counts.total()]
 
     def measure(self, way: str, generate: Callable[[list[Server]], Load]) -> Load:
         """Run `generate`, which loads the first agent passed to it. Return the result with the route that was taken."""
         leader, first = self.leader(), self.entry(way)
         before = sent_by(first) if first is self.client and way != CACHE else None
         load = generate(sorted(self.agents, key=lambda agent: agent is not first))
-        passed = [first] if before is None else [first, *self._asked(before)]
+        hops = [first] if before is None else [first, *self._asked(before)]
         last = self.leader()
-        taken = roles(passed, last, self.client)
-        text = f"{taken} ({' > '.join(agent.name for agent in passed)}); {last.name} leads at the end"
+        actual_route = roles(hops, last, self.client)
+        text = f"{actual_route} ({' > '.join(agent.name for agent in hops)}); {last.name} leads at the end"
         if last is not leader:
             text += f", {leader.name} did at the start"
-        is_expected = taken == way or (way == RELAYED and taken == CLIENT and self.follows_leader)
+        is_expected = actual_route == way or (way == RELAYED and actual_route == CLIENT and self.follows_leader)
         return replace(load, way=text, astray=not is_expected or last is not leader)
 
 
@@ -141,13 +141,15 @@ def datacenters(
         sys.exit("bench: no `ss` on this machine (Debian package iproute2)")
 
     def start(make: Make) -> Datacenter:
-        made = Datacenter(agents.cluster(make, servers, extra))
+        datacenter = Datacenter(agents.cluster(make, servers, extra))
         if client:
-            made.client = agents.client(make, made.servers, extra)
-        fill(made.leader())
-        made.leader().put(FILLED, b"yes")
-        for each in made.servers:
-            until(lambda at=each: at.tried("GET", f"{FILLED}?stale")[0] == 200, START_TIMEOUT_S, f"{each.name} lags")
-        return made
+            datacenter.client = agents.client(make, datacenter.servers, extra)
+        fill(datacenter.leader())
+        datacenter.leader().put(FILLED, b"yes")
+        for server in datacenter.servers:
+            until(
+                lambda at=server: at.tried("GET", f"{FILLED}?stale")[0] == 200, START_TIMEOUT_S, f"{server.name} lags"
+            )
+        return datacenter
 
     return side_by_side(found, start)

@@ -76,17 +76,17 @@ def write_settings(folder: Path, role: str) -> None:
 
 
 @contextmanager
-def secured(chosen: argparse.Namespace) -> Iterator[tuple[list[Make], Path, Fleet]]:
+def secured(args: argparse.Namespace) -> Iterator[tuple[list[Make], Path, Fleet]]:
     """Provide the implementations, a directory with the certificates and settings of a secure cluster, and a fleet."""
     need_wrk()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with makes(chosen) as found, tempfile.TemporaryDirectory() as folder, fleet(chosen, multiplier=5) as agents:
+    with makes(args) as builds, tempfile.TemporaryDirectory() as folder, fleet(args, multiplier=5) as agents:
         for words in ("tls ca create", "tls cert create -server", "tls cert create -client", "cluster prepare -out ."):
-            command, environ = [*found[0].command, *words.split()], {"PYTHONPATH": str(found[0].folder)}
+            command, environ = [*builds[0].command, *words.split()], {"PYTHONPATH": str(builds[0].folder)}
             subprocess.run(command, cwd=folder, env=environ, stdout=subprocess.DEVNULL, check=True)
         for role in ("server", "client", "enrolled"):
             write_settings(Path(folder), role)
-        yield found, Path(folder), agents
+        yield builds, Path(folder), agents
 
 
 def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
@@ -97,16 +97,16 @@ def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Serv
 
 def enrolled(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
     """Start servers and a client that enroll using the files that `cluster prepare` wrote to `folder`."""
-    shared = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s"]
-    first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *shared])
-    joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *shared]
+    common_flags = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s"]
+    first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *common_flags])
+    joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *common_flags]
     servers = [first, agents.start(make, joining), agents.start(make, joining)]
     until(
         lambda: leader_of(first) != "" and peers_of(first) == len(servers),
         START_TIMEOUT_S,
         "not all agents have enrolled",
     )
-    return servers, agents.client(make, servers, [f"-join-token-file={folder}/client.token", shared[0]])
+    return servers, agents.client(make, servers, [f"-join-token-file={folder}/client.token", common_flags[0]])
 
 
 class Site:
@@ -163,26 +163,26 @@ def dns(mode: str, site: Site, seconds: float) -> Load:
 def watch(path: str, change: Callable[[Site], object], site: Site, _: float) -> Load:
     index = site.client.call("GET", path).headers["x-consul-index"]
     request = f"GET {path}?index={index} HTTP/1.1\r\nHost: a\r\nX-Consul-Token: {site.token}\r\n\r\n".encode()
-    with selectors.DefaultSelector() as waiting, ExitStack() as links:
+    with selectors.DefaultSelector() as selector, ExitStack() as links:
         for _ in range(WATCHERS):
             link = links.enter_context(socket.create_connection((site.client.address, HTTP_PORT)))
             link.sendall(request)
-            waiting.register(link, selectors.EVENT_READ, link)
+            selector.register(link, selectors.EVENT_READ, link)
         time.sleep(1.5)
-        errors, times = len(waiting.select(0)), []
-        meter, began = Meter(site.agents), time.monotonic()
+        errors, times = len(selector.select(0)), []
+        meter, started_at = Meter(site.agents), time.monotonic()
         change(site)
-        while waiting.get_map() and (ready := waiting.select(60)):
+        while selector.get_map() and (ready := selector.select(60)):
             for key, _ in ready:
                 errors += not key.data.recv(65536).startswith(b"HTTP/1.1 200")
-                waiting.unregister(key.fileobj)
-                times.append(time.monotonic() - began)
+                selector.unregister(key.fileobj)
+                times.append(time.monotonic() - started_at)
         errors += WATCHERS - len(times)
         return Load(len(times), times[-1], times[len(times) // 2], times[len(times) * 99 // 100], errors, *meter.read())
 
 
-def get(path: str, **more: bool) -> Callable[[Site, float], Load]:
-    return partial(http, "GET", path, "nil", **more)
+def get(path: str, **options: bool) -> Callable[[Site, float], Load]:
+    return partial(http, "GET", path, "nil", **options)
 
 
 def put(path: str, body: str = "nil") -> Callable[[Site, float], Load]:
@@ -230,19 +230,19 @@ def main(arguments: list[str]) -> int:
     options.add_argument(
         "--via", choices=("leader", "follower"), default="leader", help="the server that the client agent uses"
     )
-    chosen = options.parse_args(arguments)
-    if unknown := [case for case in chosen.cases if case not in CASES]:
+    args = options.parse_args(arguments)
+    if unknown := [case for case in args.cases if case not in CASES]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
-    with secured(chosen) as (found, folder, agents):
-        ways = {found[0].label: enrolled} if chosen.enrolled else {}
-        found += [replace(found[0], label="by-hand")] if chosen.enrolled else []
-        sites = side_by_side(found, lambda make: Site(*ways.get(make.label, by_hand)(agents, folder, make)))
+    with secured(args) as (builds, folder, agents):
+        setups = {builds[0].label: enrolled} if args.enrolled else {}
+        builds += [replace(builds[0], label="by-hand")] if args.enrolled else []
+        sites = side_by_side(builds, lambda make: Site(*setups.get(make.label, by_hand)(agents, folder, make)))
 
         def measure(name: str, label: str, seconds: float) -> Load:
             site = sites[label]
-            site.datacenter.entry(CLIENT if chosen.via == "leader" else RELAYED)
+            site.datacenter.entry(CLIENT if args.via == "leader" else RELAYED)
             site.sort_agents()
             return CASES[name](site, seconds)
 
-        names = chosen.cases or CASES
-        return conclude([alternate(name, list(sites), chosen, partial(measure, name), goal=GOAL) for name in names])
+        names = args.cases or CASES
+        return conclude([alternate(name, list(sites), args, partial(measure, name), goal=GOAL) for name in names])

@@ -31,39 +31,41 @@ def page() -> str:
     return "".join(parts)
 
 
-def section(title: str, thing: Any) -> Iterator[str]:
+def section(title: str, obj: Any) -> Iterator[str]:
     """Render the section for one exported name, including its members."""
     yield f"\n## {title.replace('__', '')}\n\n"
     if title == "__version__":
         yield "`__version__` is the version of this package, as a string.\n"
-    elif inspect.isfunction(thing):
-        yield f"`{title}{signature(thing)}`\n\n{prose(title, thing.__doc__)}\n"
-    elif not inspect.isclass(thing):
+    elif inspect.isfunction(obj):
+        yield f"`{title}{signature(obj)}`\n\n{prose(title, obj.__doc__)}\n"
+    elif not inspect.isclass(obj):
         value, text = alias(title)
         yield f"`{title} = {value}`\n\n{prose(title, text)}\n"
     else:
-        yield from class_section(title, thing)
+        yield from class_section(title, obj)
 
 
 def class_section(title: str, kind: type) -> Iterator[str]:
     """Render a class. Members inherited from another exported class are listed under that class instead."""
     parents = [base for base in kind.__mro__[1:] if base in exported()]
-    inherited = set(parents[0].__mro__) if parents else set()
-    own = [base for base in kind.__mro__ if base.__module__.startswith("pyconsul_agent") and base not in inherited]
-    generated = dataclasses.is_dataclass(kind) and (kind.__doc__ or "").startswith(f"{kind.__name__}(")
-    yield prose(title, None if generated else kind.__doc__) + "\n"
+    inherited_bases = set(parents[0].__mro__) if parents else set()
+    own_bases = [
+        base for base in kind.__mro__ if base.__module__.startswith("pyconsul_agent") and base not in inherited_bases
+    ]
+    has_generated_doc = dataclasses.is_dataclass(kind) and (kind.__doc__ or "").startswith(f"{kind.__name__}(")
+    yield prose(title, None if has_generated_doc else kind.__doc__) + "\n"
     if parents:
         yield f"\nExtends [{parents[0].__name__}](#{parents[0].__name__.lower()}).\n"
     if is_typeddict(kind) or dataclasses.is_dataclass(kind):
-        hints = {name: hint for base in reversed(own) for name, hint in inspect.get_annotations(base).items()}
-        shown = [
+        hints = {name: hint for base in reversed(own_bases) for name, hint in inspect.get_annotations(base).items()}
+        field_texts = [
             f"`{name}: {getattr(hint, '__forward_arg__', hint)}`" for name, hint in hints.items() if name[0] != "_"
         ]
-        yield f"\nFields: {', '.join(shown)}.\n" if shown else ""
+        yield f"\nFields: {', '.join(field_texts)}.\n" if field_texts else ""
     elif "__init__" in vars(kind) and title.removeprefix("sync.") in CONSTRUCTED:
         yield f"\n`{title}{signature(kind.__init__)}`\n"
         yield f"\n{prose(title, kind.__init__.__doc__)}\n" if kind.__init__.__doc__ else ""
-    names = dict.fromkeys(name for base in own for name in vars(base) if name[0] != "_")
+    names = dict.fromkeys(name for base in own_bases for name in vars(base) if name[0] != "_")
     members = [line for name in sorted(names) if (line := member(title, kind, name))]
     yield "\n" + "".join(members) if members else ""
 
@@ -74,41 +76,45 @@ CONSTRUCTED = ("Agent", "Cluster", "Consul", "Txn", "Check", "WebService", "Serv
 
 def member(title: str, kind: type, name: str) -> str:
     """Render the list item for a method, property or group of calls. Fields and constants produce an empty string."""
-    found = inspect.getattr_static(kind, name)
-    found = getattr(found, "__func__", found)
-    if type(found).__name__ == "_Forwarded":  # a blocking class forwards this attribute to its async counterpart
-        found = inspect.getattr_static(getattr(pyconsul_agent, kind.__name__), name, None)
-        if found is None:
+    attribute = inspect.getattr_static(kind, name)
+    attribute = getattr(attribute, "__func__", attribute)
+    if type(attribute).__name__ == "_Forwarded":  # a blocking class forwards this attribute to its async counterpart
+        attribute = inspect.getattr_static(getattr(pyconsul_agent, kind.__name__), name, None)
+        if attribute is None:
             return f"* `{name}`: As in [{kind.__name__}](#{kind.__name__.lower()}).\n"
-    if inspect.isfunction(found):
-        shown, text = name + signature(found), found.__doc__ or inspect.getdoc(getattr(kind, name))
-    elif isinstance(found, property | functools.cached_property):
-        shown, text = name, found.__doc__
-    elif type(found) in exported():
-        return f"* `{name}`: Provides the methods of [{type(found).__name__}](#{type(found).__name__.lower()}).\n"
+    if inspect.isfunction(attribute):
+        heading, text = name + signature(attribute), attribute.__doc__ or inspect.getdoc(getattr(kind, name))
+    elif isinstance(attribute, property | functools.cached_property):
+        heading, text = name, attribute.__doc__
+    elif type(attribute) in exported():
+        return (
+            f"* `{name}`: Provides the methods of [{type(attribute).__name__}](#{type(attribute).__name__.lower()}).\n"
+        )
     else:
         return ""
-    return f"* `{shown}`: {' '.join(prose(f'{title}.{name}', text).split())}\n"
+    return f"* `{heading}`: {' '.join(prose(f'{title}.{name}', text).split())}\n"
 
 
 @functools.cache
 def exported() -> list[type]:
     """Return the classes in `pyconsul_agent.__all__`."""
-    return [each for name in pyconsul_agent.__all__ if inspect.isclass(each := getattr(pyconsul_agent, name))]
+    return [obj for name in pyconsul_agent.__all__ if inspect.isclass(obj := getattr(pyconsul_agent, name))]
 
 
 def signature(function: Any) -> str:
     """Format a signature as it is written in the source, without `self` and the `Call` wrapper."""
-    whole = inspect.signature(inspect.unwrap(function))
-    plain = [
-        each.replace(annotation=Source(each.annotation) if isinstance(each.annotation, str) else each.annotation)
-        for each in whole.parameters.values()
-        if each.name not in ("self", "cls")
+    full_signature = inspect.signature(inspect.unwrap(function))
+    parameters = [
+        parameter.replace(
+            annotation=Source(parameter.annotation) if isinstance(parameter.annotation, str) else parameter.annotation
+        )
+        for parameter in full_signature.parameters.values()
+        if parameter.name not in ("self", "cls")
     ]
-    result = re.sub(r"^Call\[(.*)\]$", r"\1", str(whole.return_annotation))
+    result = re.sub(r"^Call\[(.*)\]$", r"\1", str(full_signature.return_annotation))
     if hasattr(function, "_build") and "Watch" in function.__code__.co_names:  # declared with `watching`
         result = f"a watch of {result}"
-    return str(inspect.Signature(plain)) + ("" if result == "None" else f" -> {result}")
+    return str(inspect.Signature(parameters)) + ("" if result == "None" else f" -> {result}")
 
 
 class Source(str):
@@ -121,9 +127,11 @@ class Source(str):
 def alias(name: str) -> tuple[str, str | None]:
     """Look up a type alias's value and the docstring that follows it."""
     body = ast.parse(inspect.getsource(sys.modules[f"pyconsul_agent.{pyconsul_agent._MODULE_BY_NAME[name]}"])).body
-    for statement, following in zip(body, [*body[1:], None], strict=True):
+    for statement, next_statement in zip(body, [*body[1:], None], strict=True):
         if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == name:
-            return ast.unparse(statement.value), following.value.value if isinstance(following, ast.Expr) else None
+            return ast.unparse(statement.value), next_statement.value.value if isinstance(
+                next_statement, ast.Expr
+            ) else None
     raise KeyError(name)
 
 

@@ -70,10 +70,12 @@ def spelled(method: ast.FunctionDef | ast.AsyncFunctionDef, form: str) -> str:
 def names_in(method: ast.FunctionDef | ast.AsyncFunctionDef, module: str) -> Iterator[tuple[str, str]]:
     """Find the names used in a signature, and the module that each is imported from."""
     body = ast.parse(inspect.getsource(sys.modules[module])).body
-    imported = {alias.name: line.module for line in body if isinstance(line, ast.ImportFrom) for alias in line.names}
+    module_by_name = {
+        alias.name: line.module for line in body if isinstance(line, ast.ImportFrom) for alias in line.names
+    }
     for node in (*ast.walk(method.args), *ast.walk(method.returns)):
         if isinstance(node, ast.Name) and not hasattr(builtins, node.id):
-            yield node.id, imported.get(node.id, module)
+            yield node.id, module_by_name.get(node.id, module)
 
 
 def files() -> dict[str, str]:

@@ -49,7 +49,7 @@ class FanOut:
 @contextlib.contextmanager
 def servers_metered(around: contextlib.AbstractContextManager[object]) -> Iterator[Counter[str]]:
     """Measure the CPU seconds spent in each server's callbacks, running them inside `around`."""
-    used: Counter[str] = Counter()
+    cpu_by_server: Counter[str] = Counter()
     run = asyncio.Handle._run
 
     def metered(handle: asyncio.Handle) -> None:
@@ -57,13 +57,13 @@ def servers_metered(around: contextlib.AbstractContextManager[object]) -> Iterat
         if owner is None or not owner.name.startswith("server"):
             run(handle)
             return
-        began = time.thread_time()
+        cpu_before = time.thread_time()
         with around:
             run(handle)
-        used[owner.name] += time.thread_time() - began
+        cpu_by_server[owner.name] += time.thread_time() - cpu_before
 
     with mock.patch.object(asyncio.Handle, "_run", metered):
-        yield used
+        yield cpu_by_server
 
 
 class Agents:
@@ -117,9 +117,9 @@ async def _scenario(world: World, count: int, streaming: bool) -> FanOut:
         await leader.process.call(partial(leader.server.call, CATALOG_REGISTER, instance(f"n{node}", "web", port=port)))
 
     async def change(port: int) -> float:
-        began = world.loop.time()
+        started_at = world.loop.time()
         await register(0, port)
-        return await agents.all_see(port) - began
+        return await agents.all_see(port) - started_at
 
     for node in range(INSTANCES):
         await register(node, 80)
@@ -127,12 +127,12 @@ async def _scenario(world: World, count: int, streaming: bool) -> FanOut:
     agents = Agents(cluster, count, streaming)
     world.process("10.0.1.1", agents.main, name="agents")
     await agents.all_see(80)
-    with servers_metered(contextlib.nullcontext()) as used:
+    with servers_metered(contextlib.nullcontext()) as cpu_by_server:
         first = await change(81)
     with servers_metered(lines := Lines()):
         second = await change(82)
     assert not cluster.bug_log_lines, cluster.bug_log_lines[:3]
-    return FanOut(max(first, second), list(used.values()), lines.count)
+    return FanOut(max(first, second), list(cpu_by_server.values()), lines.count)
 
 
 def fan_out(count: int, *, streaming: bool, seed: int = 1) -> FanOut:

@@ -35,8 +35,8 @@ class State:
     def __init__(self) -> None:
         self.store, self._indexes = Store(), itertools.count(2)
         self.feeds = Feeds(self.store)
-        draw, leads = random.Random(0), SimpleNamespace(is_leader=True, lease_valid=True)
-        self._blocking = BlockingQueries(self.store, Consistency(leads, lambda: True, LeaderWait(draw)), draw)
+        draw, fake_leader = random.Random(0), SimpleNamespace(is_leader=True, lease_valid=True)
+        self._blocking = BlockingQueries(self.store, Consistency(fake_leader, lambda: True, LeaderWait(draw)), draw)
 
     def register(self, request: RegisterRequest) -> None:
         with self.store.begin(next(self._indexes)) as txn:
@@ -78,20 +78,20 @@ async def services(state: State, size: int) -> Costs:
 
 
 async def watchers(state: State, size: int) -> Costs:
-    reads = (
+    queries = (
         health.service_nodes,
         partial(health.service_nodes, connect=True),
-        lambda *given: run_steps(health.service_checks(*given)),
+        lambda *args: run_steps(health.service_checks(*args)),
     )
     for name, proxy in itertools.product(("web", "other"), (False, True)):
         state.register(instance("n0", name, proxy=proxy))
     before = allocations()
-    waiting = [state.block(reads[number % len(reads)], "web") for number in range(size)]
+    tasks = [state.block(queries[number % len(queries)], "web") for number in range(size)]
     await asyncio.sleep(SETTLE_S)
     costs = {"allocations for each": (allocations() - before) / size}
     costs["lines to change another service"] = await state.lines(instance("n0", "other", port=81, status="critical"))
     waking = [await state.lines(instance("n0", "web", status="critical", proxy=proxy)) for proxy in (False, True)]
-    assert all(task.result() for task in waiting)
+    assert all(task.result() for task in tasks)
     return costs | {"lines to wake each": sum(waking) / size}
 
 

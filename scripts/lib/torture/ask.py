@@ -32,17 +32,17 @@ class Answer:
 
 async def ask(ip: str, method: str, path: str, body: bytes = b"", *, timeout_s: float = 10.0) -> Answer:
     """Send one request. Raises NoAnswer, which indicates whether the request may have reached the server."""
-    sent = False
+    was_sent = False
     writer: asyncio.StreamWriter | None = None
     try:
         async with asyncio.timeout(timeout_s):
             async with asyncio.timeout(CONNECT_S):
                 reader, writer = await asyncio.open_connection(ip, HTTP_PORT)
-            sent = True
+            was_sent = True
             writer.write(encode(ip, method, path, body, keep_alive=True))
             return Answer(await read_response(reader))
     except (OSError, ValueError) as error:  # a TimeoutError is an OSError
-        raise NoAnswer(repr(error), sent=sent) from error
+        raise NoAnswer(repr(error), sent=was_sent) from error
     finally:
         if writer is not None:
             writer.transport.abort()

@@ -140,7 +140,7 @@ class Register:
 
     async def _put(self, generation: Generation, key: str) -> None:
         operation = self._operation("put", key, value=True)
-        await self._ask(generation, operation, "PUT", f"/v1/kv/{key}", operation.value.encode())
+        await self._send_request(generation, operation, "PUT", f"/v1/kv/{key}", operation.value.encode())
 
     async def _cas(self, generation: Generation, key: str) -> None:
         if self._random.random() < 0.5:
@@ -148,18 +148,18 @@ class Register:
             return
         operation = self._operation("cas", key, value=True, guard=generation.seen.get(key, 0))
         path = f"/v1/kv/{key}?cas={operation.guard}"
-        await self._ask(generation, operation, "PUT", path, operation.value.encode())
+        await self._send_request(generation, operation, "PUT", path, operation.value.encode())
 
     async def _delete(self, generation: Generation, key: str) -> None:
-        await self._ask(generation, self._operation("delete", key), "DELETE", f"/v1/kv/{key}")
+        await self._send_request(generation, self._operation("delete", key), "DELETE", f"/v1/kv/{key}")
 
     async def _delete_cas(self, generation: Generation, key: str) -> None:
         guard = generation.seen.get(key, 0)
         if guard:
             operation = self._operation("delete-cas", key, guard=guard)
-            await self._ask(generation, operation, "DELETE", f"/v1/kv/{key}?cas={guard}")
+            await self._send_request(generation, operation, "DELETE", f"/v1/kv/{key}?cas={guard}")
 
-    async def _ask(
+    async def _send_request(
         self, generation: Generation, operation: Operation, method: str, path: str, body: bytes = b""
     ) -> None:
         answer = await self._load.ask(generation, operation, self._load.server(), method, path, body)
@@ -208,7 +208,9 @@ class Holder:
             return
         while self._load.running and generation is self._load.locks:
             await asyncio.sleep(self._random.expovariate(2))
-            key = self._random.choice([each for each in generation.keys if ("/del" in each) == self._deletes])
+            key = self._random.choice(
+                [candidate for candidate in generation.keys if ("/del" in candidate) == self._deletes]
+            )
             server = self._load.server()
             outcome = await self._change(generation, "acquire", key, session)
             if outcome.detail == "unknown session":
@@ -220,10 +222,10 @@ class Holder:
                 await self._renew(generation, session)
                 continue
             await self._hold(generation, key, session)
-            fate = self._random.random()
-            if fate < 0.6:
+            roll = self._random.random()
+            if roll < 0.6:
                 await self._change(generation, "release", key, session)
-            elif fate < 0.8:
+            elif roll < 0.8:
                 operation = Operation(number=0, worker=self._number, node="", f="destroy", session=session)
                 if await self._load.ask(generation, operation, server, "PUT", f"/v1/session/destroy/{session}"):
                     self._load.done(generation, operation)
@@ -299,8 +301,8 @@ class Watcher:
                 index = operation.header
                 if generation.is_last(operation):
                     break
-                seen = f"{operation.read} of {operation.index} at {index} from {operation.node}"
-                generation.watchers[number] = f"{self._mode} watcher of {key}: {seen}"
+                observation = f"{operation.read} of {operation.index} at {index} from {operation.node}"
+                generation.watchers[number] = f"{self._mode} watcher of {key}: {observation}"
             else:
                 server = self._load.server()
                 await asyncio.sleep(0.5)

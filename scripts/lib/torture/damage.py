@@ -38,7 +38,7 @@ def known(raft: Path) -> Known | None:
                 connection.close()
         except sqlite3.Error:
             return None
-    snapshots = [int(each.name.split("-")[1]) for each in (raft / "snapshots").glob("*-*-*") if each.is_dir()]
+    snapshots = [int(path.name.split("-")[1]) for path in (raft / "snapshots").glob("*-*-*") if path.is_dir()]
     return Known(max([last or 0, *snapshots]), term or 0)
 
 
@@ -46,7 +46,7 @@ def damage(raft: Path, way: str, rng: random.Random) -> str:
     """Damage the files in `raft`. Return a description, or "" if there was nothing to damage."""
     wal, log = raft / "log.sqlite-wal", raft / "log.sqlite"
     if way == "flip_snapshot":
-        files = sorted(each for each in (raft / "snapshots").rglob("*") if each.is_file() and each.stat().st_size)
+        files = sorted(path for path in (raft / "snapshots").rglob("*") if path.is_file() and path.stat().st_size)
         return _flip(files[-1], rng, tail=1.0) if files else ""
     file = log if way.endswith("_log") else wal
     if not file.exists() or file.stat().st_size < 4096:
@@ -67,8 +67,8 @@ def _flip(file: Path, rng: random.Random, *, tail: float) -> str:
     data = bytearray(file.read_bytes())
     low = int(len(data) * (1 - tail))
     places = sorted(rng.randrange(low, len(data)) for _ in range(FLIPS))
-    for place in places:
-        data[place] ^= 1 << rng.randrange(8)
+    for offset in places:
+        data[offset] ^= 1 << rng.randrange(8)
     # Modify the file in place. Replacing it would be a different kind of damage.
     with file.open("r+b") as out:
         out.write(data)

@@ -43,45 +43,49 @@ class Disks:
         """The server whose disk can be filled."""
         return next(server for server in self._servers if server.has_small_disk)
 
-    async def freed(self, server: Server) -> list[str]:
+    async def free_space(self, server: Server) -> list[str]:
         """Try to start the server on its full disk, then free the space. Return any violations."""
-        wrong: list[str] = []
+        violations: list[str] = []
         code = await server.ended(END_S)
         self._event("server on a full disk", ended=code, lives=server.runs)
         if code is not None:
             server.start()
-            again = await server.ended(10)
-            self._event("start on a full disk", ended=again)
-            if again == 0 or (again is not None and "raft" not in server.log_since_start()):
-                wrong.append(f"{server.name} exited with {again} on a full disk without logging why")
+            exit_code = await server.ended(10)
+            self._event("start on a full disk", ended=exit_code)
+            if exit_code == 0 or (exit_code is not None and "raft" not in server.log_since_start()):
+                violations.append(f"{server.name} exited with {exit_code} on a full disk without logging why")
         server.free()
         if not server.runs:
             server.start()
-        return wrong
+        return violations
 
     async def damaged(self, server: Server, way: str) -> list[str]:
         """Damage a stopped server's files and check how it reacts on startup. Return any violations."""
         raft = server.data / "raft"
         before = known(raft)
-        what = damage(raft, way, self._random)
-        self._event("damage", what=what or "nothing there", known=str(before))
-        print(f"         {what or 'nothing there to damage'}; it had {before}", flush=True)
-        if what:
+        description = damage(raft, way, self._random)
+        self._event("damage", what=description or "nothing there", known=str(before))
+        print(f"         {description or 'nothing there to damage'}; it had {before}", flush=True)
+        if description:
             self._suspect.add(server.name)
         server.start()
-        opened = await self._opened(server)
-        if opened is None:
+        recovered = await self._wait_until_open(server)
+        if recovered is None:
             return await self.ended(server) if not server.runs else [f"{server.name} neither opened its log nor exited"]
         if SET_ASIDE in server.log_since_start():
             self.rebuilt += 1
             for directory in raft.glob("damaged-*"):  # as the finding asks the operator to
                 shutil.rmtree(directory)
             return [] if server.name in self._suspect else [f"{server.name} set aside a log that was not damaged"]
-        if what and before is not None and (opened.last_index < before.last_index or opened.term < before.term):
-            return [f"I7 {server.name} starts with {opened} but had {before}: {what}"]
+        if (
+            description
+            and before is not None
+            and (recovered.last_index < before.last_index or recovered.term < before.term)
+        ):
+            return [f"I7 {server.name} starts with {recovered} but had {before}: {description}"]
         return []
 
-    async def _opened(self, server: Server) -> Known | None:
+    async def _wait_until_open(self, server: Server) -> Known | None:
         until = time.monotonic() + OPEN_S
         while server.runs and time.monotonic() < until:
             line = OPENED.search(server.log_since_start())
@@ -103,30 +107,30 @@ class Disks:
         reasons = [line for line in reasons if "opened" not in line]
         code = server.process.returncode if server.process is not None else None
         self._event("server ended by itself", server=server.name, code=code, reasons=reasons)
-        wrong = []
+        violations = []
         if server.real or not reasons or code == 0:
-            wrong.append(f"{server.name} exited unexpectedly with {code}:\n{log[-3000:]}")
+            violations.append(f"{server.name} exited unexpectedly with {code}:\n{log[-3000:]}")
             server.start()
-            return wrong
+            return violations
         print(f"         {server.name} refuses: {reasons[-1].strip()[:400]}", flush=True)
         if server.name not in self._suspect and not server.has_small_disk:
-            wrong.append(f"{server.name} rejected a disk that was not damaged: {reasons[-1].strip()[:400]}")
+            violations.append(f"{server.name} rejected a disk that was not damaged: {reasons[-1].strip()[:400]}")
         self.replaced += 1
         try:
             await self._remove(server, server.node_id())
         except (NoAnswer, OSError) as error:
-            wrong.append(f"{server.name} cannot be removed from raft: {error}")
+            violations.append(f"{server.name} cannot be removed from raft: {error}")
         server.wipe()
         self._suspect.discard(server.name)
         server.start()
-        return wrong
+        return violations
 
     async def _remove(self, server: Server, node_id: str) -> None:
         """Remove a Raft peer, like `consul operator raft remove-peer`. Raises NoAnswer."""
         until = time.monotonic() + REMOVE_S
-        others = [other for other in self._servers if other is not server]
+        peers = [other for other in self._servers if other is not server]
         while True:
-            for other in others:
+            for other in peers:
                 try:
                     answer = await other.ask("DELETE", f"/v1/operator/raft/peer?id={node_id}")
                 except NoAnswer:

@@ -62,12 +62,12 @@ class Fault:
 
 def draw(rng: random.Random, kinds: Sequence[str], count: int) -> list[Fault]:
     """Generate the first `count` faults for this seed."""
-    found: list[Fault] = []
-    while len(found) < count:
+    faults: list[Fault] = []
+    while len(faults) < count:
         deck = list(kinds)
         rng.shuffle(deck)
-        found += [_drawn(rng, kind) for kind in deck]
-    return found[:count]
+        faults += [_drawn(rng, kind) for kind in deck]
+    return faults[:count]
 
 
 def _drawn(rng: random.Random, kind: str) -> Fault:
@@ -112,11 +112,11 @@ class FaultDriver:
         """The number of times that a server set a damaged log aside."""
         return self._disks.rebuilt
 
-    def _found(self, wrong: list[str]) -> None:
-        for each in wrong:
-            print(f"WRONG {each}", flush=True)
-            self._recorder.event("wrong", text=each)
-        self.wrong += wrong
+    def _record_violations(self, violations: list[str]) -> None:
+        for violation in violations:
+            print(f"WRONG {violation}", flush=True)
+            self._recorder.event("wrong", text=violation)
+        self.wrong += violations
 
     async def run(self, faults: Sequence[Fault], until: float) -> None:
         """Inject faults until the monotonic time `until` or the end of the list. All are healed on return."""
@@ -127,7 +127,7 @@ class FaultDriver:
             del self.calm[:-50]
             if time.monotonic() >= until:
                 return
-            await self._one(fault)
+            await self._run_one_fault(fault)
             await self.recover(fault.kind)
 
     async def slow_disks(self, delay_s: float, until: float) -> None:
@@ -140,16 +140,16 @@ class FaultDriver:
         await self._heal()
         print(f"terms before the slow disks: {before}; after: {after}", flush=True)
         if after != before:
-            self._found([f"equally slow disks caused an election: the terms went from {before} to {after}"])
+            self._record_violations([f"equally slow disks caused an election: the terms went from {before} to {after}"])
 
     async def _terms(self) -> list[int]:
-        found: list[Any] = [await server.get("/v1/agent/self") for server in self._servers]
-        return [int(each["Stats"]["raft"]["term"]) for each in found]
+        agent_infos: list[Any] = [await server.get("/v1/agent/self") for server in self._servers]
+        return [int(info["Stats"]["raft"]["term"]) for info in agent_infos]
 
-    async def _one(self, fault: Fault) -> None:
+    async def _run_one_fault(self, fault: Fault) -> None:
         victim = await self._victim(fault)
         if victim.real and fault.kind in MINE_ONLY:
-            victim = self._disks.small if fault.kind == "disk_full" else self._mine()
+            victim = self._disks.small if fault.kind == "disk_full" else self._choose_own_server()
         text = f"{fault.kind} {victim.name} for {fault.lasts_s} s"
         text += f", {fault.slowness}" if "slow" in fault.kind + fault.beside else ""
         text += f", {fault.way}" if fault.kind == "damage" else ""
@@ -160,7 +160,7 @@ class FaultDriver:
         self.done[fault.kind] += 1
         if fault.beside and fault.beside != fault.kind:
             self.done[fault.beside] += 1
-            await getattr(self, f"_begin_{fault.beside}")(fault, self._mine())
+            await getattr(self, f"_begin_{fault.beside}")(fault, self._choose_own_server())
         await getattr(self, f"_begin_{fault.kind}")(fault, victim)
         await asyncio.sleep(fault.lasts_s)
         await getattr(self, f"_end_{fault.kind}", self._end)(fault, victim)
@@ -172,7 +172,7 @@ class FaultDriver:
         leader = await self.leader() if fault.at_leader else None
         return leader or self._servers[fault.number - 1]
 
-    def _mine(self) -> Server:
+    def _choose_own_server(self) -> Server:
         return self._random.choice([server for server in self._servers if not server.real])
 
     async def leader(self) -> Server | None:
@@ -228,16 +228,16 @@ class FaultDriver:
         victim.pause()
 
     async def _begin_isolate(self, fault: Fault, victim: Server) -> None:
-        self._net.cut(victim.number, self._others(victim), incoming=True, outgoing=True)
+        self._net.cut(victim.number, self._peer_numbers(victim), incoming=True, outgoing=True)
 
     async def _begin_deaf(self, fault: Fault, victim: Server) -> None:
-        self._net.cut(victim.number, self._others(victim), incoming=True, outgoing=False)
+        self._net.cut(victim.number, self._peer_numbers(victim), incoming=True, outgoing=False)
 
     async def _begin_mute(self, fault: Fault, victim: Server) -> None:
-        self._net.cut(victim.number, self._others(victim), incoming=False, outgoing=True)
+        self._net.cut(victim.number, self._peer_numbers(victim), incoming=False, outgoing=True)
 
     async def _begin_pair(self, fault: Fault, victim: Server) -> None:
-        self._net.cut(victim.number, self._others(victim)[:1], incoming=True, outgoing=True)
+        self._net.cut(victim.number, self._peer_numbers(victim)[:1], incoming=True, outgoing=True)
 
     async def _begin_slow(self, fault: Fault, victim: Server) -> None:
         self._net.slow(victim.number, fault.slowness)
@@ -253,29 +253,31 @@ class FaultDriver:
         victim.fill()
 
     async def _end_disk_full(self, fault: Fault, victim: Server) -> None:
-        self._found(await self._disks.freed(victim))
+        self._record_violations(await self._disks.free_space(victim))
 
     async def _begin_disk_hang(self, fault: Fault, victim: Server) -> None:
-        leads = victim is await self.leader()
+        is_leader = victim is await self.leader()
         victim.delay_syncs(math.inf)
-        if not leads or fault.beside == "slow_all":
+        if not is_leader or fault.beside == "slow_all":
             return
-        began, other = time.monotonic(), next(server for server in self._servers if server is not victim)
-        while time.monotonic() < began + HANDOVER_S:
+        started_at, other = time.monotonic(), next(server for server in self._servers if server is not victim)
+        while time.monotonic() < started_at + HANDOVER_S:
             if await self._write_at(other, b"1", timeout_s=0.5, key="handover"):
-                self.hung_leader_waits_s.append(time.monotonic() - began)
+                self.hung_leader_waits_s.append(time.monotonic() - started_at)
                 return
             await asyncio.sleep(0.05)
-        self._found([f"no write succeeded for {HANDOVER_S:.0f} s while the disk of the leader {victim.name} hangs"])
+        self._record_violations(
+            [f"no write succeeded for {HANDOVER_S:.0f} s while the disk of the leader {victim.name} hangs"]
+        )
 
     async def _begin_damage(self, fault: Fault, victim: Server) -> None:
         victim.kill()
 
     async def _end_damage(self, fault: Fault, victim: Server) -> None:
         await self._heal()  # an operator only replaces a server when the others are healthy
-        self._found(await self._disks.damaged(victim, fault.way))
+        self._record_violations(await self._disks.damaged(victim, fault.way))
 
-    def _others(self, victim: Server) -> list[int]:
+    def _peer_numbers(self, victim: Server) -> list[int]:
         return [server.number for server in self._servers if server is not victim]
 
     # --- recovery -----------------------------------------------------------------------------------------------------
@@ -288,23 +290,25 @@ class FaultDriver:
         """
         begin = time.monotonic()
         value = str(time.monotonic_ns()).encode()
-        waiting = {server.name for server in self._servers}
-        written = False
+        pending = {server.name for server in self._servers}
+        is_written = False
         while time.monotonic() < begin + RECOVER_S:
             for server in self._servers:
                 if not server.runs:
-                    self._found(await self._disks.ended(server))
+                    self._record_violations(await self._disks.ended(server))
             try:
-                written = written or await self._write(value)
-                if written:
-                    waiting -= await self._caught_up(value)
-                if not waiting and await self._all_vote():
+                is_written = is_written or await self._write(value)
+                if is_written:
+                    pending -= await self._caught_up(value)
+                if not pending and await self._all_vote():
                     self.slowest_s = max(self.slowest_s, time.monotonic() - begin)
                     return
             except NoAnswer:
                 pass
             await asyncio.sleep(0.1)
-        self._found([f"after {after}: {', '.join(sorted(waiting)) or 'a vote'} not back within {RECOVER_S:.0f} s"])
+        self._record_violations(
+            [f"after {after}: {', '.join(sorted(pending)) or 'a vote'} not back within {RECOVER_S:.0f} s"]
+        )
 
     async def _write(self, value: bytes) -> bool:
         for server in self._servers:
@@ -320,18 +324,18 @@ class FaultDriver:
         return answer.status == 200 and answer.body.strip() == b"true"
 
     async def _all_vote(self) -> bool:
-        found: Any = await self._servers[0].get("/v1/operator/raft/configuration?stale")
-        return {each["Address"] for each in found["Servers"] if each["Voter"]} == {
+        configuration: Any = await self._servers[0].get("/v1/operator/raft/configuration?stale")
+        return {peer["Address"] for peer in configuration["Servers"] if peer["Voter"]} == {
             f"{server.ip}:8300" for server in self._servers
         }
 
     async def _caught_up(self, value: bytes) -> set[str]:
-        found = set()
+        names = set()
         for server in self._servers:
             try:
                 answer = await server.ask("GET", "/v1/kv/barrier?raw&stale", timeout_s=5)
             except NoAnswer:
                 continue
             if answer.body == value:
-                found.add(server.name)
-        return found
+                names.add(server.name)
+        return names

@@ -37,11 +37,11 @@ class Circumstances:
 
 def judge(operations: Iterable[Operation], at: Circumstances) -> list[str]:
     """Return one message per violation, with at most one for each key and rule."""
-    done = [_weakened(each) if at.real else each for each in operations]
+    done = [_weakened(operation) if at.real else operation for operation in operations]
     by_key: dict[str, list[Operation]] = defaultdict(list)
-    for each in done:
-        if each.key:
-            by_key[each.key].append(each)
+    for operation in done:
+        if operation.key:
+            by_key[operation.key].append(operation)
     rules: list[Callable[[], None]] = [
         partial(real_time.check, done),
         partial(holders.check, done, at.all_starts, consul=at.starts.get(at.real, ()) if at.real else None),
@@ -49,22 +49,24 @@ def judge(operations: Iterable[Operation], at: Circumstances) -> list[str]:
     for of_key in by_key.values():
         rules.append(partial(watched.check, of_key, at.starts, at.calm))
         rules.append(partial(monotone_index.check, History(of_key)))
-        if not any(each.f == "acquire" for each in of_key):
+        if not any(operation.f == "acquire" for operation in of_key):
             rules.append(partial(register.check, of_key))
     if not at.real:
-        rules.append(partial(blocking.check, History([each for each in done if _in_calm(each, at.calm)])))
-    found = []
+        rules.append(
+            partial(blocking.check, History([operation for operation in done if _in_calm(operation, at.calm)]))
+        )
+    violations = []
     for rule in rules:
         try:
             rule()
         except Violation as violation:
-            found.append(str(violation))
-    return found
+            violations.append(str(violation))
+    return violations
 
 
 def _weakened(operation: Operation) -> Operation:
     return replace(operation, mode="stale") if operation.mode == "default" else operation
 
 
-def _in_calm(operation: Operation, calm: Sequence[tuple[float, float]]) -> bool:
-    return any(begin <= operation.begin and operation.end <= end for begin, end in calm)
+def _in_calm(operation: Operation, calm_periods: Sequence[tuple[float, float]]) -> bool:
+    return any(begin <= operation.begin and operation.end <= end for begin, end in calm_periods)

@@ -58,7 +58,7 @@ class Net:
         self._devices: dict[int, int] = {}
         self._slow: dict[int, Slowness] = {}
         self._under_way = 0
-        self.relayed = 0
+        self.relayed_count = 0
 
     def up(self) -> None:
         """Create the bridge, the namespaces and the links. Raises OSError."""
@@ -84,8 +84,8 @@ class Net:
                 run("ip", "-n", name, *words)
             # Routing is asymmetric: packets from a slow link arrive on one interface, and replies leave through
             # another.
-            for which in ("all", f"slow{number}", "eth0"):
-                run(*self.enter(number), "sh", "-c", f"echo 0 > /proc/sys/net/ipv4/conf/{which}/rp_filter")
+            for interface in ("all", f"slow{number}", "eth0"):
+                run(*self.enter(number), "sh", "-c", f"echo 0 > /proc/sys/net/ipv4/conf/{interface}/rp_filter")
         loop = asyncio.get_running_loop()
         for number, device in self._devices.items():
             loop.add_reader(device, self._relay, number)
@@ -123,7 +123,7 @@ class Net:
         """Undo `cut` and `slow`. Idempotent."""
         run(*self.enter(number), "nft", "flush", "ruleset")
         if self._slow.pop(number, None) is not None:
-            for other in self._others(number):
+            for other in self._peer_numbers(number):
                 run("ip", "-n", self.name(number), "route", "del", f"{self.ips[other]}/32")
 
     # --- slow links -------------------------------------------------------------------------------------------------
@@ -131,13 +131,13 @@ class Net:
     def slow(self, number: int, slowness: Slowness) -> None:
         """Impair the packets that this server sends to the others, until `heal` is called."""
         self._slow[number] = slowness
-        for other in self._others(number):
+        for other in self._peer_numbers(number):
             run(
                 "ip", "-n", self.name(number), "route", "replace", f"{self.ips[other]}/32",
                 "dev", f"slow{number}", "src", self.ips[number],
             )  # fmt: skip
 
-    def _others(self, number: int) -> Sequence[int]:
+    def _peer_numbers(self, number: int) -> Sequence[int]:
         return [other for other in self.ips if other != number]
 
     def _relay(self, number: int) -> None:
@@ -152,7 +152,7 @@ class Net:
             target = packet[19] if len(packet) >= 20 and packet[0] >> 4 == 4 else 0
             if target not in self._devices or slowness is None or self._under_way >= QUEUE_MAX:
                 continue
-            self.relayed += 1
+            self.relayed_count += 1
             if self._random.random() < slowness.loss:
                 continue
             delay = max(0.0, self._random.gauss(slowness.delay_s, slowness.jitter_s))

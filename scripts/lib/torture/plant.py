@@ -17,8 +17,9 @@ Plant = Callable[[list[Operation], random.Random], bool]
 
 def _strong_reads(operations: Sequence[Operation]) -> list[Operation]:
     return [
-        each for each in operations
-        if each.f == "get" and each.mode == "consistent" and each.outcome == "ok" and "lock" not in each.key
+        operation for operation in operations
+        if operation.f == "get" and operation.mode == "consistent" and operation.outcome == "ok"
+        and "lock" not in operation.key
     ]  # fmt: skip
 
 
@@ -67,119 +68,161 @@ def phantom_read(operations: list[Operation], rng: random.Random) -> bool:
 
 def double_cas(operations: list[Operation], rng: random.Random) -> bool:
     """Report a rejected check-and-set as successful, so that two writes succeed on the same index."""
-    shown = {each.index for each in operations if each.outcome == "ok" and each.index}
-    passed = {(each.key, each.guard) for each in operations if each.f == "cas" and each.outcome == "ok"}
-    passed = {each for each in passed if each[1] in shown}
-    for each in rng.sample(operations, len(operations)):
-        if each.f == "cas" and each.detail == "refused" and (each.key, each.guard) in passed:
-            each.outcome, each.detail = "ok", ""
+    observed_indexes = {candidate.index for candidate in operations if candidate.outcome == "ok" and candidate.index}
+    successful_guards = {
+        (candidate.key, candidate.guard)
+        for candidate in operations
+        if candidate.f == "cas" and candidate.outcome == "ok"
+    }
+    successful_guards = {candidate for candidate in successful_guards if candidate[1] in observed_indexes}
+    for candidate in rng.sample(operations, len(operations)):
+        if (
+            candidate.f == "cas"
+            and candidate.detail == "refused"
+            and (candidate.key, candidate.guard) in successful_guards
+        ):
+            candidate.outcome, candidate.detail = "ok", ""
             return True
     return False
 
 
 def index_back(operations: list[Operation], rng: random.Random) -> bool:
     """Give a transaction a lower index than a write that finished before it began."""
-    done = [each for each in operations if each.f in ("put", "cas") and each.outcome == "ok" and each.index]
-    for each in rng.sample(done, len(done)):
-        before = [other for other in done if other.end < each.begin]
-        if before and not any(other.f == "get" and other.read == each.value for other in operations):
-            each.index = min(other.index for other in before) - 1
+    done = [
+        operation
+        for operation in operations
+        if operation.f in ("put", "cas") and operation.outcome == "ok" and operation.index
+    ]
+    for operation in rng.sample(done, len(done)):
+        before = [other for other in done if other.end < operation.begin]
+        if before and not any(other.f == "get" and other.read == operation.value for other in operations):
+            operation.index = min(other.index for other in before) - 1
             return True
     return False
 
 
 def _acquired(operations: Sequence[Operation]) -> list[Operation]:
-    return [each for each in operations if each.f == "acquire" and each.outcome == "ok"]
+    return [operation for operation in operations if operation.f == "acquire" and operation.outcome == "ok"]
 
 
 def double_lock(operations: list[Operation], rng: random.Random) -> bool:
     """Grant a lock while another client still holds it."""
     for holding in rng.sample(_acquired(operations), len(_acquired(operations))):
-        until = min((each.begin for each in operations if _gives_back(each, holding)), default=holding.end)
-        for each in operations:
-            if _was_refused(each, holding) and holding.end < each.begin and each.end < min(until, holding.begin + 10):
-                each.outcome, each.detail = "ok", ""
+        until = min(
+            (operation.begin for operation in operations if _gives_back(operation, holding)), default=holding.end
+        )
+        for operation in operations:
+            if (
+                _was_refused(operation, holding)
+                and holding.end < operation.begin
+                and operation.end < min(until, holding.begin + 10)
+            ):
+                operation.outcome, operation.detail = "ok", ""
                 return True
     return False
 
 
-def _was_refused(each: Operation, holding: Operation) -> bool:
-    return each.f == "acquire" and each.key == holding.key and each.detail == "refused"
+def _was_refused(operation: Operation, holding: Operation) -> bool:
+    return operation.f == "acquire" and operation.key == holding.key and operation.detail == "refused"
 
 
-def _gives_back(each: Operation, holding: Operation) -> bool:
-    return each.f in ("release", "destroy") and each.session == holding.session and each.begin > holding.end
+def _gives_back(operation: Operation, holding: Operation) -> bool:
+    return (
+        operation.f in ("release", "destroy") and operation.session == holding.session and operation.begin > holding.end
+    )
 
 
 def lock_delay(operations: list[Operation], rng: random.Random) -> bool:
     """Grant a lock during the lock delay that follows the destruction of its holder's session."""
-    delays = {each.session: Terms.of(each.detail).delay_s for each in operations if each.f == "session" and each.detail}
-    ends = {each.session: each.begin for each in operations if each.f == "destroy" and each.outcome == "ok"}
+    delays = {
+        operation.session: Terms.of(operation.detail).delay_s
+        for operation in operations
+        if operation.f == "session" and operation.detail
+    }
+    session_ends = {
+        operation.session: operation.begin
+        for operation in operations
+        if operation.f == "destroy" and operation.outcome == "ok"
+    }
     for holding in rng.sample(_acquired(operations), len(_acquired(operations))):
-        end, delay = ends.get(holding.session), delays.get(holding.session, 0)
-        if end is None or not delay or any(_gives_back(each, holding) and each.f == "release" for each in operations):
+        end, delay = session_ends.get(holding.session), delays.get(holding.session, 0)
+        if (
+            end is None
+            or not delay
+            or any(_gives_back(operation, holding) and operation.f == "release" for operation in operations)
+        ):
             continue
-        for each in operations:
-            if _was_refused(each, holding) and end < each.begin and each.end < end + delay:
-                each.outcome, each.detail = "ok", ""
+        for operation in operations:
+            if _was_refused(operation, holding) and end < operation.begin and operation.end < end + delay:
+                operation.outcome, operation.detail = "ok", ""
                 return True
     return False
 
 
 def early_expiry(operations: list[Operation], rng: random.Random) -> bool:
     """Report a session as unknown right after it was renewed."""
-    renewals = [each for each in operations if each.f == "renew" and each.outcome == "ok"]
-    for each in rng.sample(renewals, len(renewals)):
-        created = [
+    renewals = [operation for operation in operations if operation.f == "renew" and operation.outcome == "ok"]
+    for operation in rng.sample(renewals, len(renewals)):
+        creations = [
             other for other in operations
-            if other.f == "session" and other.session == each.session and other.end < each.begin
-            and each.end < other.begin + Terms.of(other.detail).ttl_s
+            if other.f == "session" and other.session == operation.session and other.end < operation.begin
+            and operation.end < other.begin + Terms.of(other.detail).ttl_s
         ]  # fmt: skip
-        if created:
-            each.outcome, each.detail = "fail", "unknown session"
+        if creations:
+            operation.outcome, operation.detail = "fail", "unknown session"
             return True
     return False
 
 
 def fencing(operations: list[Operation], rng: random.Random) -> bool:
     """Make a lock's LockIndex decrease between reads."""
-    reads = [each for each in operations if each.f == "get" and each.outcome == "ok" and each.lock_index]
-    for each in rng.sample(reads, len(reads)):
-        if "/del" not in each.key and any(r.key == each.key and r.end < each.begin for r in reads):
-            each.lock_index -= 1
-            if any(r.key == each.key and r.end < each.begin and r.lock_index > each.lock_index for r in reads):
+    reads = [
+        operation
+        for operation in operations
+        if operation.f == "get" and operation.outcome == "ok" and operation.lock_index
+    ]
+    for operation in rng.sample(reads, len(reads)):
+        if "/del" not in operation.key and any(r.key == operation.key and r.end < operation.begin for r in reads):
+            operation.lock_index -= 1
+            if any(
+                r.key == operation.key and r.end < operation.begin and r.lock_index > operation.lock_index
+                for r in reads
+            ):
                 return True
-            each.lock_index += 1
+            operation.lock_index += 1
     return False
 
 
 def missed_watch(operations: list[Operation], rng: random.Random) -> bool:
     """Give a watcher a new index with the old state."""
     watches = [
-        each for each in operations
-        if each.f == "get" and each.detail.startswith("wait") and each.outcome == "ok" and each.read is not None
+        operation for operation in operations
+        if operation.f == "get" and operation.detail.startswith("wait") and operation.outcome == "ok"
+        and operation.read is not None
     ]  # fmt: skip
-    for each in rng.sample(watches, len(watches)):
-        earlier = [
+    for operation in rng.sample(watches, len(watches)):
+        earlier_watches = [
             other for other in watches
-            if other.worker == each.worker and other.end <= each.begin and other.index < each.index
+            if other.worker == operation.worker and other.end <= operation.begin and other.index < operation.index
         ]  # fmt: skip
-        write = next((other for other in operations if other.f in ("put", "cas") and other.value == each.read), None)
-        shown = [other for other in operations if other is not each and other.read == each.read]
-        if earlier and shown and write is not None and write.outcome == "ok":
-            each.read, each.index = earlier[-1].read, earlier[-1].index
+        write = next(
+            (other for other in operations if other.f in ("put", "cas") and other.value == operation.read), None
+        )
+        same_reads = [other for other in operations if other is not operation and other.read == operation.read]
+        if earlier_watches and same_reads and write is not None and write.outcome == "ok":
+            operation.read, operation.index = earlier_watches[-1].read, earlier_watches[-1].index
             return True
     return False
 
 
 def watch_back(operations: list[Operation], rng: random.Random) -> bool:
     """Make a watcher's index go backwards."""
-    watches = [each for each in operations if each.f == "get" and each.detail.startswith("wait")]
-    for each in rng.sample(watches, len(watches)):
-        chain = [other for other in watches if other.worker == each.worker and other.end <= each.begin]
-        if each.outcome == "ok" and each.mode == "default" and chain and chain[-1].header > 1:
-            each.header = chain[-1].header - 1
-            each.index = min(each.index, each.header)
+    watches = [operation for operation in operations if operation.f == "get" and operation.detail.startswith("wait")]
+    for operation in rng.sample(watches, len(watches)):
+        chain = [other for other in watches if other.worker == operation.worker and other.end <= operation.begin]
+        if operation.outcome == "ok" and operation.mode == "default" and chain and chain[-1].header > 1:
+            operation.header = chain[-1].header - 1
+            operation.index = min(operation.index, operation.header)
             return True
     return False
 
@@ -201,5 +244,5 @@ PLANTS: dict[str, Plant] = {
 
 def planted(name: str, operations: Sequence[Operation], rng: random.Random) -> list[Operation] | None:
     """Return a copy of the history with the fault planted, or None if there is no suitable place for it."""
-    copied = [replace(each) for each in operations]
-    return copied if PLANTS[name](copied, rng) else None
+    copies = [replace(operation) for operation in operations]
+    return copies if PLANTS[name](copies, rng) else None

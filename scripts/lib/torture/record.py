@@ -71,9 +71,9 @@ class Recorder:
         self.outcomes[operation.outcome] = self.outcomes.get(operation.outcome, 0) + 1
         self._file.write(line(operation))
 
-    def event(self, what: str, /, **more: Any) -> None:
+    def event(self, name: str, /, **details: Any) -> None:
         """Record an event, such as a fault."""
-        self._file.write(json.dumps({"event": what, "at": round(time.monotonic(), 4), **more}) + "\n")
+        self._file.write(json.dumps({"event": name, "at": round(time.monotonic(), 4), **details}) + "\n")
         self._file.flush()
 
     def close(self) -> None:
@@ -82,12 +82,12 @@ class Recorder:
 
 def line(operation: Operation) -> str:
     """Encode an operation as one line of JSON, omitting empty fields."""
-    shown = {
+    record = {
         name: value
-        for name in (each.name for each in fields(Operation))
+        for name in (spec.name for spec in fields(Operation))
         if (value := getattr(operation, name)) not in ("", 0, None) or (name == "guard" and value == 0)
     }
-    return json.dumps(shown) + "\n"
+    return json.dumps(record) + "\n"
 
 
 def read_lines(lines: Iterable[str]) -> tuple[list[Operation], list[dict[str, Any]]]:

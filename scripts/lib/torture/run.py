@@ -43,9 +43,9 @@ class Torture:
         rng = random.Random(options.seed)
         self._net = Net(3, random.Random(rng.getrandbits(64)))
         real = rng.randint(1, 3) if options.consul else 0
-        more = ServerFiles(folder).flags if options.tls else []
+        tls_flags = ServerFiles(folder).flags if options.tls else []
         self._servers = [
-            Server(self._net, folder, number, real=options.consul if number == real else "", more=more)
+            Server(self._net, folder, number, real=options.consul if number == real else "", more=tls_flags)
             for number in (1, 2, 3)
         ]
         self._recorder = Recorder(folder / "history.jsonl")
@@ -57,8 +57,8 @@ class Torture:
         self._faults = random.Random(rng.getrandbits(64))
         self._last: finish.Last = {}
         self._judged = 0
-        self._wrong: list[str] = []
-        self._planted = False
+        self._violations: list[str] = []
+        self._is_planted = False
 
     @staticmethod
     def _registers(number: int) -> Generation:
@@ -71,38 +71,38 @@ class Torture:
 
     async def run(self) -> int:
         """Run the test and return the exit code."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             self._up()
             await self._first_write()
             await self._torture()
             print("faults are over, clients have stopped", flush=True)
-            self._wrong += await finish.check(self._servers, self._last)
-            self._wrong += await self._stop()
+            self._violations += await finish.check(self._servers, self._last)
+            self._violations += await self._stop()
         finally:
             for server in self._servers:
                 server.go_on()
                 server.kill()
             self._recorder.close()
             self._net.close()
-        return self._report(time.monotonic() - began)
+        return self._report(time.monotonic() - started_at)
 
     def _up(self) -> None:
         self._net.up()
         sources = [Path(__file__).with_name(name) for name in ("clock.c", "syncs.c")]
         subprocess.run(["gcc", "-shared", "-fPIC", "-O2", "-o", self._folder / "faults.so", *sources], check=True)
-        small = self._load.rng.choice([server for server in self._servers if not server.real])
+        small_disk_server = self._load.rng.choice([server for server in self._servers if not server.real])
         for server in self._servers:
-            server.prepare(small_disk=server is small)
+            server.prepare(small_disk=server is small_disk_server)
             server.start()
         kinds = [f"{server.name} {'a real Consul' if server.real else 'ours'}" for server in self._servers]
-        print(f"seed {self._options.seed}: {', '.join(kinds)}; {small.name} has a small disk", flush=True)
+        print(f"seed {self._options.seed}: {', '.join(kinds)}; {small_disk_server.name} has a small disk", flush=True)
 
     async def _first_write(self) -> None:
         begin = time.monotonic()
-        wrong = await finish.within("a first write", FIRST_WRITE_S, lambda: finish._write(self._servers[0]))
-        if wrong:
-            raise SystemExit(wrong[0])
+        violations = await finish.within("a first write", FIRST_WRITE_S, lambda: finish._write(self._servers[0]))
+        if violations:
+            raise SystemExit(violations[0])
         print(f"first write after {time.monotonic() - begin:.1f} s", flush=True)
         await self._driver.recover("the start")
 
@@ -142,14 +142,14 @@ class Torture:
                 locks_end = time.monotonic() + LOCKS_S
             closing.append(self._close_registers(self._load.registers))
             self._load.registers = self._registers(number)
-            for each in closing:
-                group.create_task(each)
+            for coroutine in closing:
+                group.create_task(coroutine)
 
     async def _close_registers(self, generation: Generation) -> None:
         load, number = self._load, self._load.number()
         # Watchers may still be blocked, so do not wait for their requests here.
         until = time.monotonic() + CLOSE_S
-        while any(each.outcome == "open" and not each.detail for each in generation.operations):
+        while any(operation.outcome == "open" and not operation.detail for operation in generation.operations):
             await asyncio.sleep(0.2)
         for key in generation.keys:
             while key not in generation.last and time.monotonic() < until:
@@ -162,16 +162,20 @@ class Torture:
         while generation.watchers and time.monotonic() < until:
             await asyncio.sleep(0.2)
         if generation.watchers:
-            seen = "; ".join(generation.watchers.values())
-            self._found([f"I13 the last state was never seen: {seen}; it was {generation.last}"])
+            observations = "; ".join(generation.watchers.values())
+            self._record_violations([f"I13 the last state was never seen: {observations}; it was {generation.last}"])
         if len(generation.last) < len(generation.keys):
-            self._found([f"keys {generation.keys[0]}... could not be read consistently within {CLOSE_S:.0f} s"])
+            self._record_violations(
+                [f"keys {generation.keys[0]}... could not be read consistently within {CLOSE_S:.0f} s"]
+            )
         generation.open = False
         while generation.under_way:
             await asyncio.sleep(0.2)
         # A write with an unknown outcome can take effect long after the last read.
-        unsure = {each.key for each in generation.operations if each.f != "get" and each.outcome == "info"}
-        self._last = {**self._last, **{key: held for key, held in generation.last.items() if key not in unsure}}
+        unsure = {
+            operation.key for operation in generation.operations if operation.f != "get" and operation.outcome == "info"
+        }
+        self._last = {**self._last, **{key: state for key, state in generation.last.items() if key not in unsure}}
         await self._judge(generation)
 
     async def _close_locks(self, generation: Generation) -> None:
@@ -184,52 +188,52 @@ class Torture:
 
     async def _judge(self, generation: Generation) -> None:
         operations = generation.operations
-        if self._options.plant and not self._planted:
-            spoiled = planted(self._options.plant, operations, random.Random(self._options.seed))
-            self._planted = spoiled is not None
-            operations = spoiled or operations
-        at = Circumstances(
+        if self._options.plant and not self._is_planted:
+            corrupted = planted(self._options.plant, operations, random.Random(self._options.seed))
+            self._is_planted = corrupted is not None
+            operations = corrupted or operations
+        circumstances = Circumstances(
             {server.name: list(server.starts) for server in self._servers}, list(self._driver.calm),
             next((server.name for server in self._servers if server.real), ""),
         )  # fmt: skip
-        self._found(await asyncio.to_thread(judge, operations, at))
+        self._record_violations(await asyncio.to_thread(judge, operations, circumstances))
         self._judged += 1
         generation.operations = []
         gc.collect()
 
-    def _found(self, wrong: list[str]) -> None:
-        for each in wrong:
-            print(f"WRONG {each}", flush=True)
-            self._recorder.event("wrong", text=each)
-        self._wrong += wrong
+    def _record_violations(self, violations: list[str]) -> None:
+        for violation in violations:
+            print(f"WRONG {violation}", flush=True)
+            self._recorder.event("wrong", text=violation)
+        self._violations += violations
 
     async def _stop(self) -> list[str]:
-        wrong = []
+        violations = []
         for server in self._servers:
             code = await server.leave()
             if code not in (0, 1):  # Consul exits with 1 if it stops without leaving
-                wrong.append(f"{server.name} exited with {code} on SIGTERM")
-            wrong += [f"{server.name} printed: {text}" for text in server.bad_lines()]
-        return wrong
+                violations.append(f"{server.name} exited with {code} on SIGTERM")
+            violations += [f"{server.name} printed: {text}" for text in server.bad_lines()]
+        return violations
 
     def _report(self, took_s: float) -> int:
-        wrong = self._wrong + self._driver.wrong
-        for each in wrong[:FOUND_SHOWN]:
-            print(f"WRONG {each}")
+        violations = self._violations + self._driver.wrong
+        for violation in violations[:FOUND_SHOWN]:
+            print(f"WRONG {violation}")
         faults = ", ".join(f"{kind} {count}" for kind, count in sorted(self._driver.done.items()))
         outcomes = ", ".join(f"{count} {name}" for name, count in sorted(self._recorder.outcomes.items()))
         print(
             f"{self._recorder.operations} operations ({outcomes}) in {took_s:.0f} s, {self._judged} generations checked"
         )
         print(f"{sum(self._driver.done.values())} faults: {faults}")
-        print(f"{self._driver.replaced} servers replaced, {self._net.relayed} packets on slow links")
+        print(f"{self._driver.replaced} servers replaced, {self._net.relayed_count} packets on slow links")
         print(f"{self._driver.rebuilt} damaged logs set aside")
-        if waits := self._driver.hung_leader_waits_s:
-            print(f"the leader's disk hung {len(waits)} times; writes resumed after at most {max(waits):.1f} s")
+        if waits_s := self._driver.hung_leader_waits_s:
+            print(f"the leader's disk hung {len(waits_s)} times; writes resumed after at most {max(waits_s):.1f} s")
         print(f"slowest recovery {self._driver.slowest_s:.1f} s; {len(self._last)} keys compared at the end")
         if self._options.consul:
             print("not tested on Consul: full disk, damaged files, wall clock; default reads count as stale ones")
         if self._options.plant:
-            print(f"planted {self._options.plant}: {'done' if self._planted else 'found no place'}")
+            print(f"planted {self._options.plant}: {'done' if self._is_planted else 'found no place'}")
         print(f"seed {self._options.seed}")
-        return 1 if wrong else 0
+        return 1 if violations else 0

@@ -84,11 +84,11 @@ class Server(AgentProcess):
 
     # --- lifecycle --------------------------------------------------------------------------------------------------
 
-    def start(self, *more: str) -> Server:
+    def start(self, *flags: str) -> Server:
         """Start the process, without waiting for it to be ready."""
         with self.log_path.open("ab") as log:
             log.write(f"=== start at {time.monotonic():.3f}\n".encode())
-        super().start(*more)
+        super().start(*flags)
         self.starts.append(time.monotonic())
         return self
 
@@ -143,8 +143,8 @@ class Server(AgentProcess):
 
     def wipe(self) -> None:
         """Delete all of the server's data, including its Raft ID."""
-        for each in self.data.iterdir():
-            shutil.rmtree(each) if each.is_dir() else each.unlink()
+        for path in self.data.iterdir():
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
 
     # --- queries ----------------------------------------------------------------------------------------------------
 
@@ -172,5 +172,5 @@ class Server(AgentProcess):
         if self.real:
             return []
         text = self.log_path.read_text(errors="replace")
-        found = [match.start() for word in BAD_WORDS for match in re.finditer(re.escape(word), text)]
-        return [text[max(0, at - 300) : at + 2500] for at in sorted(found)[:3]]
+        offsets = [match.start() for word in BAD_WORDS for match in re.finditer(re.escape(word), text)]
+        return [text[max(0, offset - 300) : offset + 2500] for offset in sorted(offsets)[:3]]

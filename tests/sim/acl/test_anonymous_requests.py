@@ -15,7 +15,7 @@ from string import Template
 
 import pytest
 
-from conformance.acl.matrix import FOLDER, GOSSIP_KEY, NOBODY, Replay
+from conformance.acl.matrix import FOLDER, GOSSIP_KEY, UNKNOWN_SECRET, Replay
 from pyconsul_agent.acl.methods import ACCESS_BY_METHOD
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import fields, is_record
@@ -112,7 +112,7 @@ class Walk:
             await replay.manage(line, body)
             replay.names[name] = replay.names["answer"]
         await api.ok(f"PUT /v1/kv/held?acquire={replay.names['s1']}")
-        walk = cls(api, replay.names | {"answer": NOBODY})
+        walk = cls(api, replay.names | {"answer": UNKNOWN_SECRET})
         await walk.add_hidden_rows(range(2))
         return walk
 
@@ -124,7 +124,7 @@ class Walk:
         return [endpoint.method for endpoint in self.server._dispatcher._endpoints.values()]
 
     @contextlib.contextmanager
-    def _watched(self, title):
+    def _detect_writes(self, title):
         before = self.server._raft.last_index
         yield
         if self.server._raft.last_index != before:
@@ -132,12 +132,12 @@ class Walk:
 
     async def ask(self, line, body):
         """Each request is new to the agent, so that no HTTP cache answers it."""
-        with self._watched(line):
+        with self._detect_writes(line):
             return await self.api.ask(f"{line}{'&' if '?' in line else '?'}try={next(self._serial):06}", body, token="")
 
     async def call(self, name, body):
         """The error of an RPC call, if any."""
-        with self._watched(name):
+        with self._detect_writes(name):
             try:
                 await self.server._dispatcher.serve(name, body, (USER_ADDRESS, 1))
             except RPCError as error:
@@ -152,22 +152,22 @@ class Walk:
 
     def ordinary(self):
         """Title -> what sends it."""
-        asked = [(call["do"], call.get("body")) for call in PLAN["calls"] if " /" in call["do"]] + MORE_REQUESTS
+        calls = [(call["do"], call.get("body")) for call in PLAN["calls"] if " /" in call["do"]] + MORE_REQUESTS
         for method, route in self.routes():
-            ends = ("", "web", "n1", "gate", NOBODY) if route.pattern.endswith("/") else ("",)
-            asked += [(f"{method} {route.pattern}{end}", None if method == "GET" else {}) for end in ends]
-        found = {}
-        for line, body in asked:
+            suffixes = ("", "web", "n1", "gate", UNKNOWN_SECRET) if route.pattern.endswith("/") else ("",)
+            calls += [(f"{method} {route.pattern}{end}", None if method == "GET" else {}) for end in suffixes]
+        senders = {}
+        for line, body in calls:
             text = body if isinstance(body, str) else "" if body is None else json.dumps(body)
-            line, text = (Template(each).substitute(self.names) for each in (line, text))
-            found[f"{line} {text}"] = partial(self.ask, line.replace("127.0.0.1", self.api.node.ip), text)
+            line, text = (Template(template).substitute(self.names) for template in (line, text))
+            senders[f"{line} {text}"] = partial(self.ask, line.replace("127.0.0.1", self.api.node.ip), text)
         for method in self.methods():
-            bodies = {msgpack.encode(self._filled(method.request, "", turn)): turn for turn in range(10)}
+            bodies = {msgpack.encode(self._sample_value(method.request, "", turn)): turn for turn in range(10)}
             bodies[msgpack.encode(method.request())] = "empty"
-            found |= {f"{method.name} {turn}": partial(self.call, method.name, body) for body, turn in bodies.items()}
-        return found | {f"subscribe {topic}": partial(self.subscribe, topic) for topic in Topic if topic}
+            senders |= {f"{method.name} {turn}": partial(self.call, method.name, body) for body, turn in bodies.items()}
+        return senders | {f"subscribe {topic}": partial(self.subscribe, topic) for topic in Topic if topic}
 
-    def _filled(self, form, name, turn):
+    def _sample_value(self, form, name, turn):
         """A value of a request's type that names rows which exist; None leaves the field as it is."""
         if name in OPERATIONS:
             choice = OPERATIONS[name][turn % len(OPERATIONS[name])]
@@ -177,12 +177,12 @@ class Walk:
         if name == "entry":
             return ServiceConfigEntry(kind="service-defaults", name="web")
         if typing.get_origin(form) in (types.UnionType, typing.Union):
-            return self._filled(typing.get_args(form)[0], name, turn)
+            return self._sample_value(typing.get_args(form)[0], name, turn)
         if name in ("ops", "entries"):
-            return (self._filled(typing.get_args(form)[0], "", turn),)
+            return (self._sample_value(typing.get_args(form)[0], "", turn),)
         if is_record(form):
             hints = typing.get_type_hints(form)
-            values = {each.name: self._filled(hints[each.name], each.name, turn) for each in fields(form)}
+            values = {field.name: self._sample_value(hints[field.name], field.name, turn) for field in fields(form)}
             return form(**{key: value for key, value in values.items() if value is not None})
         texts = {
             "node": "n1", "address": "10.0.0.1", "state": "any", "key": "app/a", "query_id_or_name": "q-web",
@@ -238,9 +238,11 @@ def test_anonymous_requests_write_nothing_and_cost_no_more_with_hidden_rows(cach
             await send()  # imports, and what is computed once
             before[title] = await steps(send)
         await walk.add_hidden_rows(range(2, 2 + HIDDEN_ROWS))
-        grown = {title: await excess(send, before[title] + SLACK) for title, send in requests.items()}
+        excess_by_title = {title: await excess(send, before[title] + SLACK) for title, send in requests.items()}
         assert walk.wrote == set()
-        assert not any(grown.values()), "\n".join(f"{more}: {title}" for title, more in grown.items() if more)
+        assert not any(excess_by_title.values()), "\n".join(
+            f"{extra_cost}: {title}" for title, extra_cost in excess_by_title.items() if extra_cost
+        )
 
     simulate(scenario)
 
@@ -268,8 +270,8 @@ def test_large_anonymous_body_is_rejected_before_decoding():
 
 @pytest.mark.parametrize("size", [2**19, pytest.param(netrpc.BODY_BYTES_MAX, marks=pytest.mark.heavy)])
 def test_large_anonymous_rpc_is_rejected_before_decoding(size):
-    many = [{}] * 200_000
-    body = msgpack.pack({"Datacenter": "dc1", "Ops": many, "Checks": many, "Payload": b"x" * (size - 400_100)})
+    elements = [{}] * 200_000
+    body = msgpack.pack({"Datacenter": "dc1", "Ops": elements, "Checks": elements, "Payload": b"x" * (size - 400_100)})
 
     async def scenario(site):
         walk = await Walk.start(site)
@@ -289,8 +291,8 @@ def test_topology_cost_is_independent_of_hidden_instances():
         serial = itertools.count()
 
         async def ask():
-            found = await walk.api.ok(f"GET /v1/internal/ui/service-topology/web?kind=&{next(serial)}", token=secret)
-            assert found["FilteredByACLs"]
+            topology = await walk.api.ok(f"GET /v1/internal/ui/service-topology/web?kind=&{next(serial)}", token=secret)
+            assert topology["FilteredByACLs"]
 
         await ask()
         before = await steps(ask)

@@ -18,21 +18,21 @@ ON = {"connect": {"enabled": True}, "ports": {"rpc": 8400}}
 TTLS = {"token_ttl": "2s", "policy_ttl": "2s", "role_ttl": "2s"}
 
 
-async def streams(site, api, secret):
+async def start_streams(site, api, secret):
     """Tasks that read the log, the metrics and the log of port 8400, each until it ends."""
 
-    async def read(port, asked, end):
+    async def read(port, request, end):
         reader, writer = await open_stream(site.env.net, api.node.ip, port)
-        writer.write(asked)
-        seen = b""
+        writer.write(request)
+        received = b""
         try:
-            while not seen.endswith(end) and (data := await reader.read(65536)):
-                seen += data
+            while not received.endswith(end) and (data := await reader.read(65536)):
+                received += data
         except ConnectionResetError:
-            return seen
+            return received
         finally:
             writer.close()
-        return seen
+        return received
 
     head = f" HTTP/1.1\r\nHost: agent\r\nX-Consul-Token: {secret}\r\n\r\n"
     legacy = (
@@ -46,7 +46,7 @@ async def streams(site, api, secret):
     ]
 
 
-async def waits(api, secret):
+async def start_blocking_reads(api, secret):
     """Tasks of reads that block at the agent itself."""
     tasks = []
     for path, header, parameter in (
@@ -74,16 +74,16 @@ def test_blocking_queries_and_streams_end_when_token_loses_access(end, at_client
         await api.ok("PUT /v1/event/fire/web")
         await asyncio.sleep(3)
         secret = await server.token(RULES, **({"ExpirationTTL": "1m"} if end == "expired" else {}))
-        blocked, streaming = await waits(api, secret), await streams(site, api, secret)
+        blocking_reads, streaming = await start_blocking_reads(api, secret), await start_streams(site, api, secret)
         await asyncio.sleep(57)
-        assert [task for task in blocked + streaming if task.done()] == []
+        assert [task for task in blocking_reads + streaming if task.done()] == []
         if end == "deleted":
             await server.revoke(secret)
         elif end == "changed":
             await server.change(secret, "")
         await asyncio.sleep(5)
-        assert [task.done() for task in blocked + streaming] == [True] * 8
-        answers = [task.result() for task in blocked]
+        assert [task.done() for task in blocking_reads + streaming] == [True] * 8
+        answers = [task.result() for task in blocking_reads]
         assert [answer.status for answer in answers] == ([403, 403, 200, 200, 200] if end == "changed" else [403] * 5)
         assert [answer.body for answer in answers if b"web" in answer.body] == []
 
@@ -116,8 +116,8 @@ def test_list_index_increases_when_visible_rows_change(through, at_client):
             elif through == "role":
                 await server.ok(f"PUT /v1/acl/role/{role['ID']}", role | {"Policies": links})
             else:
-                changed = token | {"Policies": token["Policies"] + links}
-                await server.ok(f"PUT /v1/acl/token/{token['AccessorID']}", changed)
+                updated_token = token | {"Policies": token["Policies"] + links}
+                await server.ok(f"PUT /v1/acl/token/{token['AccessorID']}", updated_token)
 
         def waiting(indexes):
             lines = [f"GET /v1/{path}wait=5m&index={index}" for path, index in zip(LISTS, indexes, strict=True)]
@@ -126,19 +126,21 @@ def test_list_index_increases_when_visible_rows_change(through, at_client):
         await asyncio.sleep(5)
         answers = [await api.ask(f"GET /v1/{path}", token=secret) for path in LISTS]
         for more in (True, False):
-            seen = [int(answer.headers["x-consul-index"]) for answer in answers]
-            blocked = waiting(seen)
+            seen_indexes = [int(answer.headers["x-consul-index"]) for answer in answers]
+            blocking_reads = waiting(seen_indexes)
             await asyncio.sleep(1)
             await server.token(WEB)
             await asyncio.sleep(5)
-            assert not any(task.done() for task in blocked)
+            assert not any(task.done() for task in blocking_reads)
             await grant(more)
             await asyncio.sleep(5)
-            blocked += waiting(seen)  # those who come only after the change
+            blocking_reads += waiting(seen_indexes)  # those who come only after the change
             await asyncio.sleep(1)
-            answers = [task.result() for task in blocked]
-            assert [b"web" in answer.body for answer in answers] == [more] * len(blocked)
-            assert all(int(each.headers["x-consul-index"]) > old for each, old in zip(answers, seen * 2, strict=True))
+            answers = [task.result() for task in blocking_reads]
+            assert [b"web" in answer.body for answer in answers] == [more] * len(blocking_reads)
+            assert all(
+                int(reply.headers["x-consul-index"]) > old for reply, old in zip(answers, seen_indexes * 2, strict=True)
+            )
             answers = answers[len(LISTS) :]
 
     simulate(scenario)
@@ -148,7 +150,7 @@ def test_streams_continue_only_while_permitted():
     async def scenario(site):
         server = await site.server(**ON)
         secret = await server.token(RULES)
-        log, _, legacy = tasks = await streams(site, server, secret)
+        log, _, legacy = tasks = await start_streams(site, server, secret)
         await asyncio.sleep(1)
         await server.change(secret, rule("agent_prefix", "", "write"))
         await asyncio.sleep(3)
@@ -157,8 +159,8 @@ def test_streams_continue_only_while_permitted():
         await server.revoke(secret)
         await server.ok("PUT /v1/agent/service/register", {"Name": "afterwards"})
         await asyncio.wait_for(asyncio.gather(*tasks), 2)
-        for seen in (log.result(), legacy.result()):
-            assert (b"before" in seen, b"afterwards" in seen) == (True, False)
+        for output in (log.result(), legacy.result()):
+            assert (b"before" in output, b"afterwards" in output) == (True, False)
 
     simulate(scenario)
 
@@ -168,7 +170,7 @@ def test_down_policy_applies_to_open_streams(policy):
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"down_policy": policy}, **ON)
-        tasks = await streams(site, client, await server.token(RULES))
+        tasks = await start_streams(site, client, await server.token(RULES))
         await asyncio.sleep(1)
         server.node.kill()
         await asyncio.sleep(80)

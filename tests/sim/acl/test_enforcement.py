@@ -26,7 +26,7 @@ from tests.support.acl_cluster import ROOT, rule, simulate
 
 DENIED, UNKNOWN = (403, "Permission denied"), (403, "ACL not found")
 DISCOVERY = NODES + rule("service", "web", "read")
-FILTERED = "x-consul-results-filtered-by-acls"
+FILTERED_HEADER = "x-consul-results-filtered-by-acls"
 OPEN_ROUTES = {
     "GET /v1/acl/info/", "GET /v1/acl/replication", "GET /v1/agent/connect/ca/roots", "GET /v1/catalog/datacenters",
     "GET /v1/connect/ca/roots", "GET /v1/coordinate/datacenters", "GET /v1/status/leader", "GET /v1/status/peers",
@@ -44,15 +44,15 @@ OPEN_METHODS = {
 def test_only_allowlisted_routes_and_rpc_methods_accept_unknown_token():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})
-        served = set()
+        served_routes = set()
         for route in api.node.agent._pipeline._table.routes:
             assert isinstance(route.access, Access) and route.access.description, route.pattern
             for method, _ in route.methods:
                 line = f"{method} {route.pattern}"
                 path = line + SOME_ID * line.endswith("/")
                 if (await api.ask(path, None if method == "GET" else {}, token="unknown")).status < 400:
-                    served.add(line)
-        assert served == OPEN_ROUTES
+                    served_routes.add(line)
+        assert served_routes == OPEN_ROUTES
         endpoints = api.node.server._dispatcher._endpoints
         assert {name for name in endpoints if not ACCESS_BY_METHOD[name].uses_token} == OPEN_METHODS
         for name in sorted(endpoints.keys() - OPEN_METHODS):
@@ -75,13 +75,13 @@ def test_cached_response_is_invalidated_by_permission_change():
         reader, writer = await open_stream(site.env.net, api.node.ip, 8500)
 
         async def statuses():
-            found = set()
+            codes = set()
             for _ in range(6):
                 writer.write(f"GET /v1/kv/a HTTP/1.1\r\nHost: x\r\nX-Consul-Token: {secret}\r\n\r\n".encode())
                 head = await reader.readuntil(b"\r\n\r\n")
                 await reader.readexactly(int(head.partition(b"Content-Length:")[2].split()[0]))
-                found.add(int(head.split()[1]))
-            return found
+                codes.add(int(head.split()[1]))
+            return codes
 
         assert await statuses() == {200} and api.node.agent._pipeline.cache_hits["/v1/kv/"]
         await api.change(secret, "")
@@ -108,11 +108,11 @@ def test_cache_subscriptions_and_dns_track_token_permissions():
             assert await api.ok("GET /v1/catalog/nodes", token="") == []
 
         async def sees(api):
-            found = set()
+            outcomes = set()
             for path in ("catalog/service/web", "health/service/web", "query/q/execute") * 2:
-                found.add("10.9.0.1" in (await api.said(f"GET /v1/{path}?cached", token=secret))[1])
-                found.add(bool((await api.resolve(packet({"name": "web.service.consul.", "type": "A"}))).answers))
-            return found
+                outcomes.add("10.9.0.1" in (await api.said(f"GET /v1/{path}?cached", token=secret))[1])
+                outcomes.add(bool((await api.resolve(packet({"name": "web.service.consul.", "type": "A"}))).answers))
+            return outcomes
 
         for rules in (DISCOVERY, NODES, DISCOVERY, None):
             await (server.revoke(secret) if rules is None else server.change(secret, rules))
@@ -151,15 +151,15 @@ def test_blocking_query_rechecks_permissions_after_wait():
         await api.ok("PUT /v1/kv/a", "1")
         await api.ok("PUT /v1/acl/token", {"AccessorID": SOME_ID})
         secret = await api.token(rule("key_prefix", "", "read") + rule("event_prefix", "", "read") + 'acl = "read"')
-        waiting = []
+        tasks = []
         for path in ("kv/a?raw", "kv/?keys", "event/list?name=e", f"acl/token/{SOME_ID}?stale"):
             index = (await api.ask(f"GET /v1/{path}", token=secret)).headers["x-consul-index"]
-            waiting.append(asyncio.create_task(api.said(f"GET /v1/{path}&index={index}&wait=9s", token=secret)))
+            tasks.append(asyncio.create_task(api.said(f"GET /v1/{path}&index={index}&wait=9s", token=secret)))
         await asyncio.sleep(1)
         await api.change(secret, "")
         await api.ok("PUT /v1/kv/a", "2")
         await api.ok("PUT /v1/event/fire/e")
-        assert await asyncio.gather(*waiting) == [DENIED, (200, "[]"), (200, "[]"), DENIED]
+        assert await asyncio.gather(*tasks) == [DENIED, (200, "[]"), (200, "[]"), DENIED]
         assert (await api.ask("GET /v1/event/list", token=secret)).headers["x-consul-index"] == "1"
 
     simulate(scenario)
@@ -183,19 +183,19 @@ def test_registration_cannot_overwrite_unauthorized_entries():
         await api.ok("PUT /v1/agent/check/register", {"Name": "disk", "TTL": "1h"})
         await api.ok("PUT /v1/agent/service/register", {"ID": "mine-sidecar-proxy", "Name": "theirs"})
         secret = await api.token(rule("node_prefix", "N", "write") + rule("service_prefix", "mine", "write"))
-        renamed = {"Node": "N2", "ID": SOME_ID, "Address": "10.9.0.2"}
+        renamed_node = {"Node": "N2", "ID": SOME_ID, "Address": "10.9.0.2"}
         for path, body in (
-            ("catalog/register", renamed),
+            ("catalog/register", renamed_node),
             ("catalog/register", {"Node": "N1", "Address": "10.9.0.2"}),
             ("catalog/register", {"Node": "new", "SkipNodeUpdate": True}),
             ("catalog/register", {"Node": "n1", "SkipNodeUpdate": True, "Service": {"Service": "consul"}}),
             ("catalog/deregister", {"Node": "N1"}),
-            ("txn", [{"Node": {"Verb": "set", "Node": renamed}}]),
+            ("txn", [{"Node": {"Verb": "set", "Node": renamed_node}}]),
             ("agent/service/register", {"Name": "mine", "Check": {"CheckID": "disk", "TTL": "1h"}}),
             ("agent/service/register", {"Name": "mine", "Port": 80, "Connect": {"SidecarService": {}}}),
         ):
             assert "Permission denied" in (await api.said(f"PUT /v1/{path}", body, token=secret))[1], body
-        await api.ok("PUT /v1/catalog/register", renamed | {"ID": ""}, token=secret)
+        await api.ok("PUT /v1/catalog/register", renamed_node | {"ID": ""}, token=secret)
 
     simulate(scenario)
 
@@ -233,8 +233,8 @@ def test_internal_requests_and_diagnosis_are_authorized():
             assert (await api.node.agent.ask("GET", "/v1/kv/a", token=token)).status == status
         assert await api.said("GET /v1/status/diagnosis", token="") == DENIED
         await api.ok("GET /v1/status/diagnosis", token="recovery")
-        asked = {"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/dc1/svc/web"}
-        answer = await api.ok("POST /v1/agent/connect/authorize", asked)
+        request = {"Target": "db", "ClientCertURI": "spiffe://any.consul/ns/default/dc/dc1/svc/web"}
+        answer = await api.ok("POST /v1/agent/connect/authorize", request)
         assert answer == {"Authorized": False, "Reason": "Default behavior configured by ACLs"}
 
     simulate(scenario)
@@ -246,11 +246,11 @@ def test_remote_exec_requires_authorized_event():
         secret = await api.token(rule("event", "deploy", "write"))
         assert await api.said(f"PUT /v1/event/fire/{REMOTE_EXEC}", token=secret) == DENIED
         payload = Event(id=SOME_ID, name=REMOTE_EXEC).encode()
-        for name, token, begun in (("deploy", secret, 0), (REMOTE_EXEC, ROOT, 1)):
-            asked = INTERNAL_EVENT_FIRE.request(datacenter="dc1", name=name, payload=payload, token=token)
-            await api.node.server.call(INTERNAL_EVENT_FIRE, asked)
+        for name, token, expected_count in (("deploy", secret, 0), (REMOTE_EXEC, ROOT, 1)):
+            request = INTERNAL_EVENT_FIRE.request(datacenter="dc1", name=name, payload=payload, token=token)
+            await api.node.server.call(INTERNAL_EVENT_FIRE, request)
             await asyncio.sleep(5)
-            assert sum("received remote exec event" in line for line in site.log) == begun
+            assert sum("received remote exec event" in line for line in site.log) == expected_count
 
     simulate(scenario)
 
@@ -273,7 +273,7 @@ def test_legacy_agents_receive_prefix_rules():
     async def scenario(site):
         api = await site.server()
         reply = await api.node.server.call(GET_POLICY, GET_POLICY.request(datacenter="dc1", acl=ROOT))
-        assert [(each.node, each.policy) for each in reply.policy.agents] == [("", "write")]
+        assert [(agent_rule.node, agent_rule.policy) for agent_rule in reply.policy.agents] == [("", "write")]
 
     simulate(scenario)
 
@@ -284,8 +284,8 @@ def test_secret_must_be_uuid_distinct_from_accessors():
         assert (await api.said("PUT /v1/acl/bootstrap", {"BootstrapSecret": "short"}))[0] == 500
         first = await api.ok("PUT /v1/acl/bootstrap", {"BootstrapSecret": ROOT})
         for secret, reason in (("short", "is not a valid UUID"), (first["AccessorID"], "is already in use")):
-            said = await api.said("PUT /v1/acl/token", {"SecretID": secret})
-            assert said == (500, f"Invalid Token: SecretID {reason}")
+            reply = await api.said("PUT /v1/acl/token", {"SecretID": secret})
+            assert reply == (500, f"Invalid Token: SecretID {reason}")
 
     simulate(scenario)
 
@@ -304,13 +304,13 @@ def test_denials_log_accessor_but_never_secret():
         assert sum(accessor in line and "denied by ACLs" in line for line in site.log) == 2
         await asyncio.sleep(10)
         agent = api.node.agent
-        shown = [await api.ok(f"GET /v1/agent/{path}") for path in ("self", "metrics", "services")]
-        shown += [site.log, agent.options, agent.state.services, agent.delegate.tokens.resolve_nowait(secret)]
+        outputs = [await api.ok(f"GET /v1/agent/{path}") for path in ("self", "metrics", "services")]
+        outputs += [site.log, agent.options, agent.state.services, agent.delegate.tokens.resolve_nowait(secret)]
         request = Request(
             "GET", f"/v1/acl/info/{secret}", Query(f"token={secret}"), {"x-consul-token": secret}, b"", ""
         )
-        shown += [request, redact(request), ACL(id=secret), ACLToken(secret_id=secret), KeyRequest(token=secret)]
-        assert [each for each in (secret, ROOT, SOME_ID) if each in repr(shown)] == []
+        outputs += [request, redact(request), ACL(id=secret), ACLToken(secret_id=secret), KeyRequest(token=secret)]
+        assert [secret_id for secret_id in (secret, ROOT, SOME_ID) if secret_id in repr(outputs)] == []
 
     simulate(scenario)
 
@@ -319,15 +319,15 @@ def test_templated_policies_apply_on_servers_and_clients():
     async def scenario(site):
         api = await site.client(await site.server())
         web = {"TemplateName": "builtin/service", "TemplateVariables": {"name": "web"}}
-        elsewhere = {"TemplateName": "builtin/nomad-server", "Datacenters": ["dc2"]}
+        dc2_policy = {"TemplateName": "builtin/nomad-server", "Datacenters": ["dc2"]}
         await api.ok("PUT /v1/acl/role", {"Name": "r", "TemplatedPolicies": [web]})
-        token = await api.ok("PUT /v1/acl/token", {"TemplatedPolicies": [web, web, elsewhere]})
-        assert token["TemplatedPolicies"] == [web, elsewhere]
+        token = await api.ok("PUT /v1/acl/token", {"TemplatedPolicies": [web, web, dc2_policy]})
+        assert token["TemplatedPolicies"] == [web, dc2_policy]
         clone = await api.ok(f"PUT /v1/acl/token/{token['AccessorID']}/clone")
-        for each in (clone, await api.ok("PUT /v1/acl/token", {"Roles": [{"Name": "r"}]})):
-            await api.ok("PUT /v1/agent/service/register", {"Name": "web"}, token=each["SecretID"])
-            assert await api.ok("GET /v1/catalog/nodes", token=each["SecretID"])
-            assert await api.said("GET /v1/acl/templated-policies", token=each["SecretID"]) == DENIED
+        for candidate in (clone, await api.ok("PUT /v1/acl/token", {"Roles": [{"Name": "r"}]})):
+            await api.ok("PUT /v1/agent/service/register", {"Name": "web"}, token=candidate["SecretID"])
+            assert await api.ok("GET /v1/catalog/nodes", token=candidate["SecretID"])
+            assert await api.said("GET /v1/acl/templated-policies", token=candidate["SecretID"]) == DENIED
         assert len(await api.ok("GET /v1/acl/tokens?servicename=web")) == 2
         assert (await api.ok(f"PUT /v1/acl/token/{token['AccessorID']}", {}))["Hash"] != token["Hash"]
         for name, template in (await api.ok("GET /v1/acl/templated-policies")).items():
@@ -351,8 +351,8 @@ def test_acl_headers_errors_and_builtin_policy_depend_on_version(version, later)
         for path in ("catalog/nodes", "kv/?keys", "kv/?recurse", "agent/members"):
             for token in (secret, ROOT, ""):
                 answer = await api.ask(f"GET /v1/{path}", token=token)
-                assert (FILTERED in answer.headers) == (later and token == secret), path
-        assert FILTERED not in (await api.ask("GET /v1/catalog/nodes?filter=Node==server", token=secret)).headers
+                assert (FILTERED_HEADER in answer.headers) == (later and token == secret), path
+        assert FILTERED_HEADER not in (await api.ask("GET /v1/catalog/nodes?filter=Node==server", token=secret)).headers
         assert (await api.said(f"GET /v1/acl/policy/{SOME_ID}"))[0] == (404 if later else 403)
         assert (await api.said("PUT /v1/acl/policy", {"Name": "team/a"}))[0] == (200 if later else 500)
         description = (await api.ok("GET /v1/acl/token/self"))["Description"]

@@ -38,7 +38,7 @@ FILTERS = (
     "Checks is empty", "Services is not empty", "Checks.Status != critical", "SourceName != {}", "Name != {}",
 )  # fmt: skip
 INDEXES = re.compile(rb'"\w*Index": ?\d+')
-ASIDE = ("x-consul-index", "date", "content-length", "x-cache", "age")
+IGNORED_HEADERS = ("x-consul-index", "date", "content-length", "x-cache", "age")
 """Headers: the length goes with the body, and so with the digits of its indexes."""
 FLAG_HEADER, FLAG_FIELD = "x-consul-results-filtered-by-acls", re.compile(rb'"(?:Results)?FilteredByACLs": ?\w+')
 SELECTION = re.compile(r"GET /v1/(\w+/service/.*[?&]tag|(health/s\w+/|catalog/(nodes|service/)).*(filter|node-meta))=")
@@ -100,11 +100,11 @@ class Trial:
 
     def _rules(self, resource, shown, hidden):
         """Either a list of what is allowed, or everything but a list."""
-        ends = ROLES if resource == "service" else ("",)
+        suffixes = ROLES if resource == "service" else ("",)
         if self.draw.random() < 0.5:
-            return "".join(rule(resource, name + end, "read") for name in shown for end in ends)
-        denied = [rule(resource, name + end, "deny") for name in hidden for end in ends]
-        return rule(f"{resource}_prefix", "", "read") + "".join(denied)
+            return "".join(rule(resource, name + end, "read") for name in shown for end in suffixes)
+        deny_rules = [rule(resource, name + end, "deny") for name in hidden for end in suffixes]
+        return rule(f"{resource}_prefix", "", "read") + "".join(deny_rules)
 
     # --- states ---------------------------------------------------------------------------------------------------
 
@@ -115,25 +115,28 @@ class Trial:
         status = self.draw.choice(("passing", "passing", "warning", "critical"))
         return {"Name": name, "Status": status, "Output": self.draw.choice(WORDS)}
 
-    async def _instance(self, node, name, **more):
-        service = {"Service": name, "Port": 80, "Tags": self.draw.sample(WORDS, 1), "Meta": self._meta(), **more}
+    async def _instance(self, node, name, **fields):
+        service = {"Service": name, "Port": 80, "Tags": self.draw.sample(WORDS, 1), "Meta": self._meta(), **fields}
         check = self._check(f"{name}-up") | {"ServiceID": name}
         body = {"Node": node, "SkipNodeUpdate": True, "Service": service, "Check": check}
         await self.api.ok("PUT /v1/catalog/register", body)
 
-    async def _proxy(self, node, name, behind, upstream):
-        proxy = {"DestinationServiceName": behind, "Upstreams": [{"DestinationName": upstream, "LocalBindPort": 1}]}
+    async def _proxy(self, node, name, destination, upstream):
+        proxy = {
+            "DestinationServiceName": destination,
+            "Upstreams": [{"DestinationName": upstream, "LocalBindPort": 1}],
+        }
         proxy["Mode"] = self.draw.choice(("", "transparent"))
         await self._instance(node, f"{name}-proxy", Kind="connect-proxy", Proxy=proxy)
 
-    async def _gateways(self, node, name, behind):
+    async def _gateways(self, node, name, service_names):
         await self._instance(node, f"{name}-gate", Kind="terminating-gateway")
         await self._instance(node, f"{name}-ingress", Kind="ingress-gateway")
-        services = [{"Name": each} for each in behind]
+        services = [{"Name": service} for service in service_names]
         await self.api.ok(
             "PUT /v1/config", {"Kind": "terminating-gateway", "Name": f"{name}-gate", "Services": services}
         )
-        listeners = [{"Port": 1 + at, "Services": [each]} for at, each in enumerate(services)]
+        listeners = [{"Port": 1 + offset, "Services": [service]} for offset, service in enumerate(services)]
         await self.api.ok(
             "PUT /v1/config", {"Kind": "ingress-gateway", "Name": f"{name}-ingress", "Listeners": listeners}
         )
@@ -192,11 +195,19 @@ class Trial:
 
     async def add_hidden_neighbors(self):
         """Hidden proxies, gateways and configuration that have to do with visible services."""
-        shown, hidden, node = self.shown["service"], self.hidden["service"], self.draw.choice(self.shown["node"])
-        await self._proxy(node, hidden[0], shown[0], shown[1])
-        await self._proxy(node, hidden[1], hidden[1], shown[0])
-        await self._gateways(node, hidden[1], shown)
-        resolver = {"Kind": "service-resolver", "Name": hidden[0], "Redirect": {"Service": shown[0]}}
+        visible_services, hidden_services, node = (
+            self.shown["service"],
+            self.hidden["service"],
+            self.draw.choice(self.shown["node"]),
+        )
+        await self._proxy(node, hidden_services[0], visible_services[0], visible_services[1])
+        await self._proxy(node, hidden_services[1], hidden_services[1], visible_services[0])
+        await self._gateways(node, hidden_services[1], visible_services)
+        resolver = {
+            "Kind": "service-resolver",
+            "Name": hidden_services[0],
+            "Redirect": {"Service": visible_services[0]},
+        }
         await self.api.ok("PUT /v1/config", resolver)
         await self.api.ok("PUT /v1/config", {"Kind": "service-resolver", "Name": "vault", "ConnectTimeout": "7s"})
         await self.api.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "safe", "Protocol": "http"})
@@ -204,16 +215,20 @@ class Trial:
 
     # --- requests -------------------------------------------------------------------------------------------------
 
-    def _ends(self, pattern):
+    def _path_suffixes(self, pattern):
         """What may follow a route's prefix: visible, hidden and absent names alike."""
         nodes, services = NAMES["node"], NAMES["service"]
         gates = [name + end for name in (self.shown["service"][0], *self.hidden["service"][:2]) for end in ROLES[2:]]
         kinds = ("service-defaults", "service-intentions", "service-resolver", "terminating-gateway")
-        for words, ends in {
-            "/kv/": [f"{key}?{how}" for key in ("", "a", "a/", "b") for how in ("recurse", "keys", "keys&separator=/")]
+        for words, suffixes in {
+            "/kv/": [
+                f"{key}?{variant}"
+                for key in ("", "a", "a/", "b")
+                for variant in ("recurse", "keys", "keys&separator=/")
+            ]
             + NAMES["key"],
             "/config/": ["", *kinds, *(f"{kind}/{name}" for kind in kinds[:3] for name in services)],
-            "/query/": [f"{name}/{how}" for name in NAMES["query"] for how in ("explain", "execute?near=_ip")]
+            "/query/": [f"{name}/{variant}" for name in NAMES["query"] for variant in ("explain", "execute?near=_ip")]
             + ["$query"],
             "/session/info/": ["$session"],
             "/intentions/": ["$intention"],
@@ -223,7 +238,7 @@ class Trial:
             "/acl/": ["web"],
         }.items():
             if words in pattern:
-                return ends
+                return suffixes
         return [*services, "front"]
 
     def _options(self):
@@ -235,66 +250,66 @@ class Trial:
 
     async def requests(self):
         """(route, line, body). A route that is added to the table is asked with every service's name."""
-        draw, found = self.draw, []
+        draw, calls = self.draw, []
         for route in self.api.node.agent._pipeline._table.routes:
             pattern = route.pattern
             if "GET" not in dict(route.methods) or pattern.startswith(UNSTEADY):
                 continue
-            paths = [pattern + end for end in self._ends(pattern)] if pattern.endswith("/") else [pattern]
+            paths = [pattern + end for end in self._path_suffixes(pattern)] if pattern.endswith("/") else [pattern]
             if "/intentions/" in pattern and not pattern.endswith("/"):
                 pairs = [draw.sample(NAMES["service"], 2) for _ in range(6)] + [("vault", "front")]
                 paths = [f"{pattern}?source={a}&destination={b}&by=destination&name={b}" for a, b in pairs]
             paths = [f"{path}?kind=" if "topology" in path else path for path in paths]
-            found += [(pattern, f"GET {path}", None) for path in paths]
+            calls += [(pattern, f"GET {path}", None) for path in paths]
             if pattern.startswith(
                 ("/v1/catalog", "/v1/health", "/v1/internal/ui", "/v1/agent/services", "/v1/agent/ch")
             ):
                 for path in draw.choices(paths, k=10):
                     options = "&".join(draw.sample(self._options(), draw.randint(1, 2)))
-                    found.append((pattern, f"GET {path}{'&' if '?' in path else '?'}{options}", None))
+                    calls.append((pattern, f"GET {path}{'&' if '?' in path else '?'}{options}", None))
         for path in (
             f"health/service/{draw.choice(NAMES['service'])}",
             "health/service/front",
             "catalog/service/front",
         ):
-            found.append(("merge-central-config", f"GET /v1/{path}?merge-central-config", None))
+            calls.append(("merge-central-config", f"GET /v1/{path}?merge-central-config", None))
         for text in FILTERS:
-            found.append(
+            calls.append(
                 ("/v1/internal/ui/nodes", f"GET /v1/internal/ui/nodes?filter={quote(text.format('red'))}", None)
             )
         operations = [{"KV": {"Verb": verb, "Key": key}} for key in NAMES["key"] for verb in ("get", "get-tree")]
         operations += [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in NAMES["key"]]
         for node in NAMES["node"]:
             operations.append({"Node": {"Verb": "get", "Node": {"Node": node}}})
-            found.append(("/v1/txn Node by ID", "PUT /v1/txn", [{"Node": {"Verb": "get", "Node": {"ID": uuid(node)}}}]))
+            calls.append(("/v1/txn Node by ID", "PUT /v1/txn", [{"Node": {"Verb": "get", "Node": {"ID": uuid(node)}}}]))
             for name in draw.sample(NAMES["service"], 3):
                 operations.append({"Service": {"Verb": "get", "Node": node, "Service": {"ID": name, "Service": name}}})
                 operations.append({"Check": {"Verb": "get", "Check": {"Node": node, "CheckID": f"{name}-up"}}})
-        return found + [(f"/v1/txn {next(iter(op))}", "PUT /v1/txn", [op]) for op in operations]
+        return calls + [(f"/v1/txn {next(iter(op))}", "PUT /v1/txn", [op]) for op in operations]
 
     async def told(self, requests, secret):
         """Of each request: the answer without indexes and flags, and the flags."""
         await asyncio.sleep(10)  # coordinates and the agent's services reach the catalog
-        found = []
+        responses = []
         for _, line, body in requests:
             answer = await self.api.ask(Template(line).substitute(self.ids), body, token=secret)
-            headers = {name: text for name, text in answer.headers.items() if name not in ASIDE}
+            headers = {name: text for name, text in answer.headers.items() if name not in IGNORED_HEADERS}
             flags = (headers.pop(FLAG_HEADER, None), FLAG_FIELD.findall(answer.body))
             text = FLAG_FIELD.sub(b'"Flag":0', INDEXES.sub(b'"Index":0', answer.body))
             if "/execute" in line and answer.status == 200:  # shuffled
                 text = json.loads(text)
                 text["Nodes"] = sorted(text["Nodes"], key=json.dumps)
-            found.append(((answer.status, headers, text), flags))
-        return found
+            responses.append(((answer.status, headers, text), flags))
+        return responses
 
 
-async def differences(seed, site):
+async def find_differences(seed, site):
     """(stage, route) -> an example of an answer that changed."""
     version = {"present_version": "1.22"} if seed % 2 else {}
     api = await site.server(connect={"enabled": True}, **version)
     trial = Trial(api, seed)
     await trial.add_visible_rows()
-    secret, requests, found = await api.token(trial.rules), await trial.requests(), {}
+    secret, requests, examples = await api.token(trial.rules), await trial.requests(), {}
     before = await trial.told(requests, secret)
     assert sum(status == 200 and len(body) > 50 for (status, _, body), _ in before) > 50, "the token sees too little"
     stages = {"rows": trial.add_hidden_rows, "instances": trial.add_hidden_instances,
@@ -305,24 +320,26 @@ async def differences(seed, site):
         for (route, line, body), (old, old_flags), (new, new_flags) in zip(requests, before, after, strict=True):
             if old != new:
                 shows_more = stage == "rows" and CONTENT.search(str(new[2]))  # than that something exists
-                found[stage, f"content at {route}" if shows_more else route] = (seed, line, body, old, new)
+                examples[stage, f"content at {route}" if shows_more else route] = (seed, line, body, old, new)
             elif old_flags != new_flags:
                 selects = SELECTION.match(line)
-                found["any", "flag of a selection" if selects else "flag"] = (seed, line, old_flags, new_flags)
+                examples["any", "flag of a selection" if selects else "flag"] = (seed, line, old_flags, new_flags)
         before = after
-    return found
+    return examples
 
 
 @cache
-def differences_of(seed):
-    return simulate(partial(differences, seed))
+def simulate_differences(seed):
+    return simulate(partial(find_differences, seed))
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("seed", [*SEEDS, *(pytest.param(seed, marks=pytest.mark.long) for seed in SLOW_SEEDS)])
 def test_hidden_rows_affect_only_documented_responses(seed):
     allowed = set().union(*EXCEPTIONS.values())
-    assert {where: example for where, example in differences_of(seed).items() if where not in allowed} == {}
+    assert {
+        location: example for location, example in simulate_differences(seed).items() if location not in allowed
+    } == {}
 
 
 def test_node_filter_cannot_match_a_hidden_service():
@@ -347,4 +364,4 @@ def test_documented_exceptions_match_observed_ones():
     section = manual.partition("### What hidden data can reveal")[2].partition("\n## ")[0]
     items = [" ".join(item.split()) for item in section.split("\n* ")[1:]]
     assert [[words for words in EXCEPTIONS if words in item] for item in items] == [[words] for words in EXCEPTIONS]
-    assert set().union(*map(differences_of, SEEDS)) == set().union(*EXCEPTIONS.values())
+    assert set().union(*map(simulate_differences, SEEDS)) == set().union(*EXCEPTIONS.values())

@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS
 from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_S
-from tests.sim.acl_logins_support import binding, claims, jwt_method
+from tests.sim.acl_logins_support import jwt_method, make_binding_rule, make_claims
 from tests.support.acl_cluster import USER_ADDRESS, rule, simulate
 from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
 from tests.support.identity_provider import HANGS, Provider, encoded, jwt, key_set, public_pem
@@ -19,11 +19,11 @@ NO_KEY = "no known key successfully validated the token signature"
 DISCOVERY = "/.well-known/openid-configuration"
 
 
-async def server_with(site, auth_method, *bindings):
+async def start_login_server(site, auth_method, *bindings):
     api = await site.server()
     await api.ok("PUT /v1/acl/auth-method", auth_method)
-    for each in bindings or [binding()]:
-        await api.ok("PUT /v1/acl/binding-rule", each)
+    for binding_rule in bindings or [make_binding_rule()]:
+        await api.ok("PUT /v1/acl/binding-rule", binding_rule)
     return api
 
 
@@ -32,9 +32,9 @@ async def login(api, credential):
 
 
 async def refusal(api, credential, status=500):
-    said = await api.said("POST /v1/acl/login", {"AuthMethod": "m", "BearerToken": credential}, token="")
-    assert said[0] == status and credential not in said[1], said
-    return said[1]
+    reply = await api.said("POST /v1/acl/login", {"AuthMethod": "m", "BearerToken": credential}, token="")
+    assert reply[0] == status and credential not in reply[1], reply
+    return reply[1]
 
 
 def test_every_algorithm_is_verified_with_its_own_kind_of_key():
@@ -42,54 +42,56 @@ def test_every_algorithm_is_verified_with_its_own_kind_of_key():
     keys |= {"ES384": ec.generate_private_key(ec.SECP384R1()), "ES512": ec.generate_private_key(ec.SECP521R1())}
 
     async def scenario(site):
-        api = await server_with(site, jwt_method(JWTValidationPubKeys=[public_pem(key) for key in keys.values()]))
+        api = await start_login_server(
+            site, jwt_method(JWTValidationPubKeys=[public_pem(key) for key in keys.values()])
+        )
         for algorithm, key in keys.items():
-            token = await login(api, jwt(key, claims(site), algorithm))
+            token = await login(api, jwt(key, make_claims(site), algorithm))
             assert token["ServiceIdentities"] == [{"ServiceName": "web"}]
             for other in keys.keys() - {algorithm}:
-                assert await refusal(api, jwt(key, claims(site), algorithm, alg=other)) == NO_KEY
+                assert await refusal(api, jwt(key, make_claims(site), algorithm, alg=other)) == NO_KEY
 
     simulate(scenario)
 
 
 def test_invalid_credentials_are_rejected_and_not_logged():
     async def scenario(site):
-        api = await server_with(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]))
-        unsigned, shared = (jwt(KEY, claims(site), alg=name).rpartition(".")[0] for name in ("none", "HS256"))
-        bad = {
+        api = await start_login_server(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]))
+        unsigned, hmac_input = (jwt(KEY, make_claims(site), alg=name).rpartition(".")[0] for name in ("none", "HS256"))
+        invalid_credentials = {
             f"{unsigned}.": NO_KEY,
-            f"{shared}.{encoded(hmac.digest(public_pem(KEY).encode(), shared.encode(), 'sha256'))}": NO_KEY,
-            jwt(p256_key(), claims(site)): NO_KEY,
-            jwt(KEY, claims(site, age_s=3670)): "token is expired",
-            jwt(KEY, claims(site, age_s=-70)): "not valid yet",
-            jwt(KEY, claims(site, aud="others")): "no audiences are bound",
-            jwt(KEY, claims(site, exp="never")): "exp is not a valid timestamp",
-            jwt(KEY, claims(site, sub=float("inf"))): "not a JSON object",
-            jwt(KEY, claims(site, sub="two words")): "bind name for bind target is invalid",
+            f"{hmac_input}.{encoded(hmac.digest(public_pem(KEY).encode(), hmac_input.encode(), 'sha256'))}": NO_KEY,
+            jwt(p256_key(), make_claims(site)): NO_KEY,
+            jwt(KEY, make_claims(site, age_s=3670)): "token is expired",
+            jwt(KEY, make_claims(site, age_s=-70)): "not valid yet",
+            jwt(KEY, make_claims(site, aud="others")): "no audiences are bound",
+            jwt(KEY, make_claims(site, exp="never")): "exp is not a valid timestamp",
+            jwt(KEY, make_claims(site, sub=float("inf"))): "not a JSON object",
+            jwt(KEY, make_claims(site, sub="two words")): "bind name for bind target is invalid",
             jwt(KEY, ["list"]): "not a JSON object",
         }
         assert (
             await refusal(api, "x" * 70_000, status=403) == "Permission denied"
         )  # too large to be decoded for anybody
-        for credential, reason in bad.items():
+        for credential, reason in invalid_credentials.items():
             assert reason in await refusal(api, credential)
             assert credential not in "".join(site.log)
         assert await api.ok("GET /v1/acl/tokens?authmethod=m") == []
         for within_skew_s in (3650, -50):
-            await login(api, jwt(KEY, claims(site, age_s=within_skew_s)))
+            await login(api, jwt(KEY, make_claims(site, age_s=within_skew_s)))
 
     simulate(scenario)
 
 
 def test_login_token_ends_on_logout_expiry_or_method_deletion():
     async def scenario(site):
-        api = await server_with(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]) | {"MaxTokenTTL": "1m"})
+        api = await start_login_server(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]) | {"MaxTokenTTL": "1m"})
         for end in (
             lambda secret: api.ok("POST /v1/acl/logout", token=secret),
             lambda secret: asyncio.sleep(62),
             lambda secret: api.ok("DELETE /v1/acl/auth-method/m"),
         ):
-            secret = (await login(api, jwt(KEY, claims(site))))["SecretID"]
+            secret = (await login(api, jwt(KEY, make_claims(site))))["SecretID"]
             assert await api.ok("GET /v1/catalog/nodes", token=secret)
             await end(secret)
             assert await api.said("GET /v1/catalog/nodes", token=secret) == (403, "ACL not found")
@@ -101,17 +103,22 @@ def test_login_token_ends_on_logout_expiry_or_method_deletion():
 def test_binding_rules_apply_only_while_claim_is_mapped():
     async def scenario(site):
         keys = [public_pem(KEY)]
-        templated = binding("templated-policy", "builtin/node", BindVars={"Name": "${value.name}"})
-        api = await server_with(site, jwt_method(JWTValidationPubKeys=keys), binding("policy", "kv-${value.name}"))
-        assert await refusal(api, jwt(KEY, claims(site)), 403) == "Permission denied"
-        await api.ok("PUT /v1/acl/binding-rule", templated)
+        templated_binding = make_binding_rule("templated-policy", "builtin/node", BindVars={"Name": "${value.name}"})
+        api = await start_login_server(
+            site, jwt_method(JWTValidationPubKeys=keys), make_binding_rule("policy", "kv-${value.name}")
+        )
+        assert await refusal(api, jwt(KEY, make_claims(site)), 403) == "Permission denied"
+        await api.ok("PUT /v1/acl/binding-rule", templated_binding)
         await api.ok("PUT /v1/acl/policy", {"Name": "kv-web", "Rules": rule("key", "a", "write")})
-        secret = (await login(api, jwt(KEY, claims(site))))["SecretID"]
+        secret = (await login(api, jwt(KEY, make_claims(site))))["SecretID"]
         await api.ok("PUT /v1/kv/a", token=secret)
         await api.ok("PUT /v1/catalog/register", {"Node": "web", "Address": "10.9.0.1"}, token=secret)
-        assert "name is required" in (await api.said("PUT /v1/acl/binding-rule", templated | {"BindVars": None}))[1]
+        assert (
+            "name is required"
+            in (await api.said("PUT /v1/acl/binding-rule", templated_binding | {"BindVars": None}))[1]
+        )
         await api.ok("PUT /v1/acl/auth-method/m", jwt_method(JWTValidationPubKeys=keys, ClaimMappings={}))
-        assert "unknown variable accessed: value.name" in await refusal(api, jwt(KEY, claims(site)))
+        assert "unknown variable accessed: value.name" in await refusal(api, jwt(KEY, make_claims(site)))
 
     simulate(scenario)
 
@@ -121,24 +128,26 @@ def test_jwks_keys_are_refreshed_with_throttling():
     async def scenario(site):
         async with Provider(site.env.net, USER_ADDRESS) as provider:
             provider.pages["/keys"] = key_set(KEY)
-            api = await server_with(site, jwt_method(JWKSURL=f"{provider.url}/keys", JWKSCACert=provider.ca))
-            await login(api, jwt(KEY, claims(site)))
+            api = await start_login_server(site, jwt_method(JWKSURL=f"{provider.url}/keys", JWKSCACert=provider.ca))
+            await login(api, jwt(KEY, make_claims(site)))
             provider.pages["/keys"] = key_set(newer := p256_key())
-            await login(api, jwt(newer, claims(site)))
+            await login(api, jwt(newer, make_claims(site)))
             provider.asked.clear()
-            assert set(await asyncio.gather(*(refusal(api, jwt(KEY, claims(site))) for _ in range(10)))) == {NO_KEY}
+            assert set(await asyncio.gather(*(refusal(api, jwt(KEY, make_claims(site))) for _ in range(10)))) == {
+                NO_KEY
+            }
             assert len(provider.asked) == 1
 
             provider.pages["/keys"] = HANGS
             provider.asked.clear()
             await asyncio.sleep(REFETCH_S)
-            reasons = await asyncio.gather(*(refusal(api, jwt(KEY, claims(site))) for _ in range(10)))
+            reasons = await asyncio.gather(*(refusal(api, jwt(KEY, make_claims(site))) for _ in range(10)))
             assert len(provider.asked) == 1 and all("deadline exceeded" in reason for reason in reasons)
-            await login(api, jwt(newer, claims(site)))
+            await login(api, jwt(newer, make_claims(site)))
 
             provider.pages["/keys"] = {"keys": []}
             await asyncio.sleep(KEYS_AGE_MAX_S)
-            assert await refusal(api, jwt(newer, claims(site))) == NO_KEY
+            assert await refusal(api, jwt(newer, make_claims(site))) == NO_KEY
 
     simulate(scenario)
 
@@ -170,16 +179,16 @@ def test_faulty_jwks_server_fails_auth_method_write():
 def test_oidc_discovery_verifies_issuer():
     async def scenario(site):
         async with Provider(site.env.net, USER_ADDRESS) as provider:
-            told = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
-            provider.pages = {DISCOVERY: told, "/keys": key_set(rsa_key())}
-            discovered = jwt_method(OIDCDiscoveryURL=provider.url, OIDCDiscoveryCACert=provider.ca)
-            api = await server_with(site, discovered)
-            await login(api, jwt(rsa_key(), claims(site, iss=provider.url), "RS256"))
-            assert "invalid issuer" in await refusal(api, jwt(rsa_key(), claims(site, iss="another"), "RS256"))
-            assert "not allowed" in await refusal(api, jwt(rsa_key(), claims(site, iss=provider.url), "PS256"))
+            discovery_document = {"issuer": provider.url, "jwks_uri": f"{provider.url}/keys"}
+            provider.pages = {DISCOVERY: discovery_document, "/keys": key_set(rsa_key())}
+            oidc_method = jwt_method(OIDCDiscoveryURL=provider.url, OIDCDiscoveryCACert=provider.ca)
+            api = await start_login_server(site, oidc_method)
+            await login(api, jwt(rsa_key(), make_claims(site, iss=provider.url), "RS256"))
+            assert "invalid issuer" in await refusal(api, jwt(rsa_key(), make_claims(site, iss="another"), "RS256"))
+            assert "not allowed" in await refusal(api, jwt(rsa_key(), make_claims(site, iss=provider.url), "PS256"))
             for lie, reason in (("issuer", "issuer did not match"), ("jwks_uri", "does not use https")):
-                provider.pages[DISCOVERY] = told | {lie: f"http://{USER_ADDRESS}"}
-                assert reason in (await api.said("PUT /v1/acl/auth-method/m", discovered))[1]
+                provider.pages[DISCOVERY] = discovery_document | {lie: f"http://{USER_ADDRESS}"}
+                assert reason in (await api.said("PUT /v1/acl/auth-method/m", oidc_method))[1]
 
     simulate(scenario)
 
@@ -189,17 +198,17 @@ def test_kubernetes_login_resolves_service_account():
         return {"status": {"authenticated": True, "user": {"username": username, "uid": "7"}}}
 
     async def scenario(site):
-        own, credential = jwt(KEY, {"sub": "consul"}), jwt(KEY, {"sub": "pod"})
+        reviewer_jwt, credential = jwt(KEY, {"sub": "consul"}), jwt(KEY, {"sub": "pod"})
         account = "/api/v1/namespaces/shop/serviceaccounts/cart"
         async with Provider(site.env.net, USER_ADDRESS) as provider:
-            config = {"Host": provider.url, "CACert": provider.ca, "ServiceAccountJWT": f"{own}\n"}
+            config = {"Host": provider.url, "CACert": provider.ca, "ServiceAccountJWT": f"{reviewer_jwt}\n"}
             kubernetes = {"Name": "m", "Type": "kubernetes", "Config": config}
-            bound = binding(name="${serviceaccount.name}", Selector="serviceaccount.namespace == shop")
-            api = await server_with(site, kubernetes, bound)
+            bound = make_binding_rule(name="${serviceaccount.name}", Selector="serviceaccount.namespace == shop")
+            api = await start_login_server(site, kubernetes, bound)
             provider.pages = {REVIEWS: review("system:serviceaccount:shop:cart"), account: {}}
             assert (await login(api, credential))["ServiceIdentities"] == [{"ServiceName": "cart"}]
             head, body = provider.asked[0]
-            assert f"Bearer {own}\r\n" in head and json.loads(body)["spec"] == {"token": credential}
+            assert f"Bearer {reviewer_jwt}\r\n" in head and json.loads(body)["spec"] == {"token": credential}
             provider.pages[account] = {"metadata": {"annotations": {NAME_ANNOTATION: "basket"}}}
             assert (await login(api, credential))["ServiceIdentities"] == [{"ServiceName": "basket"}]
             provider.pages[account.replace("shop", "other")] = {}

@@ -22,7 +22,7 @@ WRITES_WEB = rule("service_prefix", "web", "write")
 LISTENER = '{"name": "own"}'
 
 
-async def refused(api, token, line, body=None):
+async def is_denied(api, token, line, body=None):
     """Whether a write is refused for lack of a permission, and leaves no entry in the raft log."""
     before = api.node.server._raft.last_index
     status, text = await api.said(line, body, token=token)
@@ -78,15 +78,15 @@ def test_deny_rule_is_case_insensitive(denial):
         api = await server_with_bank(site)
         token = await api.token(on_every_kind("_prefix", "", "write") + denial)
         for name in ("bank", "BANK", "bAnk"):
-            stored, others = writes_to(name)
-            for line, body in stored + others:
-                assert await refused(api, token, line, body), (line, body)
+            stored_writes, other_writes = writes_to(name)
+            for line, body in stored_writes + other_writes:
+                assert await is_denied(api, token, line, body), (line, body)
             for path in ("catalog/service", "health/service", "health/checks", "health/node", "catalog/node"):
                 assert not await api.ok(f"GET /v1/{path}/{name}", token=token), path
             for path in (f"/v1/config/service-defaults/{name}", f"/v1/query/{name}/explain"):
                 assert (await api.said(f"GET {path}", token=token))[0] == 403, path
-        stored, others = writes_to("Shop")
-        for line, body in [*stored[:2], *others, *stored[2:]]:
+        stored_writes, other_writes = writes_to("Shop")
+        for line, body in [*stored_writes[:2], *other_writes, *stored_writes[2:]]:
             await api.ok(line, body, token=token)
 
     simulate(scenario)
@@ -97,7 +97,7 @@ def test_grant_does_not_cover_name_stored_in_other_case():
         api = await server_with_bank(site)
         token = await api.token(on_every_kind("", "BANK", "write"))
         for line, body in writes_to("BANK")[0]:
-            assert await refused(api, token, line, body), (line, body)
+            assert await is_denied(api, token, line, body), (line, body)
         assert await api.ok("GET /v1/catalog/service/BANK", token=token) == []
 
     simulate(scenario)
@@ -107,12 +107,12 @@ def test_replacing_node_by_id_requires_permission():
     async def scenario(site):
         api = await site.server()
         await api.ok(REGISTER, HOST)
-        mine, token = HOST | {"Node": "mine"}, await api.token(rule("node", "mine", "write"))
-        assert await refused(api, token, REGISTER, mine)
-        assert await refused(api, token, "PUT /v1/txn", txn("Node", "set", Node=mine))
+        own_node, token = HOST | {"Node": "mine"}, await api.token(rule("node", "mine", "write"))
+        assert await is_denied(api, token, REGISTER, own_node)
+        assert await is_denied(api, token, "PUT /v1/txn", txn("Node", "set", Node=own_node))
         assert (await api.ok("GET /v1/catalog/node/host"))["Node"]["ID"] == NODE_ID
         await api.change(token, rule("node", "mine", "write") + rule("node", "host", "write"))
-        await api.ok(REGISTER, mine, token=token)
+        await api.ok(REGISTER, own_node, token=token)
         assert await api.ok("GET /v1/catalog/node/host") is None
 
     simulate(scenario)
@@ -123,13 +123,13 @@ def test_deleting_session_by_id_or_txn_requires_permission():
         api = await site.server()
         session = (await api.ok("PUT /v1/session/create", {}))["ID"]
         token = await api.token(rule("key_prefix", "", "write") + rule("session", "mine", "write"))
-        call, named = api.node.server._dispatcher.call, Session(id=session, node="mine")
-        operation = TxnOp(session=TxnSessionOp(verb="delete", session=named))
+        call, session_ref = api.node.server._dispatcher.call, Session(id=session, node="mine")
+        operation = TxnOp(session=TxnSessionOp(verb="delete", session=session_ref))
         reply = await call(methods.TXN_APPLY, TxnRequest(ops=(operation,), token=token))
         assert [error.what for error in reply.errors] == ["Permission denied"]
         with pytest.raises(PermissionDenied):
-            await call(methods.SESSION_APPLY, SessionRequest(op="destroy", session=named, token=token))
-        assert await refused(api, token, f"PUT /v1/session/destroy/{session.upper()}")
+            await call(methods.SESSION_APPLY, SessionRequest(op="destroy", session=session_ref, token=token))
+        assert await is_denied(api, token, f"PUT /v1/session/destroy/{session.upper()}")
         assert len(await api.ok(f"GET /v1/session/info/{session}")) == 1
 
     simulate(scenario)
@@ -140,21 +140,21 @@ def test_alias_and_proxy_require_permission_on_target_service():
         return {"Name": "copy", "AliasService": identity}
 
     def proxy(identity):
-        behind = {"DestinationServiceName": "web", "DestinationServiceID": identity}
-        return {"Kind": "connect-proxy", "Port": 1, "Proxy": behind}
+        proxy_config = {"DestinationServiceName": "web", "DestinationServiceID": identity}
+        return {"Kind": "connect-proxy", "Port": 1, "Proxy": proxy_config}
 
     async def scenario(site):
         api = await site.server(connect=CONNECT)
         await api.ok(AGENT_REGISTER, {"Name": "bank", "ID": "web-7"})
         await api.ok(AGENT_REGISTER, {"Name": "web"})
         await asyncio.sleep(5)
-        token, here = await api.token(WRITES_WEB), {"Node": "server", "SkipNodeUpdate": True}
+        token, on_server = await api.token(WRITES_WEB), {"Node": "server", "SkipNodeUpdate": True}
         for identity in ("web-7", "not-yet"):
-            assert await refused(api, token, AGENT_REGISTER, {"Name": "web", "Check": alias(identity)})
-            assert await refused(api, token, "PUT /v1/agent/check/register", alias(identity) | {"ServiceID": "web"})
-        assert await refused(api, token, AGENT_REGISTER, proxy("web-7") | {"Name": "web-proxy"})
-        assert await refused(api, token, REGISTER, here | {"Service": proxy("web-7") | {"Service": "web-proxy"}})
-        assert await refused(api, token, AGENT_REGISTER, {"Name": "web", "ID": "WEB-7"})
+            assert await is_denied(api, token, AGENT_REGISTER, {"Name": "web", "Check": alias(identity)})
+            assert await is_denied(api, token, "PUT /v1/agent/check/register", alias(identity) | {"ServiceID": "web"})
+        assert await is_denied(api, token, AGENT_REGISTER, proxy("web-7") | {"Name": "web-proxy"})
+        assert await is_denied(api, token, REGISTER, on_server | {"Service": proxy("web-7") | {"Service": "web-proxy"}})
+        assert await is_denied(api, token, AGENT_REGISTER, {"Name": "web", "ID": "WEB-7"})
         assert "bank" not in (await api.said("PUT /v1/agent/service/deregister/web-7", token=token))[1]
         await api.ok(AGENT_REGISTER, proxy("web") | {"Name": "web-proxy", "Check": alias("web")}, token=token)
         await api.ok(AGENT_REGISTER, {"Name": "web2", "Port": 2, "Connect": {"SidecarService": {}}}, token=token)
@@ -162,15 +162,15 @@ def test_alias_and_proxy_require_permission_on_target_service():
     simulate(scenario)
 
 
-def registrations(config):
+def proxy_registrations(config):
     """Every way to register a proxy with this config, of its own or of an upstream."""
     upstream = {"DestinationName": "db", "LocalBindPort": 1, "Config": config}
-    for at, proxy in enumerate(({"Config": config}, {"Upstreams": [upstream]})):
+    for number, proxy in enumerate(({"Config": config}, {"Upstreams": [upstream]})):
         service = {"Kind": "connect-proxy", "Port": 2, "Proxy": proxy | {"DestinationServiceName": "web"}}
-        yield AGENT_REGISTER, service | {"Name": f"web-agent{at}"}
-        yield AGENT_REGISTER, {"Name": f"web{at}", "Port": 1, "Connect": {"SidecarService": {"Proxy": proxy}}}
-        yield REGISTER, ON_HOST | {"Service": service | {"Service": f"web-catalog{at}"}}
-        yield "PUT /v1/txn", txn("Service", "set", Node="host", Service=service | {"Service": f"web-txn{at}"})
+        yield AGENT_REGISTER, service | {"Name": f"web-agent{number}"}
+        yield AGENT_REGISTER, {"Name": f"web{number}", "Port": 1, "Connect": {"SidecarService": {"Proxy": proxy}}}
+        yield REGISTER, ON_HOST | {"Service": service | {"Service": f"web-catalog{number}"}}
+        yield "PUT /v1/txn", txn("Service", "set", Node="host", Service=service | {"Service": f"web-txn{number}"})
     yield AGENT_REGISTER, {"Name": "web-gate", "Kind": "ingress-gateway", "Proxy": {"Config": config}}
 
 
@@ -180,15 +180,15 @@ def test_envoy_json_always_requires_mesh_write():
         await api.ok(REGISTER, HOST)
         token, mesh = await api.token(WRITES_WEB), await api.token(WRITES_WEB + 'mesh = "write"')
         keys = ("envoy_extra_static_listeners_json", "envoy_bootstrap_json_tpl", "Envoy_Cluster_JSON")
-        writes = [write for key in keys for write in registrations({key: LISTENER})]
+        writes = [write for key in keys for write in proxy_registrations({key: LISTENER})]
         for upstreams in (
             {"Defaults": {"EnvoyListenerJSON": LISTENER}},
             {"Overrides": [{"Name": "db", "EnvoyClusterJSON": LISTENER}]},
         ):
             writes.append(("PUT /v1/config", {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": upstreams}))
         for line, body in writes:
-            assert await refused(api, token, line, body), (line, body)
-        for line, body in registrations({"protocol": "http"}):
+            assert await is_denied(api, token, line, body), (line, body)
+        for line, body in proxy_registrations({"protocol": "http"}):
             await api.ok(line, body, token=token)
         for line, body in writes:
             await api.ok(line, body, token=mesh)
@@ -209,11 +209,13 @@ def test_central_envoy_json_syncs_with_service_token():
         assert sidecar["ServiceProxy"]["Config"] == central
 
         def proxy(config):
-            behind = {"DestinationServiceName": "web", "Config": config}
-            return ON_HOST | {"Service": {"Service": "web-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": behind}}
+            proxy_config = {"DestinationServiceName": "web", "Config": config}
+            return ON_HOST | {
+                "Service": {"Service": "web-proxy", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy_config}
+            }
 
         await api.ok(REGISTER, proxy(central), token=token)
-        assert await refused(api, token, REGISTER, proxy(dict.fromkeys(central, '{"name": "another"}')))
+        assert await is_denied(api, token, REGISTER, proxy(dict.fromkeys(central, '{"name": "another"}')))
 
     simulate(scenario)
 

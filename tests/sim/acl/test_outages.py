@@ -10,7 +10,7 @@ from tests.support.acl_cluster import ROOT, rule, simulate
 AGENTS, KEYS = rule("agent_prefix", "", "read"), rule("key_prefix", "", "write")
 
 
-async def status(api, secret, line="GET /v1/agent/self"):
+async def request_status(api, secret, line="GET /v1/agent/self"):
     return (await api.said(line, token=secret))[0]
 
 
@@ -30,13 +30,17 @@ def test_down_policy_applies_without_servers(policy, known, unknown):
         server = await site.server()
         client = await site.client(server, acl={"down_policy": policy}, tokens={"agent_recovery": "recovery"})
         secret = await server.token(AGENTS, ExpirationTTL="2m")
-        assert await status(client, secret) == 200
+        assert await request_status(client, secret) == 200
         server.node.kill()
         await asyncio.sleep(31)
         for _ in range(2):
-            assert [await status(client, each) for each in (secret, "other", "recovery")] == [known, unknown, 200]
+            assert [await request_status(client, token) for token in (secret, "other", "recovery")] == [
+                known,
+                unknown,
+                200,
+            ]
         await asyncio.sleep(90)
-        assert await status(client, secret) == unknown
+        assert await request_status(client, secret) == unknown
 
     simulate(scenario)
 
@@ -54,17 +58,17 @@ def test_outages_and_unknown_secrets_are_not_cached():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "1h", "role_ttl": "1h"})
-        early = "11111111-2222-4333-8444-555555555555"
-        assert await client.said("GET /v1/agent/self", token=early) == (403, "ACL not found")
-        await server.token(AGENTS, SecretID=early)
-        assert await status(client, early) == 200
+        future_secret = "11111111-2222-4333-8444-555555555555"
+        assert await client.said("GET /v1/agent/self", token=future_secret) == (403, "ACL not found")
+        await server.token(AGENTS, SecretID=future_secret)
+        assert await request_status(client, future_secret) == 200
         secret = await server.token(AGENTS)
         server.node.kill()
         for _ in range(2):
             assert await client.said("GET /v1/agent/self", token=secret) == (403, "Permission denied")
         server.node.start()
         await asyncio.sleep(10)
-        assert await status(client, secret) == 200
+        assert await request_status(client, secret) == 200
 
     simulate(scenario)
 
@@ -108,7 +112,7 @@ def test_unreplicated_secondary_uses_primary_policies_and_roles(copies_tokens):
 
         async def statuses():
             return {
-                tuple([await status(api, secret, line) for line in lines])
+                tuple([await request_status(api, secret, line) for line in lines])
                 for api in (secondary, client)
                 for secret in (direct, by_role)
             }
@@ -133,7 +137,7 @@ def test_unreplicated_policy_still_denies():
         await primary.token("")  # ends the round that was under way
         await asyncio.sleep(3)
         secret = await primary.token(rule("key_prefix", "", "deny"))
-        assert await status(secondary, secret, "PUT /v1/kv/a") == 403
+        assert await request_status(secondary, secret, "PUT /v1/kv/a") == 403
 
     simulate(scenario)
 
@@ -168,11 +172,11 @@ def test_client_policy_cache_honors_ttl():
         server = await site.server()
         client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "5s"})
         secret = await server.token(AGENTS)
-        assert await status(client, secret) == 200
+        assert await request_status(client, secret) == 200
         await server.change(secret, "")
-        assert await status(client, secret) == 200
+        assert await request_status(client, secret) == 200
         await asyncio.sleep(5)
-        assert await status(client, secret) == 403
+        assert await request_status(client, secret) == 403
 
     simulate(scenario)
 
@@ -184,7 +188,7 @@ def test_policy_removed_from_cached_role_does_not_trigger_down_policy():
         await server.ok("PUT /v1/acl/policy", {"Name": "p", "Rules": AGENTS})
         role = await server.ok("PUT /v1/acl/role", {"Name": "r", "Policies": [{"Name": "p"}]})
         secret = (await server.ok("PUT /v1/acl/token", {"Roles": [{"Name": "r"}]}))["SecretID"]
-        assert await status(client, secret) == 200
+        assert await request_status(client, secret) == 200
         await server.ok(f"PUT /v1/acl/role/{role['ID']}", {"Name": "r"})
         await asyncio.sleep(31)
         assert await client.said("GET /v1/agent/self", token=secret) == (403, "Permission denied")
@@ -199,8 +203,8 @@ def test_default_policy_applies_while_leader_has_acls_disabled(default_policy, e
         follower = await site.agent(
             "new", server=True, retry_join=[leader.node.ip], acl={"default_policy": default_policy}
         )
-        assert await status(follower, "", "GET /v1/kv/a?stale") == expected
-        assert await status(follower, "", "GET /v1/snapshot?stale") == 403
+        assert await request_status(follower, "", "GET /v1/kv/a?stale") == expected
+        assert await request_status(follower, "", "GET /v1/snapshot?stale") == 403
 
     simulate(scenario)
 
@@ -210,24 +214,24 @@ def test_default_policy_applies_while_leader_has_acls_disabled(default_policy, e
 def test_secondary_survives_primary_outage_and_catches_up(copies_tokens):
     async def scenario(site):
         primary, secondary = await two_datacenters(site, enable_token_replication=copies_tokens)
-        used, unused = await secondary.token(""), await primary.token(KEYS)
+        used_secret, unused_secret = await secondary.token(""), await primary.token(KEYS)
         await asyncio.sleep(3)
-        assert await status(secondary, used, "PUT /v1/kv/a") == 403
-        await primary.change(used, KEYS)
+        assert await request_status(secondary, used_secret, "PUT /v1/kv/a") == 403
+        await primary.change(used_secret, KEYS)
         await asyncio.sleep(3)
-        assert await status(secondary, used, "PUT /v1/kv/a") == 200
+        assert await request_status(secondary, used_secret, "PUT /v1/kv/a") == 200
         primary.node.kill()
         await asyncio.sleep(40)
-        assert await status(secondary, used, "PUT /v1/kv/a") == 200
-        assert await status(secondary, unused, "PUT /v1/kv/a") == (200 if copies_tokens else 403)
+        assert await request_status(secondary, used_secret, "PUT /v1/kv/a") == 200
+        assert await request_status(secondary, unused_secret, "PUT /v1/kv/a") == (200 if copies_tokens else 403)
         assert (await secondary.said("PUT /v1/acl/token", {"Local": True}))[0] == (200 if copies_tokens else 500)
-        told = await secondary.ok("GET /v1/acl/replication")
-        assert told["LastError"] > told["LastSuccess"]
+        replication = await secondary.ok("GET /v1/acl/replication")
+        assert replication["LastError"] > replication["LastSuccess"]
         primary.node.start()
         await asyncio.sleep(10)
-        await primary.revoke(used)
+        await primary.revoke(used_secret)
         await asyncio.sleep(130)
-        assert await secondary.said("PUT /v1/kv/a", token=used) == (403, "ACL not found")
+        assert await secondary.said("PUT /v1/kv/a", token=used_secret) == (403, "ACL not found")
 
     simulate(scenario)
 
@@ -238,7 +242,7 @@ def test_replication_handles_swapped_names_and_recreated_token():
         a, b = [(await primary.ok("PUT /v1/acl/policy", {"Name": name, "Rules": AGENTS}))["ID"] for name in "ab"]
         old = await primary.ok("PUT /v1/acl/token", {"Policies": [{"ID": a}]})
         await asyncio.sleep(3)
-        assert await status(secondary, old["SecretID"]) == 200
+        assert await request_status(secondary, old["SecretID"]) == 200
         secondary.node.kill()
         for policy, name in ((a, "c"), (b, "a"), (a, "b")):
             await primary.ok(f"PUT /v1/acl/policy/{policy}", {"Name": name, "Rules": AGENTS})
@@ -247,7 +251,7 @@ def test_replication_handles_swapped_names_and_recreated_token():
         secondary.node.start()
         await asyncio.sleep(20)
         assert [(await secondary.ok(f"GET /v1/acl/policy/{each}"))["Name"] for each in (a, b)] == ["b", "a"]
-        assert [await status(secondary, each["SecretID"]) for each in (old, new)] == [403, 200]
+        assert [await request_status(secondary, each["SecretID"]) for each in (old, new)] == [403, 200]
 
     simulate(scenario)
 
@@ -258,6 +262,6 @@ def test_tokens_are_not_copied_without_their_secrets():
         secondary.node.agent._own_tokens.set_secret("replication", await primary.token('acl = "read"'))
         await asyncio.sleep(5)
         assert any("it needs acl:write" in line for line in site.log)
-        assert [await status(secondary, each) for each in ("<hidden>", ROOT)] == [403, 200]
+        assert [await request_status(secondary, secret) for secret in ("<hidden>", ROOT)] == [403, 200]
 
     simulate(scenario)

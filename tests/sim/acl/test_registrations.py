@@ -55,7 +55,11 @@ def test_service_may_inherit_but_not_modify_envoy_json():
         assert (refusal.status, refusal.body) == (403, b"Permission denied: Missing mesh:write for EnvoyClusterJSON")
         await server.ok("PUT /v1/config", defaults("db", "{}"))
         entries = (defaults("db", "{}", "http"), defaults("bank", "{}"), defaults("db", '{"name": "x"}'))
-        assert [(await server.ask("PUT /v1/config", each, token=secret)).status for each in entries] == [200, 403, 403]
+        assert [(await server.ask("PUT /v1/config", entry, token=secret)).status for entry in entries] == [
+            200,
+            403,
+            403,
+        ]
 
     simulate(scenario)
 
@@ -94,11 +98,11 @@ def test_services_resync_quickly_after_node_removal():
 def test_leaving_agent_logs_no_acl_error_and_does_not_reregister():
     async def scenario(site):
         server, client = await client_with_a_service(site)
-        leaving = asyncio.create_task(client.node.leave())
+        leave_task = asyncio.create_task(client.node.leave())
         while await server.ok("GET /v1/health/checks/web"):
             await asyncio.sleep(0.05)
         await client.ok("PUT /v1/agent/check/warn/up")
-        await leaving
+        await leave_task
         assert [line for line in site.log if "blocked by ACLs" in line] == []
         assert await server.ok("GET /v1/catalog/node/client") is None
 

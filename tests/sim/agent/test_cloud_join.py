@@ -42,9 +42,9 @@ def test_servers_poll_provider_until_cluster_forms():
         cloud.addresses = ips
         await site.cluster.ready(45)
         await asyncio.sleep(5)
-        asked = cloud.asked
+        polls_before = cloud.asked
         await asyncio.sleep(120)
-        assert cloud.asked == asked
+        assert cloud.asked == polls_before
         assert not [line for line in site.log if "HUSH" in line]
 
     simulate(scenario)

@@ -26,14 +26,14 @@ async def example(world, lines):
     return cluster
 
 
-def copy_of(cluster, original, **changes):
+def clone_node(cluster, original, **changes):
     flags = {**original.flags, "bind_addr": COPY_IP, "client_addr": COPY_IP, **changes}
-    twin = cluster.add("copy", COPY_IP, **flags)
-    source, target = SimFiles(original.host.disk), SimFiles(twin.host.disk)
+    clone = cluster.add("copy", COPY_IP, **flags)
+    source, target = SimFiles(original.host.disk), SimFiles(clone.host.disk)
     target.make_dirs(f"{DATA_DIR}/serf")
     for name in COPIED_FILES:
         target.write_atomic(f"{DATA_DIR}/{name}", source.read(f"{DATA_DIR}/{name}"))
-    return twin
+    return clone
 
 
 @pytest.mark.heavy
@@ -45,12 +45,12 @@ def test_clone_stops_within_30s_with_reason(name, renamed, joins):
         lines = []
         cluster = await example(world, lines)
         original = cluster.nodes[name]
-        twin = copy_of(
+        clone = clone_node(
             cluster, original, node_name="other" if renamed else name, retry_join=joins, retry_interval="30s"
         )
-        twin.start()
-        await cluster.until("the copy stops", lambda: twin.exit_codes, 30)
-        assert twin.exit_codes == [1]
+        clone.start()
+        await cluster.until("the copy stops", lambda: clone.exit_codes, 30)
+        assert clone.exit_codes == [1]
         assert any(f"Member '{name}' at {original.ip}:8301 has this agent's node ID" in line for line in lines)
         await asyncio.sleep(10)
         assert original.running
@@ -65,13 +65,13 @@ def test_original_survives_joining_its_clone(name):
     async def scenario(world):
         cluster = await example(world, [])
         original = cluster.nodes["server1"]
-        twin = copy_of(cluster, original, node_name=name)
-        twin.start()
+        clone = clone_node(cluster, original, node_name=name)
+        clone.start()
         await asyncio.sleep(0.5)
         with contextlib.suppress(IDTaken):  # the join is refused under another name
             await original.process.call(lambda: original.agent.delegate.join_lan([COPY_IP]))
         await asyncio.sleep(15)
-        assert (twin.exit_codes, original.exit_codes) == ([1], [])
+        assert (clone.exit_codes, original.exit_codes) == ([1], [])
         await cluster.stop()
 
     run_sim(3, scenario)
@@ -83,12 +83,12 @@ def test_agent_moved_with_volume_keeps_running(renamed):
     async def scenario(world):
         cluster = await example(world, [])
         original = cluster.nodes["client1"]
-        moved = copy_of(cluster, original, node_name="other" if renamed else "client1")
+        moved_node = clone_node(cluster, original, node_name="other" if renamed else "client1")
         original.kill()
-        moved.start()
+        moved_node.start()
         await asyncio.sleep(40)
-        assert moved.running
-        assert len(moved.statuses()) >= 4
+        assert moved_node.running
+        assert len(moved_node.statuses()) >= 4
         await cluster.stop()
 
     run_sim(3, scenario)

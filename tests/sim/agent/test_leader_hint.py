@@ -15,12 +15,12 @@ from pyconsul_agent.sim.owner import CURRENT_OWNER
 from tests.support.example_cluster import WARM, example
 
 
-def router_of(site):
+def client_router(site):
     return site.client.agent.delegate._router
 
 
 def put_first(site, node):
-    router = router_of(site)
+    router = client_router(site)
     assert router._list.set_order(sorted(router.servers, key=lambda server: server.name != node.name))
 
 
@@ -31,7 +31,7 @@ def servers_called(site, method):
 
     def call(session, name, *arguments, **options):
         if name == method and CURRENT_OWNER.get().name.startswith(site.client.name):
-            pool = router_of(site)._pool
+            pool = client_router(site)._pool
             counts.update(server.name for server, other in pool._sessions.items() if other is session)
         return real(session, name, *arguments, **options)
 
@@ -42,7 +42,7 @@ def servers_called(site, method):
 async def until_hint_is_leader(site):
     for _ in range(40):
         await site.at(site.client).ask("GET /v1/kv/a")
-        hint, leader = router_of(site).hinted_leader, site.site.cluster.leader
+        hint, leader = client_router(site).hinted_leader, site.site.cluster.leader
         if hint and leader and hint.name == leader.name:
             return leader
         await asyncio.sleep(0.5)
@@ -67,11 +67,11 @@ def test_client_calls_leader_directly_except_for_stale_and_blocking_reads(line, 
         await until_hint_is_leader(site)
         put_first(site, site.follower)
         connection = await site.line(site.client)
-        with servers_called(site, method) as called:
+        with servers_called(site, method) as call_counts:
             for _ in range(2 * WARM):
                 connection.writer.write(f"{line} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 assert (await connection.answer()).status == 200
-        assert called == {(site.leader if at_leader else site.follower).name: 2 * WARM}
+        assert call_counts == {(site.leader if at_leader else site.follower).name: 2 * WARM}
 
     example(scenario)
 
@@ -80,11 +80,11 @@ def test_bad_request_keeps_leader_hint():
     async def scenario(site):
         await until_hint_is_leader(site)
         api = site.at(site.client)
-        with servers_called(site, "KVS.Apply") as called:
+        with servers_called(site, "KVS.Apply") as call_counts:
             for _ in range(10):
                 assert (await api.ask("PUT /v1/kv/a?acquire=unknown")).status == 500
                 await asyncio.sleep(0.3)
-        assert called == {site.leader.name: 10}
+        assert call_counts == {site.leader.name: 10}
 
     example(scenario)
 
@@ -97,7 +97,7 @@ def test_stale_hint_is_corrected_on_rebalance(monkeypatch):
         await until_hint_is_leader(site)
         await site.api.ok("POST /v1/operator/raft/transfer-leader")
         await asyncio.sleep(REBALANCE_MIN_S + 5)
-        assert router_of(site).hinted_leader.name == site.site.cluster.leader.name != site.leader.name
+        assert client_router(site).hinted_leader.name == site.site.cluster.leader.name != site.leader.name
 
     example(scenario)
 
@@ -121,15 +121,15 @@ def test_frozen_leader_is_avoided_after_one_failed_write(first):
         put_first(site, getattr(site, first))
         api, loop = site.at(site.client), asyncio.get_running_loop()
         site.leader.process.pause()
-        began = loop.time()
+        started_at = loop.time()
         assert (await api.ask("PUT /v1/kv/a", "2")).status == 500
-        with servers_called(site, "KVS.Apply") as called:
+        with servers_called(site, "KVS.Apply") as call_counts:
             await api.ok("PUT /v1/kv/a", "3")
-            assert loop.time() - began < 4
+            assert loop.time() - started_at < 4
             for _ in range(3):  # each of these errors rotates the list
                 assert (await api.ask("PUT /v1/kv/a?dc=none")).status == 500
                 await api.ok("PUT /v1/kv/a", "4")
-        assert site.leader.name not in called
+        assert site.leader.name not in call_counts
         site.leader.process.resume()
 
     example(scenario)
@@ -141,11 +141,11 @@ def test_unreachable_leader_is_called_through_follower():
         await until_hint_is_leader(site)
         site.site.world.network.block_port(site.client.ip, site.leader.ip, 8300)
         await asyncio.sleep(8)
-        with servers_called(site, "KVS.Apply") as called:
+        with servers_called(site, "KVS.Apply") as call_counts:
             for _ in range(20):
                 await asyncio.wait_for(site.at(site.client).ok("PUT /v1/kv/a", "2"), 0.5)
                 await asyncio.sleep(1)
-        assert site.leader.name not in called
+        assert site.leader.name not in call_counts
 
     example(scenario)
 
@@ -153,13 +153,13 @@ def test_unreachable_leader_is_called_through_follower():
 def test_follower_reporting_forwarding_error_is_not_avoided():
     async def scenario(site):
         await until_hint_is_leader(site)
-        router = router_of(site)
-        frozen = router.hinted_leader
-        followers = [server for server in router.servers if server != frozen]
-        router.should_retry(frozen, RPCError("rpc error making call: EOF"), 0.0)
+        router = client_router(site)
+        frozen_leader = router.hinted_leader
+        followers = [server for server in router.servers if server != frozen_leader]
+        router.should_retry(frozen_leader, RPCError("rpc error making call: EOF"), 0.0)
         for follower in followers:
             router.should_retry(follower, RPCError("rpc error making call: rpc error making call: EOF"), 0.0)
-            assert router.first() != frozen
-        assert router.unreachable == (frozen,)
+            assert router.first() != frozen_leader
+        assert router.unreachable == (frozen_leader,)
 
     example(scenario)

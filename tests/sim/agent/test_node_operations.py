@@ -29,11 +29,11 @@ async def start(site):
 
 async def token_for(site, service):
     identity = {"ServiceIdentities": [{"ServiceName": service}]}
-    made = await site.ok("PUT /v1/acl/token", identity)
-    return made["SecretID"], made["AccessorID"]
+    token = await site.ok("PUT /v1/acl/token", identity)
+    return token["SecretID"], token["AccessorID"]
 
 
-async def passing(site, service):
+async def count_passing(site, service):
     return len(await site.ok(f"GET /v1/health/service/{service}?passing"))
 
 
@@ -65,9 +65,9 @@ def test_drain_is_attributed_to_caller_and_outlives_token():
         assert checks == {"serfHealth", "_node_maintenance", "_service_maintenance:web"}
 
         await site.ok(f"{ORDERS}maintenance?node=n2&enable=false")
-        assert (await passing(site, "web"), await passing(site, "db")) == (0, 1)
+        assert (await count_passing(site, "web"), await count_passing(site, "db")) == (0, 1)
         await site.ok(f"{ORDERS}maintenance?node=n2&service=web&enable=false", at=client)
-        assert await passing(site, "web") == 1
+        assert await count_passing(site, "web") == 1
         await site.ok(f"{ORDERS}deregister?node=N2&service=web")
         assert list(await site.ok("GET /v1/agent/services", at=client)) == ["db"]
         assert await site.ok("GET /v1/catalog/service/web") == []
@@ -92,7 +92,7 @@ def test_failed_operation_changes_nothing_and_reports_reason():
         assert (status, text.partition("machine: ")[2]) == (409, "pyconsul maint -enable -service=web '-reason=a b'")
         announce()
         await asyncio.sleep(1)
-        assert await passing(site, "web") == 1
+        assert await count_passing(site, "web") == 1
 
         client.kill()
         await asyncio.sleep(30)

@@ -16,18 +16,21 @@ def test_check_and_watch_passwords_are_redacted():
     urls = ["http://user:tiger@{}/v1/status/leader", "http://user:tiger@{}/no?token=tiger", "http://u:tiger/x@{}/"]
 
     async def scenario(site):
-        own = [url.format("10.0.0.11:8500") for url in urls] + ["https://user:tiger@10.0.0.11:1/"]
+        secret_urls = [url.format("10.0.0.11:8500") for url in urls] + ["https://user:tiger@10.0.0.11:1/"]
         checks = [
-            CheckDefinition(name=f"c{at}", http=url, interval=duration(1), body="tiger") for at, url in enumerate(own)
+            CheckDefinition(name=f"c{number}", http=url, interval=duration(1), body="tiger")
+            for number, url in enumerate(secret_urls)
         ]
-        watches = [{"type": "nodes", "handler_type": "http", "http_handler_config": {"path": url}} for url in own]
+        watches = [
+            {"type": "nodes", "handler_type": "http", "http_handler_config": {"path": url}} for url in secret_urls
+        ]
         api = await site.server(checks=checks, watches=watches, log_level="debug")
         outputs = [check["Output"] for check in (await api.ok("GET /v1/agent/checks")).values()]
         assert len(outputs) == 4 and all(":***@" in output for output in outputs)
         assert outputs[0].startswith("HTTP GET http://user:***@10.0.0.11:8500/v1/status/leader: 200")
         assert any("watch handler" in line and ":***@" in line for line in site.log)
-        told = [await api.ok(f"GET /v1/{path}") for path in ("agent/self", "agent/checks", "health/state/any")]
-        assert "tiger" not in json.dumps(told) + "".join(site.log)
+        responses = [await api.ok(f"GET /v1/{path}") for path in ("agent/self", "agent/checks", "health/state/any")]
+        assert "tiger" not in json.dumps(responses) + "".join(site.log)
 
     simulate(scenario)
 
@@ -51,8 +54,8 @@ def test_one_address_cannot_exhaust_connections(port, tries):
     async def scenario(site):
         api = await site.server(ports={"grpc": 8502, "rpc": 8400, "dns": 8600})
         other = make_env(site.world, site.world.host("10.0.0.77"))
-        held = await asyncio.gather(*(is_kept(site.env.net, api.node.ip) for _ in range(tries)))
-        assert 100 <= sum(map(bool, held)) < tries
+        connections = await asyncio.gather(*(is_kept(site.env.net, api.node.ip) for _ in range(tries)))
+        assert 100 <= sum(map(bool, connections)) < tries
         assert await is_kept(other.net, api.node.ip)
 
     simulate(scenario)

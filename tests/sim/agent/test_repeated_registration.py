@@ -10,8 +10,8 @@ from tests.support.check_target import TARGET, Target
 REGISTER = "/v1/agent/service/register?replace-existing-checks=true"
 
 
-def service(**more):
-    return {"Name": "web", "Check": {"HTTP": f"http://{TARGET}/", "Interval": "10s", **more}}
+def service(**check_fields):
+    return {"Name": "web", "Check": {"HTTP": f"http://{TARGET}/", "Interval": "10s", **check_fields}}
 
 
 def with_target(scenario):
@@ -22,7 +22,7 @@ def with_target(scenario):
     with_agents(whole)
 
 
-async def status(run):
+async def check_status(run):
     return (await run.json("server1", "/v1/agent/checks"))["service:web"]["Status"]
 
 
@@ -31,12 +31,12 @@ def test_unchanged_check_keeps_counter_and_schedule(again):
     async def scenario(run, target):
         await send(run, REGISTER, service(FailuresBeforeCritical=4))
         await asyncio.sleep(6)
-        target.status, began = 500, run.world.loop.time()
-        while await status(run) == "passing" and run.world.loop.time() < began + 60:
+        target.status, started_at = 500, run.world.loop.time()
+        while await check_status(run) == "passing" and run.world.loop.time() < started_at + 60:
             assert (await send(run, again, service(FailuresBeforeCritical=4)))[0] == 200
             await asyncio.sleep(1)
-        assert (await status(run), len(target.asked["/"])) == ("critical", 1 + 4)
-        assert run.world.loop.time() > began + 30
+        assert (await check_status(run), len(target.asked["/"])) == ("critical", 1 + 4)
+        assert run.world.loop.time() > started_at + 30
 
     with_target(scenario)
 
@@ -49,7 +49,7 @@ def test_reregistration_does_not_prevent_check_timeout():
         for _ in range(25):
             await send(run, REGISTER, service())
             await asyncio.sleep(1)
-        assert await status(run) == "critical"
+        assert await check_status(run) == "critical"
         await send(run, "/v1/agent/service/deregister/web")
         await asyncio.sleep(12)
 

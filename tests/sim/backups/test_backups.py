@@ -10,7 +10,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys, public_key_of
-from tests.sim.backup_support import FOLDER, backups, findings, state_in
+from tests.sim.backup_support import FOLDER, list_backups, node_findings, read_backup_state
 from tests.sim.enrollment_support import ROUTES, simulate
 
 OFTEN = {"interval": "20s", "retain": 3}
@@ -21,23 +21,23 @@ def test_first_backup_is_encrypted_and_retaken_on_restart_only_if_damaged():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
-        (path,) = backups(site, node)
+        (path,) = list_backups(site, node)
         seed = site.grant(node)["Trust"]["Seeds"][0].encode()
-        assert seed in state_in(site, node, path)
+        assert seed in read_backup_state(site, node, path)
         assert b"\x1f\x8b\x08" not in site.files(node).read(path)[:64]
         site.secrets.add(site.read(node, "backup.key").strip())
         for _ in range(3):
             node.kill(power_loss=True)
             node.start()
             await asyncio.sleep(10)
-        assert backups(site, node) == [path]
-        gauges = {each["Name"]: each["Value"] for each in (await site.ok("GET /v1/agent/metrics"))["Gauges"]}
+        assert list_backups(site, node) == [path]
+        gauges = {gauge["Name"]: gauge["Value"] for gauge in (await site.ok("GET /v1/agent/metrics"))["Gauges"]}
         assert [20 < age_s < 35 for name, age_s in gauges.items() if name.endswith("backup.age_seconds")] == [True]
         node.kill()
         site.files(node).write_atomic(path, site.files(node).read(path)[:-1])
         node.start()
         await asyncio.sleep(10)
-        assert seed in state_in(site, node, backups(site, node)[1])
+        assert seed in read_backup_state(site, node, list_backups(site, node)[1])
 
     simulate(scenario)
 
@@ -46,12 +46,15 @@ def test_damaged_key_file_is_preserved():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
-        whole = site.read(node, "backup.key")
+        original_key = site.read(node, "backup.key")
         node.kill()
-        site.files(node).write_atomic(f"{DATA_DIR}/backup.key", f"{whole}cut".encode())
+        site.files(node).write_atomic(f"{DATA_DIR}/backup.key", f"{original_key}cut".encode())
         node.start()
         await asyncio.sleep(10)
-        assert (site.read(node, "backup.key"), site.read(node, "backup.key.damaged")) == (whole, f"{whole}cut")
+        assert (site.read(node, "backup.key"), site.read(node, "backup.key.damaged")) == (
+            original_key,
+            f"{original_key}cut",
+        )
 
     simulate(scenario)
 
@@ -64,24 +67,24 @@ def test_disk_failure_raises_backup_failing_finding_and_keeps_old_backups():
         files.make_dirs(FOLDER)
         files.write_atomic(foreign := f"{FOLDER}/20200101T000000Z-n1-00000000.backup", b"of an earlier cluster")
         await asyncio.sleep(90)
-        kept = backups(site, node)
-        assert (len(kept), kept[0]) == (4, foreign)
+        backups_before = list_backups(site, node)
+        assert (len(backups_before), backups_before[0]) == (4, foreign)
 
         disk.fail("write", errno.EIO, prefix=FOLDER, count=1000)
         await asyncio.sleep(45)
-        assert "seconds old, and backups are failing" in (await findings(site, node))["backup-failing"]
+        assert "seconds old, and backups are failing" in (await node_findings(site, node))["backup-failing"]
         disk.clear_faults()
         disk.free_bytes = RESERVE_BYTES_MAX
         await asyncio.sleep(65)
-        assert "to leave room for raft" in (await findings(site, node))["backup-failing"]
-        assert backups(site, node) == kept
+        assert "to leave room for raft" in (await node_findings(site, node))["backup-failing"]
+        assert list_backups(site, node) == backups_before
         await site.serving(node)
 
         disk.free_bytes *= 2
         await asyncio.sleep(65)
-        assert "backup-failing" not in await findings(site, node)
-        assert len(backups(site, node)) == 4
-        assert backups(site, node)[-1] > kept[-1]
+        assert "backup-failing" not in await node_findings(site, node)
+        assert len(list_backups(site, node)) == 4
+        assert list_backups(site, node)[-1] > backups_before[-1]
 
     simulate(scenario)
 
@@ -90,18 +93,18 @@ def test_backup_failing_verification_replaces_nothing(monkeypatch):
     async def scenario(site):
         node = await site.found(backup={"interval": "10s", "retain": 1})
         await asyncio.sleep(8)
-        kept, files = backups(site, node), type(site.files(node))
+        backups_before, files = list_backups(site, node), type(site.files(node))
         append = files.append
         monkeypatch.setattr(
             files,
             "append",
-            lambda self, path, data, **more: append(
-                self, path, data[::-1] if FOLDER in path and len(data) > 99 else data, **more
+            lambda self, path, data, **kwargs: append(
+                self, path, data[::-1] if FOLDER in path and len(data) > 99 else data, **kwargs
             ),
         )
         await asyncio.sleep(30)
-        assert backups(site, node) == kept
-        assert "damaged" in (await findings(site, node))["backup-failing"]
+        assert list_backups(site, node) == backups_before
+        assert "damaged" in (await node_findings(site, node))["backup-failing"]
 
     simulate(scenario)
 
@@ -115,7 +118,7 @@ def test_original_key_decrypts_backups_after_founder_removal():
         await site.settled()
         await asyncio.sleep(2)
         ca_key = site.grant(first)["Trust"]["Authorities"][0]["Key"].splitlines()[1].encode()
-        assert ca_key in state_in(site, second, backups(site, second)[-1], key)
+        assert ca_key in read_backup_state(site, second, list_backups(site, second)[-1], key)
 
         first.kill()
         await site.serving(second)
@@ -126,7 +129,7 @@ def test_original_key_decrypts_backups_after_founder_removal():
         seed = site.grant(new)["Trust"]["Seeds"][0].encode()
         for node in (second, new):
             assert site.read(node, "backup.key") == key
-            assert seed in state_in(site, node, backups(site, node)[-1], key)
+            assert seed in read_backup_state(site, node, list_backups(site, node)[-1], key)
 
     simulate(scenario)
 
@@ -135,9 +138,9 @@ def test_key_derived_by_0_3_0_is_kept():
     async def scenario(site):
         node = await site.found()
         await asyncio.sleep(6)
-        earlier = encode_keys([hmac.digest(site.grant(node)["Trust"]["Seeds"][0].encode(), b"backup", "sha256")])
-        assert site.read(node, "backup.key") == earlier.decode()
-        assert state_in(site, node, backups(site, node)[0], earlier.decode())
+        legacy_key = encode_keys([hmac.digest(site.grant(node)["Trust"]["Seeds"][0].encode(), b"backup", "sha256")])
+        assert site.read(node, "backup.key") == legacy_key.decode()
+        assert read_backup_state(site, node, list_backups(site, node)[0], legacy_key.decode())
 
     simulate(scenario)
 
@@ -151,17 +154,17 @@ def test_replaced_key_is_erased_and_not_revived_by_restore():
             assert "X25519" in (await site.said(f"PUT {ROUTES}backup-key", {"Subject": invalid}))[1]
         await site.ok(f"PUT {ROUTES}backup-key", {"Subject": public_key_of(key).hex()})
         await asyncio.sleep(2)
-        assert state_in(site, node, backups(site, node)[-1], encode_keys([key]).decode())
+        assert read_backup_state(site, node, list_backups(site, node)[-1], encode_keys([key]).decode())
 
         node.kill(power_loss=True)
         node.start()
         await site.serving(node)
         await site.ok("PUT /v1/snapshot", snapshot)
         await asyncio.sleep(25)
-        newest = backups(site, node)[-1]
-        assert public_key_of(key).hex().encode() in state_in(site, node, newest, encode_keys([key]).decode())
+        newest = list_backups(site, node)[-1]
+        assert public_key_of(key).hex().encode() in read_backup_state(site, node, newest, encode_keys([key]).decode())
         with pytest.raises(DecodeError, match="another key"):
-            state_in(site, node, newest, old_key)
+            read_backup_state(site, node, newest, old_key)
         assert not site.files(node).exists(f"{DATA_DIR}/backup.key")
         assert site.read(node, "backup.key.old") == old_key
         assert not (await site.ok(f"GET {ROUTES}backup-key"))["PrivateKeys"]
@@ -177,9 +180,9 @@ def test_leaderless_server_skips_backup_and_reports_overdue():
         first.kill()
         second.kill()
         await asyncio.sleep(5)
-        kept = backups(site, third)
+        backups_before = list_backups(site, third)
         await asyncio.sleep(120)
-        assert backups(site, third) == kept
+        assert list_backups(site, third) == backups_before
         assert "backup-overdue" in (await site.said("GET /v1/status/diagnosis", at=third, token=token))[1]
 
     simulate(scenario)
@@ -189,7 +192,7 @@ def test_backups_use_configured_directory():
     async def scenario(site):
         node = await site.found(backup={"path": "/mnt/backups"})
         await asyncio.sleep(6)
-        assert (len(site.files(node).list_dir("/mnt/backups")), backups(site, node)) == (1, [])
+        assert (len(site.files(node).list_dir("/mnt/backups")), list_backups(site, node)) == (1, [])
 
     simulate(scenario)
 
@@ -199,7 +202,7 @@ def test_zero_interval_disables_backups():
         node = await site.found(backup={"interval": "0s"}, telemetry={"prometheus_retention_time": "60s"})
         await asyncio.sleep(130)
         assert not site.files(node).exists(f"{DATA_DIR}/backups")
-        assert await findings(site, node) == {}
+        assert await node_findings(site, node) == {}
         status, metrics = await site.said("GET /v1/agent/metrics?format=prometheus")
         assert (status, "history_bytes" in metrics, "backup_age_seconds" in metrics) == (200, True, False)
 

@@ -10,19 +10,22 @@ import pytest
 from pyconsul_agent.recovery.restore import SETTLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys
-from tests.sim.backup_support import backups, findings
+from tests.sim.backup_support import list_backups, node_findings
 from tests.sim.enrollment_support import ROUTES, simulate
 
 FLAGS = {"restore": "/archive", "backup_key_file": "/key"}
 OFTEN = {"interval": "10s"}
 
 
-async def saved(site, node):
+async def save_backup(site, node):
     """A backup with the key `saved`, and its key file."""
     await site.ok("PUT /v1/kv/saved", "1")
     await asyncio.sleep(11)
     site.secrets.add(site.read(node, "backup.key").strip())
-    return {"/archive": site.files(node).read(backups(site, node)[-1]), "/key": site.read(node, "backup.key").encode()}
+    return {
+        "/archive": site.files(node).read(list_backups(site, node)[-1]),
+        "/key": site.read(node, "backup.key").encode(),
+    }
 
 
 def restorer(site, copies, in_place_of=None, **flags):
@@ -43,7 +46,7 @@ async def rotate(site, subject):
     await site.settled()
 
 
-async def keys(site, node=None):
+async def list_keys(site, node=None):
     return await site.ok("GET /v1/kv/?keys", at=node)
 
 
@@ -60,27 +63,27 @@ async def keys(site, node=None):
 def test_machines_rejoin_even_if_enrolled_after_backup(is_moved, name):
     async def scenario(site):
         first = await site.found(backup=OFTEN)
-        lost, client = [await site.join(await site.token(role)) for role in ("server", "client")]
-        copies = await saved(site, first)
-        survivor, later = [await site.join(await site.token(role)) for role in ("server", "client")]
+        lost_server, client = [await site.join(await site.token(role)) for role in ("server", "client")]
+        copies = await save_backup(site, first)
+        survivor, late_client = [await site.join(await site.token(role)) for role in ("server", "client")]
         await asyncio.sleep(15)
         if not is_moved:
             await rotate(site, "gossip")
         await site.ok("PUT /v1/kv/later", "1")
         last_index = first.raft.last_index
         first.kill()
-        lost.kill()
+        lost_server.kill()
         new = restorer(site, copies, None if is_moved else first, node_name=name)
         new.start()
         await asyncio.sleep(45)
-        await site.serving(new, survivor, client, later)
-        assert await keys(site, survivor) == ["saved", "up"]
+        await site.serving(new, survivor, client, late_client)
+        assert await list_keys(site, survivor) == ["saved", "up"]
         assert new.raft.last_index > last_index
         assert site.grant(survivor)["Role"] == "server"
         assert 1 not in survivor.exit_codes
-        assert "before-restore-" in (await findings(site, survivor))["data-set-aside"]
+        assert "before-restore-" in (await node_findings(site, survivor))["data-set-aside"]
 
-        lost.start()
+        lost_server.start()
         await asyncio.sleep(45)
         assert await site.voters() == sorted([name, "n2", "n4"])
         await site.ok("PUT /v1/kv/since", "1")
@@ -88,7 +91,7 @@ def test_machines_rejoin_even_if_enrolled_after_backup(is_moved, name):
         await site.serving(client)
         new.start()
         await site.serving(new)
-        assert await keys(site) == ["saved", "since", "up"]
+        assert await list_keys(site) == ["saved", "since", "up"]
 
     simulate(scenario)
 
@@ -97,7 +100,7 @@ def test_machines_rejoin_even_if_enrolled_after_backup(is_moved, name):
 def test_cluster_with_quorum_is_not_restored_or_split():
     async def scenario(site):
         first, second, third, client = await site.whole(backup=OFTEN)
-        copies = await saved(site, first)
+        copies = await save_backup(site, first)
         await site.ok("PUT /v1/kv/later", "1")
         first.kill()
         new = restorer(site, copies)
@@ -111,7 +114,7 @@ def test_cluster_with_quorum_is_not_restored_or_split():
         await site.cluster.until("the restored server stops", lambda: not new.process.running, 90)
         assert any("before the restore still has a leader" in line for line in site.log)
         await site.serving(second, third, client)
-        assert "later" in await keys(site, client)
+        assert "later" in await list_keys(site, client)
 
     simulate(scenario)
 
@@ -121,7 +124,7 @@ def test_backup_with_outdated_ca_is_refused_while_newer_server_runs():
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         second, _ = [await site.join(await site.token(role)) for role in ("server", "client")]
-        copies = await saved(site, first)
+        copies = await save_backup(site, first)
         await rotate(site, "ca")
         first.kill()
         await asyncio.sleep(10)
@@ -140,29 +143,32 @@ def test_restore_can_be_retried_after_bad_input_or_power_loss():
     async def scenario(site):
         first = await site.found(backup=OFTEN)
         await site.join(await site.token(), name="app")
-        copies = await saved(site, first)
-        plain = await site.snapshot()
+        copies = await save_backup(site, first)
+        plain_archive = await site.snapshot()
         first.kill()
         site.cluster.nodes["n2"].kill()
         node = restorer(site, copies, first)
-        for changed, flags, cause in (
+        for replaced_files, flags, cause in (
             ({"/key": encode_keys([bytes(32)])}, {}, "saved with another key"),
             ({"/key": b"x"}, {}, "-backup-key-file: cannot use /key: the key file is damaged"),
             ({"/archive": copies["/archive"][:-1]}, {}, "truncated or damaged"),
-            ({"/archive": plain[:-9]}, {}, "truncated or damaged"),
+            ({"/archive": plain_archive[:-9]}, {}, "truncated or damaged"),
             ({"/archive": gzip.compress(b"foreign" * 99)}, {}, "truncated or damaged"),
             ({"/archive": b""}, {}, "neither a backup nor a snapshot"),
             ({}, {"datacenter": "dc2"}, "needs -datacenter=dc1"),
             ({}, {"node_name": "APP"}, "app is a client in the archive"),
         ):
             before = dict(node.flags)
-            assert cause in await site.refusal(restorer(site, copies | changed, node, **flags))
+            assert cause in await site.refusal(restorer(site, copies | replaced_files, node, **flags))
             node.flags = before
-        for more, cause in (({"backup_key_file": None}, "with -backup-key-file"), ({"restore": "/no"}, "no such file")):
-            node.init_flags = FLAGS | more
+        for overrides, cause in (
+            ({"backup_key_file": None}, "with -backup-key-file"),
+            ({"restore": "/no"}, "no such file"),
+        ):
+            node.init_flags = FLAGS | overrides
             assert cause in await site.refusal(node)
         node.init_flags = {"restore": "/archive"}
-        site.files(node).write_atomic("/archive", plain)
+        site.files(node).write_atomic("/archive", plain_archive)
         for name in ("restore.json", "enrollment.json"):
             node.host.disk.fail("write", errno.ENOSPC, prefix=f"{DATA_DIR}/{name}")
             assert "no space left" in await site.refusal(node)
@@ -172,7 +178,7 @@ def test_restore_can_be_retried_after_bad_input_or_power_loss():
             node.kill(power_loss=True)
         node.start()
         await site.serving(node)
-        assert await keys(site) == ["saved", "up"]
+        assert await list_keys(site) == ["saved", "up"]
         assert json.loads(site.read(node, "enrollment.json"))["RestoredFrom"] == "/archive"
 
     simulate(scenario)
@@ -181,15 +187,15 @@ def test_restore_can_be_retried_after_bad_input_or_power_loss():
 @pytest.mark.heavy
 def test_removal_of_lost_servers_propagates_to_client():
     async def scenario(site):
-        *lost, client = await site.whole(backup=OFTEN)
-        copies = await saved(site, lost[0])
-        for server in lost:
+        *lost_servers, client = await site.whole(backup=OFTEN)
+        copies = await save_backup(site, lost_servers[0])
+        for server in lost_servers:
             server.kill()
         await asyncio.sleep(30)
         new = restorer(site, copies)
         new.start()
         await site.serving(new, client)
-        for server in lost:
+        for server in lost_servers:
             await site.ok(f"DELETE {ROUTES}machines", {"Subject": server.name})
             await site.settled()
         assert (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"] == []

@@ -11,10 +11,10 @@ from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.disk import SimFiles
 from tests.sim import enrollment_support
-from tests.sim.backup_support import FOLDER, state_in
+from tests.sim.backup_support import FOLDER, read_backup_state
 from tests.support import journal_api
 from tests.support.acl_cluster import API, simulate
-from tests.support.journal_api import ALL_VALUES, changes, files_of, gone, present, restart
+from tests.support.journal_api import ALL_VALUES, assert_gone, get_changes, journal_files, present, restart
 
 DAY_S = 86400
 
@@ -29,8 +29,8 @@ async def restore_over_a_write(api):
     return position
 
 
-async def story(api, query=""):
-    rows = await changes(api, f"kind=kv&kind=restore&{query}")
+async def change_summary(api, query=""):
+    rows = await get_changes(api, f"kind=kv&kind=restore&{query}")
     return [row.get("Key", row["Action"]) for row in rows]
 
 
@@ -41,14 +41,14 @@ def test_restore_is_journaled_with_actor_and_invalidates_earlier_positions(power
         accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
         positions = [await restore_over_a_write(api) for _ in range(2)]
         for _ in range(2):
-            assert await story(api) == await story(api, "newest") == ["lost", "restore", "later"] * 2
-            assert [row["Actor"] for row in await changes(api) if row["Kind"] == "restore"] == [accessor] * 2
-            assert [row["Value"] for row in await changes(api, "key=lost&values")] == ["c2VjcmV0"] * 2
+            assert await change_summary(api) == await change_summary(api, "newest") == ["lost", "restore", "later"] * 2
+            assert [row["Actor"] for row in await get_changes(api) if row["Kind"] == "restore"] == [accessor] * 2
+            assert [row["Value"] for row in await get_changes(api, "key=lost&values")] == ["c2VjcmV0"] * 2
             for position in positions:
-                assert "replaced by a snapshot" in (await gone(api, position))["Reason"]
+                assert "replaced by a snapshot" in (await assert_gone(api, position))["Reason"]
                 assert (await api.said(f"PUT /v1/changes/rollback?prefix=&index={position}"))[0] == 410
             since = (await api.ok("GET /v1/changes"))["Since"]["Index"]
-            assert "restore" not in {row["Kind"] for row in await changes(api, f"index={since}")}
+            assert "restore" not in {row["Kind"] for row in await get_changes(api, f"index={since}")}
             await asyncio.sleep(2)
             await restart(site, api, power_loss=power_loss)
 
@@ -59,7 +59,7 @@ def test_restore_is_hidden_from_unauthorized_caller():
     async def scenario(site):
         api = await site.server()
         await restore_over_a_write(api)
-        assert len(await changes(api, "kind=restore")) == 1
+        assert len(await get_changes(api, "kind=restore")) == 1
         assert (await api.ok("GET /v1/changes?kind=restore", token=""))["Changes"] == []
 
     simulate(scenario)
@@ -73,8 +73,8 @@ def test_position_before_a_restore_is_rejected_without_the_gaps_file():
         position = await restore_over_a_write(api)
         files = SimFiles(api.node.host.disk)
         await restart(site, api, meanwhile=lambda: files.remove(f"{journal_api.FOLDER}/{GAPS_FILE}"))
-        await gone(api, position - 1)
-        assert await story(api) == ["restore", "later"]
+        await assert_gone(api, position - 1)
+        assert await change_summary(api) == ["restore", "later"]
 
     simulate(scenario)
 
@@ -93,7 +93,7 @@ def test_temporary_clock_jump_drops_no_history(restarts):
             await api.ok("PUT /v1/kv/new", "v")
             await asyncio.sleep(60)
         api.node.host.wall_offset_s = 0
-        assert (await changes(api, f"index={position}&key=old&values"))[0]["Value"] == "dg=="
+        assert (await get_changes(api, f"index={position}&key=old&values"))[0]["Value"] == "dg=="
 
     simulate(scenario)
 
@@ -197,12 +197,12 @@ def test_restore_names_its_backup_and_only_leader_keeps_replaced_values():
         name, _, path = response.headers["x-pyconsul-backup"].partition(":")
         await asyncio.sleep(30)
         assert name == leader.name
-        assert b"replaced-value" in state_in(site, leader, path)
+        assert b"replaced-value" in read_backup_state(site, leader, path)
 
         for node, has_value in ((leader, True), (follower, False)):
             rows = (await site.ok("GET /v1/changes?stale&kind=kv&kind=restore&newest&limit=2", at=node))["Changes"]
             assert [(row["Kind"], row.get("HasValue")) for row in rows] == [("kv", has_value), ("restore", None)]
-            stored = b"".join(inode.data for inode in files_of(API(site.env.net, node)).values())
-            assert (b"replaced-value" in stored) == has_value
+            disk_bytes = b"".join(inode.data for inode in journal_files(API(site.env.net, node)).values())
+            assert (b"replaced-value" in disk_bytes) == has_value
 
     enrollment_support.simulate(scenario)

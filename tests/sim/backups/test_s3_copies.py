@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.sim.backup_support import FOLDER, backups, findings
+from tests.sim.backup_support import FOLDER, list_backups, node_findings
 from tests.sim.enrollment_support import simulate
 
 S3 = {"bucket": "b", "access_key_id": "HUSH1", "secret_access_key": "HUSH2"}
@@ -49,29 +49,36 @@ class Store:
 
 
 def on_disks(site, *nodes):
-    return {posixpath.basename(path): site.files(node).read(path) for node in nodes for path in backups(site, node)}
+    return {
+        posixpath.basename(path): site.files(node).read(path) for node in nodes for path in list_backups(site, node)
+    }
 
 
-async def founded(site, **backup):
+async def found_with_bucket(site, **backup):
     store = Store(site)
     return store, store.serve(await site.found(backup={**OFTEN, **backup}))
 
 
 def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
     async def scenario(site):
-        store, node = await founded(site)
+        store, node = await found_with_bucket(site)
         await asyncio.sleep(10)
         (first,) = store.objects
-        ending = first.partition("-")[2]
-        others = ("notes.txt", "20000101T000000Z-n1-00000000.backup", f"20000101T000000Z-x-{ending}", f"{first}.bak")
-        foreign = dict.fromkeys(others, b"foreign")
+        suffix = first.partition("-")[2]
+        foreign_names = (
+            "notes.txt",
+            "20000101T000000Z-n1-00000000.backup",
+            f"20000101T000000Z-x-{suffix}",
+            f"{first}.bak",
+        )
+        foreign = dict.fromkeys(foreign_names, b"foreign")
         store.objects |= foreign
         await site.ok("PUT /v1/snapshot", await site.snapshot())
         await asyncio.sleep(100)
         assert store.objects == on_disks(site, node) | foreign
         assert first not in store.objects
         assert len([name for name in store.objects if "before-restore" in name]) == 1
-        assert "backup-copy-failing" not in await findings(site, node)
+        assert "backup-copy-failing" not in await node_findings(site, node)
         assert "HUSH" not in json.dumps(await site.ok("GET /v1/agent/self")) + repr(node.agent.options)
 
     simulate(scenario)
@@ -79,9 +86,9 @@ def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
 
 def test_without_pruning_nothing_is_deleted():
     async def scenario(site):
-        store, node = await founded(site, s3={**S3, "prune": False})
+        store, node = await found_with_bucket(site, s3={**S3, "prune": False})
         await asyncio.sleep(90)
-        assert (len(store.objects), len(backups(site, node)), "delete" in store.calls) == (5, 3, False)
+        assert (len(store.objects), len(list_backups(site, node)), "delete" in store.calls) == (5, 3, False)
 
     simulate(scenario)
 
@@ -90,32 +97,32 @@ def test_without_pruning_nothing_is_deleted():
 @pytest.mark.parametrize("operation", ["sizes", "copy", "delete"])
 def test_rejected_upload_is_reported_and_retried_with_backoff(operation):
     async def scenario(site):
-        store, node = await founded(site, retain=1)
+        store, node = await found_with_bucket(site, retain=1)
         await asyncio.sleep(10)
-        kept, store.calls, store.refused = dict(store.objects), [], {operation}
+        objects_before, store.calls, store.refused = dict(store.objects), [], {operation}
         await asyncio.sleep(100)
-        assert f"{operation} is refused: allow it" in (await findings(site, node))["backup-copy-failing"]
+        assert f"{operation} is refused: allow it" in (await node_findings(site, node))["backup-copy-failing"]
         assert len([line for line in site.log if "is refused" in line]) == 1
         assert store.calls.count(operation) == 5
-        assert kept.items() <= store.objects.items()
+        assert objects_before.items() <= store.objects.items()
         store.refused = set()
         await asyncio.sleep(80)
         assert store.objects == on_disks(site, node)
-        assert "backup-copy-failing" not in await findings(site, node)
+        assert "backup-copy-failing" not in await node_findings(site, node)
 
     simulate(scenario)
 
 
 def test_hung_s3_upload_raises_finding_without_blocking_backups_or_shutdown():
     async def scenario(site):
-        store, node = await founded(site, retain=10)
+        store, node = await found_with_bucket(site, retain=10)
         store.hung = {"copy"}
         await asyncio.sleep(80)
-        assert "overdue" in (await findings(site, node))["backup-copy-failing"]
+        assert "overdue" in (await node_findings(site, node))["backup-copy-failing"]
         await asyncio.sleep(50)
-        assert "did not finish within 120s" in (await findings(site, node))["backup-copy-failing"]
+        assert "did not finish within 120s" in (await node_findings(site, node))["backup-copy-failing"]
         await asyncio.sleep(5)
-        assert len(backups(site, node)) == 7
+        assert len(list_backups(site, node)) == 7
         async with asyncio.timeout(5):
             await site.cluster.stop()
 
@@ -125,7 +132,7 @@ def test_hung_s3_upload_raises_finding_without_blocking_backups_or_shutdown():
 @pytest.mark.parametrize("restarts", [False, True])
 def test_unverified_copy_is_uploaded_again(restarts):
     async def scenario(site):
-        store, node = await founded(site, interval="1h")
+        store, node = await found_with_bucket(site, interval="1h")
         store.spoils = True
         await asyncio.sleep(8)
         assert store.objects.keys() == on_disks(site, node).keys() and store.objects != on_disks(site, node)
@@ -141,14 +148,14 @@ def test_unverified_copy_is_uploaded_again(restarts):
 
 def test_damaged_local_backup_does_not_affect_remote_copy():
     async def scenario(site):
-        store, node = await founded(site, retain=5)
+        store, node = await found_with_bucket(site, retain=5)
         await asyncio.sleep(30)
-        good = dict(store.objects)
-        lost, damaged = backups(site, node)
-        site.files(node).remove(lost)
-        site.files(node).write_atomic(damaged, site.files(node).read(damaged)[:-1])
+        objects_before = dict(store.objects)
+        lost_path, damaged_path = list_backups(site, node)
+        site.files(node).remove(lost_path)
+        site.files(node).write_atomic(damaged_path, site.files(node).read(damaged_path)[:-1])
         await asyncio.sleep(20)
-        assert good.items() < store.objects.items()
+        assert objects_before.items() < store.objects.items()
         assert [line for line in site.log if "not copying" in line and FOLDER in line]
 
     simulate(scenario)
@@ -158,7 +165,7 @@ def test_damaged_local_backup_does_not_affect_remote_copy():
 def test_shared_bucket_mirrors_all_servers_and_upload_failures_reach_client():
     async def scenario(site):
         store, add = Store(site), site.add
-        site.add = lambda *given, **named: store.serve(add(*given, **named))
+        site.add = lambda *args, **kwargs: store.serve(add(*args, **kwargs))
         *servers, client = await site.whole(backup=OFTEN)
         leader = site.cluster.leader
         leader.kill()
@@ -169,7 +176,11 @@ def test_shared_bucket_mirrors_all_servers_and_upload_failures_reach_client():
         assert len(store.objects) == 9
         store.refused = {"copy"}
         await asyncio.sleep(50)
-        found = (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"]
-        assert {each["Node"] for each in found if each["Kind"] == "backup-copy-failing"} == {"n1", "n2", "n3"}
+        all_findings = (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"]
+        assert {finding["Node"] for finding in all_findings if finding["Kind"] == "backup-copy-failing"} == {
+            "n1",
+            "n2",
+            "n3",
+        }
 
     simulate(scenario)

@@ -20,8 +20,10 @@ def test_snapshot_saved_via_client_restores_via_follower():
         example = await Example(world).up()
         for key in ("a", "b"):
             await example.put("server1", key, "old")
-        created = await example.ask("server1", "PUT", "/v1/session/create", b'{"TTL": "10s", "Behavior": "delete"}')
-        session = json.loads(created.body)["ID"]
+        session_reply = await example.ask(
+            "server1", "PUT", "/v1/session/create", b'{"TTL": "10s", "Behavior": "delete"}'
+        )
+        session = json.loads(session_reply.body)["ID"]
         await example.ask("server1", "PUT", f"/v1/kv/lock?acquire={session}", b"held")
         client = next(name for name, node in example.nodes.items() if not node.is_server)
         status, archive = await exchange(example, client, "GET", "/v1/snapshot")
@@ -30,12 +32,14 @@ def test_snapshot_saved_via_client_restores_via_follower():
         await example.ask("server1", "DELETE", "/v1/kv/b")
         await example.ask("server1", "PUT", f"/v1/session/destroy/{session}")
         index = (await example.ask("server1", "GET", "/v1/kv/a")).headers["x-consul-index"]
-        blocked = asyncio.ensure_future(example.ask("server1", "GET", f"/v1/kv/a?index={index}&wait=300s", b"", 400.0))
+        blocking_read = asyncio.ensure_future(
+            example.ask("server1", "GET", f"/v1/kv/a?index={index}&wait=300s", b"", 400.0)
+        )
         await asyncio.sleep(1)
-        assert not blocked.done()
+        assert not blocking_read.done()
         follower = example.follower().name
         assert await exchange(example, follower, "PUT", "/v1/snapshot", archive) == (200, b"")
-        woken = await blocked
+        woken = await blocking_read
         assert int(woken.headers["x-consul-index"]) < int(index)  # goes back, as the rows do
         assert [await example.get(name, "a") for name in example.nodes] == ["old"] * len(example.nodes)
         assert await example.get("server1", "b") == "old"
@@ -46,8 +50,8 @@ def test_snapshot_saved_via_client_restores_via_follower():
         await example.cluster.until("session over", lambda: True, 1)
         await asyncio.sleep(15)
         assert (await example.ask("server1", "GET", "/v1/kv/lock")).status == 404
-        bad = await exchange(example, client, "PUT", "/v1/snapshot", archive[:-20])
-        assert bad[0] == 500
+        truncated_reply = await exchange(example, client, "PUT", "/v1/snapshot", archive[:-20])
+        assert truncated_reply[0] == 500
         assert await exchange(example, client, "PUT", "/v1/snapshot?stale", archive) == (
             500,
             b"stale not allowed for restore",

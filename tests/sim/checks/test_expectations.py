@@ -38,8 +38,8 @@ def test_expectations_survive_restart():
 
 def test_catalog_returns_expectations_to_all_readers():
     async def scenario(run):
-        plain = {"CheckID": "d", "ServiceID": "db", "Definition": {"HTTP": URL}}
-        await register(run, Service={"Service": "db"}, Checks=[ROW, plain])
+        plain_check = {"CheckID": "d", "ServiceID": "db", "Definition": {"HTTP": URL}}
+        await register(run, Service={"Service": "db"}, Checks=[ROW, plain_check])
         archive = (await run.ask("server1", "GET", "/v1/snapshot")).body
         assert (await run.ask("server1", "PUT", "/v1/snapshot", archive)).status == 200
         await restart(run, "server1")
@@ -62,10 +62,10 @@ def test_all_routes_reject_invalid_expectation():
                 ("catalog/register", {"Node": "ext", "Address": "10.9.0.1", "Check": row}),
                 ("txn", [{"Check": {"Verb": "set", "Check": row}}]),
             ):
-                status, said = await send(run, f"/v1/{path}", body)
-                assert (status, text in said) == (400, True), (path, said)
-        elsewhere = {"Datacenter": "dc2", "Node": "ext", "Address": "10.9.0.1", "Check": ROW}
-        assert await send(run, "/v1/catalog/register", elsewhere) == (
+                status, message = await send(run, f"/v1/{path}", body)
+                assert (status, text in message) == (400, True), (path, message)
+        remote_registration = {"Datacenter": "dc2", "Node": "ext", "Address": "10.9.0.1", "Check": ROW}
+        assert await send(run, "/v1/catalog/register", remote_registration) == (
             400,
             "Expect cannot be forwarded to another datacenter: use an agent in dc2",
         )

@@ -20,16 +20,16 @@ EXTERNAL = {"external-node": "true"}
 ALL_RIGHTS = "".join(rule(f"{kind}_prefix", "", "write") for kind in ("key", "session", "node", "service"))
 
 
-def http(name, interval="5s", **more):
-    return {"CheckID": name, "Definition": {"HTTP": f"http://{TARGET}/{name}", "Interval": interval, **more}}
+def http(name, interval="5s", **fields):
+    return {"CheckID": name, "Definition": {"HTTP": f"http://{TARGET}/{name}", "Interval": interval, **fields}}
 
 
-async def rows(run, node="ext"):
+async def node_checks(run, node="ext"):
     return {row["CheckID"]: row for row in await run.json("server1", f"/v1/health/node/{node}")}
 
 
-async def statuses(run):
-    return {name: row["Status"] for name, row in (await rows(run)).items()}
+async def check_statuses(run):
+    return {name: row["Status"] for name, row in (await node_checks(run)).items()}
 
 
 def with_target(scenario, **flags):
@@ -71,14 +71,16 @@ def test_only_network_checks_run_on_external_nodes():
         await register(run, NodeMeta=EXTERNAL, Checks=checks)
         await register(run, Node="other", Check=http("unmarked"))
         await asyncio.sleep(15)
-        assert await statuses(run) == {
+        assert await check_statuses(run) == {
             "plain": "passing", "expects": "critical", "both": "passing", "open": "passing", "shut": "critical",
             "script": "critical", "by hand": "warning", "grpc": "critical", "h2ping": "critical", "udp": "passing",
         }  # fmt: skip
-        assert (await rows(run))["script"]["Output"].startswith("Not run: a node without an agent supports only HTTP")
-        assert "connection refused" in (await rows(run))["grpc"]["Output"]
-        assert (await rows(run))["expects"]["Output"].startswith("Expect.Status: wanted 204, got 200\n")
-        assert (await rows(run))["expects"]["Definition"] == checks[1]["Definition"]
+        assert (await node_checks(run))["script"]["Output"].startswith(
+            "Not run: a node without an agent supports only HTTP"
+        )
+        assert "connection refused" in (await node_checks(run))["grpc"]["Output"]
+        assert (await node_checks(run))["expects"]["Output"].startswith("Expect.Status: wanted 204, got 200\n")
+        assert (await node_checks(run))["expects"]["Definition"] == checks[1]["Definition"]
         assert set(target.asked) == {"/plain", "/expects", "/both"}
         shares = [(await run.json(name, "/v1/agent/self"))["Stats"]["external_checks"] for name in run.nodes]
         assert sorted(tuple(share.values()) for share in shares) == [("2", "0", "0"), ("2", "8", "1")]
@@ -102,37 +104,43 @@ def test_last_check_run_is_written_to_kv_once_per_minute():
         await register(run, Node="other", Check=http("unmarked"))
         await asyncio.sleep(20)
         (runner,) = [name for name, node in run.nodes.items() if target.askers(0) == {node.ip}]
-        first, unmarked = (await attendance(run)).values()
+        first, unmarked_report = (await attendance(run)).values()
         assert (first["State"], first["Reason"], first["Agent"], first["LastRunBy"]) == ("running", "", runner, runner)
-        assert (unmarked["State"], unmarked["Agent"], unmarked["LastRun"]) == ("unattended", "", None)
-        assert "external-node" in unmarked["Reason"]
+        assert (unmarked_report["State"], unmarked_report["Agent"], unmarked_report["LastRun"]) == (
+            "unattended",
+            "",
+            None,
+        )
+        assert "external-node" in unmarked_report["Reason"]
         assert list(await attendance(run, "?node=EXT")) == ["a"]
         assert list(await attendance(run, "?filter=State!=running")) == ["unmarked"]
-        written = set()
+        write_indexes = set()
         for _ in range(120):
             await asyncio.sleep(1)
-            written.add((await run.json("server1", f"/v1/kv/_external-checks/reports/{runner}"))[0]["ModifyIndex"])
-        assert len(written) == 3
+            write_indexes.add(
+                (await run.json("server1", f"/v1/kv/_external-checks/reports/{runner}"))[0]["ModifyIndex"]
+            )
+        assert len(write_indexes) == 3
         assert (await attendance(run))["a"]["LastRun"] > first["LastRun"]
 
     with_target(scenario)
 
 
 def test_status_is_written_immediately_and_output_deferred(monkeypatch):
-    proposed, propose = [], txn.propose
-    monkeypatch.setattr(txn, "propose", lambda *given, **more: proposed.append(given) or propose(*given, **more))
+    proposals, propose = [], txn.propose
+    monkeypatch.setattr(txn, "propose", lambda *args, **kwargs: proposals.append(args) or propose(*args, **kwargs))
 
     async def scenario(run, target):
         await register(run, NodeMeta=EXTERNAL, Check=http("a"))
         await asyncio.sleep(85)
-        assert len(proposed) == 1
+        assert len(proposals) == 1
         target.counts = True
         await asyncio.sleep(55)
-        assert len(proposed) == 2
+        assert len(proposals) == 2
         target.status = 500
         await asyncio.sleep(6)
-        assert await statuses(run) == {"a": "critical"}
-        assert len(proposed) == 3
+        assert await check_statuses(run) == {"a": "critical"}
+        assert len(proposals) == 3
 
     with_target(scenario, check_update_interval="60s")
 
@@ -151,7 +159,7 @@ def test_result_does_not_revive_deregistered_check(gone):
         await asyncio.sleep(15)
         target.status, target.before_answer = 500, deregister
         await asyncio.sleep(10)
-        assert await rows(run) == {}
+        assert await node_checks(run) == {}
         nodes = [row["Node"] for row in await run.json("server1", "/v1/catalog/nodes")]
         assert ("ext" in nodes) == bool(gone)
         assert not target.askers(run.world.loop.time() - 5)
@@ -165,11 +173,11 @@ def test_changed_definition_replaces_old_one():
         await asyncio.sleep(15)
         await register(run, NodeMeta=EXTERNAL, Check={**http("new"), "CheckID": "old"})
         await asyncio.sleep(8)
-        row = (await rows(run))["old"]
+        row = (await node_checks(run))["old"]
         assert (row["Status"], row["Output"]) == ("passing", f"HTTP GET http://{TARGET}/new: 200 X Output: 0")
         await register(run, NodeMeta=EXTERNAL, Check={**http("new"), "CheckID": "old"})  # which makes it critical
         await asyncio.sleep(3)
-        assert await statuses(run) == {"old": "passing"}
+        assert await check_statuses(run) == {"old": "passing"}
 
     with_target(scenario)
 
@@ -210,11 +218,11 @@ def test_runner_with_documented_permissions_updates_only_writable_checks():
                 await asyncio.sleep(seconds)
                 return {row["CheckID"]: row["Status"] for row in await server.ok("GET /v1/health/node/ext")}
 
-            others = {"shown": "critical", "hidden": "critical"}
-            assert await after(15) == {"db": "passing", "node": "passing", **others}
+            unchanged = {"shown": "critical", "hidden": "critical"}
+            assert await after(15) == {"db": "passing", "node": "passing", **unchanged}
             target.status = 500
-            assert await after(25) == {"db": "critical", "node": "critical", **others}
-            assert await after(10) == {"node": "critical", **others}
+            assert await after(25) == {"db": "critical", "node": "critical", **unchanged}
+            assert await after(10) == {"node": "critical", **unchanged}
             assert "db" not in await server.ok("GET /v1/catalog/services")
         (warning,) = [line for line in site.log if "Cannot write the result" in line]
         assert "check=shown" in warning and "Permission denied" in warning
@@ -300,10 +308,10 @@ def test_active_runner_deletes_report_of_departed_one(monkeypatch):
 
 def test_node_probe_check_exists_only_while_requested():
     async def scenario(run, target):
-        probed = {**EXTERNAL, "external-probe": "true"}
+        probe_meta = {**EXTERNAL, "external-probe": "true"}
         for port in (80, 81):  # a refusal is an answer too
             await register(
-                run, Node=f"n{port}", Address=TARGET, NodeMeta=probed, Service={"Service": "db", "Port": port}
+                run, Node=f"n{port}", Address=TARGET, NodeMeta=probe_meta, Service={"Service": "db", "Port": port}
             )
         await asyncio.sleep(15)
         assert len(await run.json("server1", "/v1/health/service/db?passing")) == 2
@@ -312,10 +320,10 @@ def test_node_probe_check_exists_only_while_requested():
             run.world.network.cut(node.host, run.world.host(TARGET))
         await asyncio.sleep(25)
         assert await run.json("server1", "/v1/health/service/db?passing") == []
-        assert "no response on TCP 80 or" in (await rows(run, "n80"))["externalNodeHealth"]["Output"]
+        assert "no response on TCP 80 or" in (await node_checks(run, "n80"))["externalNodeHealth"]["Output"]
         await register(run, Node="n80", Address=TARGET, NodeMeta=EXTERNAL)
         await asyncio.sleep(20)
-        assert (await rows(run, "n80"), list(await rows(run, "n81"))) == ({}, ["externalNodeHealth"])
+        assert (await node_checks(run, "n80"), list(await node_checks(run, "n81"))) == ({}, ["externalNodeHealth"])
 
     with_target(scenario)
 
@@ -324,7 +332,7 @@ def test_thresholds_are_global_and_rejected_per_check():
     async def scenario(run, target):
         async def runs_until(status):
             before = len(target.asked["/a"])
-            while await statuses(run) != {"a": status}:
+            while await check_statuses(run) != {"a": status}:
                 await asyncio.sleep(0.5)
             return len(target.asked["/a"]) - before
 
@@ -334,11 +342,11 @@ def test_thresholds_are_global_and_rejected_per_check():
         assert await runs_until("critical") == 3
         target.status = 200
         assert await runs_until("passing") == 2
-        counted = {"Address": TARGET, "Check": http("b", FailuresBeforeCritical=3)}
-        status, text = await send(run, "/v1/catalog/register", {"Node": "ext", **counted})
+        with_threshold = {"Address": TARGET, "Check": http("b", FailuresBeforeCritical=3)}
+        status, text = await send(run, "/v1/catalog/register", {"Node": "ext", **with_threshold})
         assert status == 500 and "cannot store thresholds" in text
-        assert await send(run, "/v1/catalog/register", {"Node": "unmarked", **counted}) == (200, "true")
-        assert (await rows(run, "unmarked"))["b"]["Definition"] == http("b")["Definition"]
+        assert await send(run, "/v1/catalog/register", {"Node": "unmarked", **with_threshold}) == (200, "true")
+        assert (await node_checks(run, "unmarked"))["b"]["Definition"] == http("b")["Definition"]
 
     with_target(scenario, external_checks={"enabled": True, "success_before_passing": 2, "failures_before_critical": 3})
 
@@ -379,9 +387,9 @@ def test_check_stripped_by_consul_leader_is_not_written_back(monkeypatch, restar
         (runner,) = [node for node in run.nodes.values() if target.askers(0) == {node.ip}]
         in_state = health.checks_in_state
 
-        def without_expect(*given):
-            index, found = yield from in_state(*given)
-            return index, [replace(row, definition=replace(row.definition, expect=None)) for row in found]
+        def without_expect(*args):
+            index, checks = yield from in_state(*args)
+            return index, [replace(row, definition=replace(row.definition, expect=None)) for row in checks]
 
         monkeypatch.setattr(health, "checks_in_state", without_expect)
         monkeypatch.setattr(VersionGate, "own_refusal", lambda gate, what: "a server is Consul")
@@ -389,7 +397,7 @@ def test_check_stripped_by_consul_leader_is_not_written_back(monkeypatch, restar
             runner.kill()
             runner.start()
         await asyncio.sleep(100)
-        row = (await rows(run))["a"]
+        row = (await node_checks(run))["a"]
         assert (row["Status"], row["Definition"]["Expect"]) == ("critical", {"Status": [204]})
         assert "a Consul server" in (await attendance(run))["a"]["Reason"]
 
@@ -420,28 +428,31 @@ def test_token_seeing_no_external_nodes_is_logged_once():
     simulate(scenario)
 
 
-def taken_over(checks, *, victim, power_loss):
+def measure_takeover(checks, *, victim, power_loss):
     """Kill and restart one of three servers. The seconds until every check ran again, and for which two ran one."""
-    found = []
+    durations = []
 
     async def scenario(run, target):
         for number in range(checks // 4):
-            wanted = [http(f"{number}-{each}", "10s") for each in range(4)]
-            await register(run, Node=f"n{number}", NodeMeta=EXTERNAL, Checks=wanted)
+            definitions = [http(f"{number}-{check_number}", "10s") for check_number in range(4)]
+            await register(run, Node=f"n{number}", NodeMeta=EXTERNAL, Checks=definitions)
         await asyncio.sleep(20)
         assert len(target.askers(run.world.loop.time() - 11)) == 3
         dead = run.cluster.leader if victim == "leader" else run.follower()
         dead.kill(power_loss=power_loss)
-        killed, target.status = run.world.loop.time(), 429
+        killed_at, target.status = run.world.loop.time(), 429
         await asyncio.sleep(32)
         alive = next(node.name for node in run.cluster.servers if node is not dead)
         assert len(await run.json(alive, "/v1/health/state/warning")) == checks
-        idle = max(next(when for when, _ in asked if when > killed) - killed for asked in target.asked.values())
+        idle = max(
+            next(requested_at for requested_at, _ in requests if requested_at > killed_at) - killed_at
+            for requests in target.asked.values()
+        )
         dead.start()
         await run.alive(*(node.name for node in run.cluster.servers), within_s=60)
         await asyncio.sleep(30)
         assert len(target.askers(run.world.loop.time() - 11)) == 3
-        found.extend((idle, max(map(shared_s, target.asked.values()))))
+        durations.extend((idle, max(map(shared_s, target.asked.values()))))
 
     async def whole(run):
         await run.nodes["client1"].leave()
@@ -449,24 +460,24 @@ def taken_over(checks, *, victim, power_loss):
             await scenario(run, target)
 
     run_example(whole, **ON)
-    return found
+    return durations
 
 
 def shared_s(requests):
     """The longest time in which two agents both kept asking for a check, each every 10 s."""
     spans, latest = [], {}
-    for when, ip in requests:
-        if ip not in latest or when - latest[ip][1] > 11:
-            latest[ip] = [when, when]
+    for requested_at, ip in requests:
+        if ip not in latest or requested_at - latest[ip][1] > 11:
+            latest[ip] = [requested_at, requested_at]
             spans.append(latest[ip])
-        latest[ip][1] = when
-    return max([0, *(min(one[1], other[1]) - other[0] for one, other in combinations(spans, 2))])
+        latest[ip][1] = requested_at
+    return max([0, *(min(span[1], other[1]) - other[0] for span, other in combinations(spans, 2))])
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(("victim", "power_loss"), [("follower", False), ("leader", True)])
 @pytest.mark.parametrize("checks", [48, pytest.param(1000, marks=pytest.mark.long)])
 def test_checks_fail_over_to_one_agent_within_30s(checks, victim, power_loss):
-    idle_s, twice_s = taken_over(checks, victim=victim, power_loss=power_loss)
+    idle_s, twice_s = measure_takeover(checks, victim=victim, power_loss=power_loss)
     print(f"{checks} checks, the {victim} dies: all ran again after {idle_s:.1f} s, one by two for {twice_s:.1f} s")
     assert idle_s < 30 and twice_s < 5

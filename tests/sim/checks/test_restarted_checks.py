@@ -52,7 +52,9 @@ def with_web(scenario, **flags):
 
 def for_http(block):
     """A block of a file with the names of the HTTP API."""
-    return {name.replace("_", ""): for_http(each) if isinstance(each, dict) else each for name, each in block.items()}
+    return {
+        name.replace("_", ""): for_http(value) if isinstance(value, dict) else value for name, value in block.items()
+    }
 
 
 async def register(run, what, body):
@@ -68,23 +70,23 @@ async def restart(run, *, kill=True, after_s=0.0, **flags):
     await run.cluster.until("it has started", lambda: client.started, 10)
 
 
-async def statuses(run):
+async def check_statuses(run):
     return {name: row["Status"] for name, row in (await run.json("client1", "/v1/agent/checks")).items()}
 
 
-async def passing(run):
+async def passing_instances(run):
     return await run.json("server1", "/v1/health/service/web?passing")
 
 
 async def registered_and_passing(run):
     await register(run, "service", SERVICE)
     await asyncio.sleep(35)
-    assert await passing(run)
+    assert await passing_instances(run)
 
 
 async def stays_passing(run):
     for _ in range(120):
-        assert await passing(run)
+        assert await passing_instances(run)
         await asyncio.sleep(0.05)
 
 
@@ -98,14 +100,14 @@ def test_instance_stays_healthy_and_is_checked_right_after_restart(source, kill)
         if source == "file":
             await restart(run, services=[SERVICE], checks=[alias, remote])
         else:
-            for what, body in (("service", SERVICE), ("check", alias), ("check", remote)):
-                await register(run, what, body)
+            for kind, body in (("service", SERVICE), ("check", alias), ("check", remote)):
+                await register(run, kind, body)
         await asyncio.sleep(85)  # longer than a status is kept, and the check has not run again
-        asked = web.asked
+        probes_before = web.asked
         await restart(run, kill=kill)
         await stays_passing(run)
-        assert web.asked == asked + 1
-        assert RESTORED_OUTPUT not in {check["Output"] for check in (await passing(run))[0]["Checks"]}
+        assert web.asked == probes_before + 1
+        assert RESTORED_OUTPUT not in {check["Output"] for check in (await passing_instances(run))[0]["Checks"]}
 
     with_web(scenario, **({"acl": ACL} if "ACLs" in source else {}))
 
@@ -116,11 +118,11 @@ def test_first_result_overrides_restored_status_despite_thresholds():
         await asyncio.sleep(35)
         web.status = 500
         await restart(run)
-        assert await statuses(run) == {"service:web": "passing"}
+        assert await check_statuses(run) == {"service:web": "passing"}
         await asyncio.sleep(FIRST_RUN_S + 2.5)
-        assert not await passing(run)
+        assert not await passing_instances(run)
         await restart(run)
-        assert await statuses(run) == {"service:web": "critical"}
+        assert await check_statuses(run) == {"service:web": "critical"}
 
     with_web(scenario)
 
@@ -133,7 +135,7 @@ def test_failed_status_write_leaves_no_stale_status(trouble):
         await register(run, "check", {"name": "beat", "ttl": "5m"})
         await send(run, "/v1/agent/check/pass/beat", node="client1")
         await asyncio.sleep(25)
-        assert set((await statuses(run)).values()) == {"passing"}
+        assert set((await check_statuses(run)).values()) == {"passing"}
         disk.full, web.status = True, 500
         if trouble == "read-only":
             disk.fail("remove", errno.EROFS, count=100)
@@ -141,7 +143,7 @@ def test_failed_status_write_leaves_no_stale_status(trouble):
         await asyncio.sleep(8)
         disk.full = trouble == "read-only"
         await restart(run)
-        assert set((await statuses(run)).values()) == {"critical"}
+        assert set((await check_statuses(run)).values()) == {"critical"}
 
     with_web(scenario)
 
@@ -161,7 +163,7 @@ def test_stale_or_damaged_status_is_not_restored(why):
             await register(run, "service", SERVICE)
         elif why == "registered otherwise":
             await register(run, "service", {"name": "web", "check": {**CHECK, "http": "http://10.0.0.99/other"}})
-        assert await statuses(run) == {"service:web": "critical"}
+        assert await check_statuses(run) == {"service:web": "critical"}
 
     with_web(scenario)
 
@@ -176,10 +178,10 @@ def test_only_unchanged_config_checks_keep_status():
         for name in ("same%20ttl", "other%20ttl"):
             assert await send(run, f"/v1/agent/check/pass/{name}", node="client1") == (200, "")
         await asyncio.sleep(35)
-        assert set((await statuses(run)).values()) == {"passing"}
+        assert set((await check_statuses(run)).values()) == {"passing"}
         await restart(run, checks=checks("HEAD"))
         expected = {"same": "passing", "same ttl": "passing", "other": "critical", "other ttl": "critical"}
-        assert await statuses(run) == expected
+        assert await check_statuses(run) == expected
 
     with_web(scenario)
 
@@ -194,7 +196,7 @@ def test_early_reload_keeps_status_of_unchanged_checks_only():
         await restart(run)
         run.nodes["client1"].flags.update(build.check({"checks": checks("HEAD")})[0])
         assert await send(run, "/v1/agent/reload", node="client1") == (200, "")
-        assert await statuses(run) == {"same": "passing", "other": "critical"}
+        assert await check_statuses(run) == {"same": "passing", "other": "critical"}
 
     with_web(scenario)
 

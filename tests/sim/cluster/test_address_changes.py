@@ -13,7 +13,7 @@ from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecke
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.run import PROFILES, run_seed
 from pyconsul_agent.structs.raft import Suffrage
-from tests.sim.address_changes_support import IMAGE, names, one_cluster
+from tests.sim.address_changes_support import IMAGE, server_names, wait_for_one_cluster
 from tests.sim.cluster_support import run_example
 
 ADDRESSES = ("10.0.0.11", "10.0.0.12", "10.0.0.13")
@@ -31,11 +31,13 @@ def test_t_cluster_survives_swapped_addresses(order):
             await node.leave()
         run.nodes["client1"].kill()
         run.cluster.bug_log_lines.clear()
-        run.cluster.readdress({name: ADDRESSES[place] for name, place in zip(names(run), order, strict=True)})
+        run.cluster.readdress(
+            {name: ADDRESSES[position] for name, position in zip(server_names(run), order, strict=True)}
+        )
         for node in run.cluster.servers:
             node.start()
             await asyncio.sleep(0.7)
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         assert await run.get("server1", "key", "&consistent") == "2"
         run.nodes["client1"].start()
         await run.alive(within_s=30)
@@ -56,11 +58,11 @@ def test_t_vote_from_reused_address_is_not_counted(first):
         one, two, last = run.cluster.servers
         await one.leave()
         await run.cluster.ready(5)
-        leaving = asyncio.ensure_future(two.leave())
+        leave_task = asyncio.ensure_future(two.leave())
         while last.statuses()[two.name] == "alive" or not last.is_leader:
             await asyncio.sleep(0.001)
         run.world.network.cut(last.host, two.host, one_way=True)  # it never hears that it was removed
-        await leaving
+        await leave_task
         run.world.network.heal()
         await run.put(last.name, "key", "last")
         await last.stop()
@@ -68,15 +70,15 @@ def test_t_vote_from_reused_address_is_not_counted(first):
         run.cluster.readdress({one.name: last.ip, last.name: one.ip})
         for node in (one, two)[:: -1 if first else 1]:
             node.start()
-        elected = []
-        run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+        leaders = []
+        run.cluster.probes.elected.append(lambda node, term: leaders.append(node.name))
         await asyncio.sleep(30)
-        assert elected == []
+        assert leaders == []
         for node in (one, two):
             reason = node.server.diagnosis().reason
             assert "server3" in reason, reason
         last.start()
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         assert await run.get("client1", "key", "&consistent") == "last"
 
     run_example(scenario, seed=51, **IMAGE)
@@ -96,7 +98,7 @@ def test_t_cluster_survives_network_change(key):
         for node in run.nodes.values():
             node.start()
             await asyncio.sleep(0.5)
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         await run.alive(within_s=10)
         assert await run.get("client1", "key") == "value"
 
@@ -112,8 +114,8 @@ def test_t_replacement_container_reclaims_name(moves):
         old = node.agent.node_id
         await run.offer(node.name, "web", 80)
         await run.registered(node, "web")
-        watched = await run.session(node.name)
-        unwatched = await run.session(node.name, NodeChecks=[])
+        checked_session = await run.session(node.name)
+        unchecked_session = await run.session(node.name, NodeChecks=[])
         node.kill()
         run.replace(node)
         if moves:
@@ -126,8 +128,8 @@ def test_t_replacement_container_reclaims_name(moves):
         assert node.agent.node_id != old
         (row,) = await run.json("server1", "/v1/catalog/service/web")
         assert (row["ID"], row["ServicePort"], row["Address"]) == (node.agent.node_id, 81, node.ip)
-        assert await run.json("server1", f"/v1/session/info/{watched}") == []
-        assert len(await run.json("server1", f"/v1/session/info/{unwatched}")) == 1
+        assert await run.json("server1", f"/v1/session/info/{checked_session}") == []
+        assert len(await run.json("server1", f"/v1/session/info/{unchecked_session}")) == 1
         await run.alive()
         assert not node.exit_codes
 
@@ -170,7 +172,7 @@ def test_t_leave_while_another_is_down():
         await run.cluster.ready(10)
         assert await run.get("client1", "key", "&consistent") == "value"
         one.start()
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         await run.equal()
 
     run_example(scenario, seed=55, **IMAGE)
@@ -187,12 +189,12 @@ def test_t_lone_server_is_joinable_after_move():
         await server.stop()
         run.cluster.readdress({server.name: "10.0.0.41"})
         server.start()
-        await one_cluster(run, 2, servers=[server.name])
+        await wait_for_one_cluster(run, 2, servers=[server.name])
         assert await run.json(server.name, "/v1/status/leader") == "10.0.0.41:8300"
         other.start()
-        await one_cluster(run, 5, servers=[server.name, other.name])
+        await wait_for_one_cluster(run, 5, servers=[server.name, other.name])
         run.cluster.servers[2].start()
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
 
     run_example(scenario, seed=56, **IMAGE)
 
@@ -211,7 +213,7 @@ def test_t_restart_tolerates_reassigned_join_address():
         for node in reversed(run.nodes.values()):
             node.start()
             await asyncio.sleep(1)
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         await run.alive(within_s=10)
         assert await run.get("client1", "key") == "value"
         assert not any(node.exit_codes for node in run.nodes.values())
@@ -230,7 +232,7 @@ def test_t_frozen_nonvoter_does_not_cost_quorum():
         await second.leave()
         await asyncio.sleep(15)
         first.start()
-        await one_cluster(run, servers=[leader.name, first.name])
+        await wait_for_one_cluster(run, servers=[leader.name, first.name])
         await asyncio.sleep(9)
         first.process.pause()
         await asyncio.sleep(8)
@@ -238,7 +240,7 @@ def test_t_frozen_nonvoter_does_not_cost_quorum():
         await run.put(leader.name, "key", "value")
         first.process.resume()
         second.start()
-        await one_cluster(run, 60)
+        await wait_for_one_cluster(run, 60)
 
     run_example(scenario, seed=60, **IMAGE)
 
@@ -249,30 +251,30 @@ def test_t_new_leader_removes_replaced_server():
 
     async def scenario(run):
         first = run.cluster.leader
-        replaced = next(node for node in run.cluster.servers if node is not first)
-        old = replaced.agent.node_id
+        replaced_server = next(node for node in run.cluster.servers if node is not first)
+        old = replaced_server.agent.node_id
 
         def suffrages():
             leader = run.cluster.leader
-            return {each.id: each.suffrage for each in leader.raft.configuration()[0].servers} if leader else {}
+            return {server.id: server.suffrage for server in leader.raft.configuration()[0].servers} if leader else {}
 
-        replaced.kill()
-        run.replace(replaced)
-        run.cluster.readdress({replaced.name: "10.0.0.31"})
-        replaced.start()
+        replaced_server.kill()
+        run.replace(replaced_server)
+        run.cluster.readdress({replaced_server.name: "10.0.0.31"})
+        replaced_server.start()
         await run.cluster.until("it is taken in", lambda: len(suffrages()) == 4, 30)
         await asyncio.sleep(0.05)
         first.kill()
         first.start()
-        new = replaced.agent.node_id
+        new = replaced_server.agent.node_id
         await run.cluster.until("it has a vote", lambda: suffrages().get(new) == Suffrage.VOTER, 30)
         await asyncio.sleep(0.5)
         assert old not in suffrages()
         first.kill()
         await run.cluster.ready(10)
-        await run.put(replaced.name, "key", "value")
+        await run.put(replaced_server.name, "key", "value")
         first.start()
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
 
     run_example(scenario, seed=62, **IMAGE)
 

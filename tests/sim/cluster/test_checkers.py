@@ -37,15 +37,15 @@ def session(index, op, identity):
 
 
 def truth(*applied):
-    found = AppliedLog()
-    for each, result in applied:
-        found.add(each, result, float(each.index))
-    return found
+    log = AppliedLog()
+    for log_entry, result in applied:
+        log.add(log_entry, result, float(log_entry.index))
+    return log
 
 
-def operation(f, begin, end, **more):
-    more.setdefault("outcome", "ok")
-    return Operation(number=0, worker=0, node="server1", f=f, begin=float(begin), end=float(end), **more)
+def operation(f, begin, end, **fields):
+    fields.setdefault("outcome", "ok")
+    return Operation(number=0, worker=0, node="server1", f=f, begin=float(begin), end=float(end), **fields)
 
 
 def history(*operations):
@@ -115,9 +115,9 @@ def test_detects_catalog_agent_mismatch():
 # --- writes ------------------------------------------------------------------------------------------------------
 
 
-def put(value, begin, end, before, after, **more):
-    more.setdefault("key", "a")
-    return operation("put", begin, end, value=value, applied_before=before, applied_after=after, **more)
+def put(value, begin, end, before, after, **fields):
+    fields.setdefault("key", "a")
+    return operation("put", begin, end, value=value, applied_before=before, applied_after=after, **fields)
 
 
 def test_acknowledged_write_must_be_logged_once_within_its_interval():
@@ -150,10 +150,10 @@ def test_write_with_unknown_outcome_may_or_may_not_apply():
 
 
 def test_each_acknowledged_delete_needs_an_entry_of_its_own():
-    one = operation("delete", 0, 1, key="a", applied_before=4, applied_after=6)
-    no_lost_write.check(history(one, one), truth(kv(5, "delete", "a"), kv(6, "delete", "a")))
+    delete = operation("delete", 0, 1, key="a", applied_before=4, applied_after=6)
+    no_lost_write.check(history(delete, delete), truth(kv(5, "delete", "a"), kv(6, "delete", "a")))
     with pytest.raises(Violation, match="delete lost"):
-        no_lost_write.check(history(one, one), truth(kv(5, "delete", "a")))
+        no_lost_write.check(history(delete, delete), truth(kv(5, "delete", "a")))
 
 
 # --- reads -------------------------------------------------------------------------------------------------------
@@ -187,9 +187,9 @@ def test_accepts_linearizable_reads():
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_detects_corrupted_reads(spoiled, why):
-    acknowledged = put("2", 2, 6, 5, 7)
+    acknowledged_write = put("2", 2, 6, 5, 7)
     with pytest.raises(Violation, match="not linearizable"):
-        linearizable.check(history(put("1", 0, 1, 4, 5), acknowledged, spoiled), truth(*WRITES))
+        linearizable.check(history(put("1", 0, 1, 4, 5), acknowledged_write, spoiled), truth(*WRITES))
 
 
 def test_detects_non_monotonic_reads():
@@ -247,33 +247,33 @@ def test_detects_two_lock_holders():
 
 
 def test_detects_early_session_expiry():
-    made = operation("session", 0, 1, session="s1")
-    renewed = operation("renew", 5, 6, session="s1")
+    creation = operation("session", 0, 1, session="s1")
+    renewal = operation("renew", 5, 6, session="s1")
     done = truth(session(12, "destroy", "s1"))  # at virtual second 12
-    locks.check_sessions(history(made), done, ttl_s=10)
-    locks.check_sessions(history(made, renewed, operation("destroy", 11, 12, session="s1")), done, ttl_s=10)
+    locks.check_sessions(history(creation), done, ttl_s=10)
+    locks.check_sessions(history(creation, renewal, operation("destroy", 11, 12, session="s1")), done, ttl_s=10)
     with pytest.raises(Violation, match="ended early"):
-        locks.check_sessions(history(made, renewed), done, ttl_s=10)
+        locks.check_sessions(history(creation, renewal), done, ttl_s=10)
 
 
 # --- blocking queries ---------------------------------------------------------------------------------------------
 
 
-def watched(begin, end, header):
+def watch_history(begin, end, header):
     return history(operation("get", begin, end, key="a", guard=5, header=header, detail="wait 2"))
 
 
 def test_accepts_wait_ending_on_change_or_timeout():
-    blocking.check(watched(1, 1.5, header=6))
-    blocking.check(watched(1, 3.1, header=5))
+    blocking.check(watch_history(1, 1.5, header=6))
+    blocking.check(watch_history(1, 3.1, header=5))
 
 
 def test_detects_spurious_wakeup_except_after_snapshot():
     with pytest.raises(Violation, match="I13 blocking query woken without a change"):
-        blocking.check(watched(1, 1.5, header=5), [0.9, 1.6])
-    blocking.check(watched(1, 1.5, header=5), [1.2])
+        blocking.check(watch_history(1, 1.5, header=5), [0.9, 1.6])
+    blocking.check(watch_history(1, 1.5, header=5), [1.2])
 
 
 def test_detects_overdue_blocking_query():
     with pytest.raises(Violation, match="I13 blocking query returned later than its deadline"):
-        blocking.check(watched(1, 40, header=5))
+        blocking.check(watch_history(1, 40, header=5))

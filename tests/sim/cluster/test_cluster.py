@@ -122,9 +122,9 @@ def test_full_restart_keeps_all_data(power_loss):
 def test_killed_client_is_marked_failed_and_recovers():
     async def scenario(run):
         run.nodes["client1"].kill()
-        began = run.world.loop.time()
+        started_at = run.world.loop.time()
         await run.cluster.until("failed", lambda: run.nodes["server1"].statuses()["client1"] == "failed", 15)
-        assert 1 < run.world.loop.time() - began < 15
+        assert 1 < run.world.loop.time() - started_at < 15
         health = await run.json("server2", "/v1/health/node/client1")
         assert [check["Status"] for check in health if check["CheckID"] == "serfHealth"] == ["critical"]
         run.nodes["client1"].start()
@@ -212,10 +212,10 @@ def test_session_can_be_created_as_soon_as_writes_succeed():
                 return await request(env.net, address, "PUT", path, body)
 
         cluster.start()
-        while (written := await put("/v1/kv/a", b"1")) is None or written.status != 200:
+        while (write_reply := await put("/v1/kv/a", b"1")) is None or write_reply.status != 200:
             await asyncio.sleep(0.001)
-        created = await put("/v1/session/create", b"{}")
-        assert created.status == 200, created
+        session_reply = await put("/v1/session/create", b"{}")
+        assert session_reply.status == 200, session_reply
         await cluster.stop()
 
     for seed in range(5):

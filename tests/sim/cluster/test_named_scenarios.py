@@ -47,7 +47,7 @@ async def acquire(run, node, key, holder, value=b"v"):
     return answer.body.strip() == b"true" if answer.status == 200 else answer.body.decode()
 
 
-async def lives(run, node, holder):
+async def session_exists(run, node, holder):
     return bool(await run.json(node, f"/v1/session/info/{holder}?consistent"))
 
 
@@ -74,8 +74,8 @@ def test_t_fsync_failure_is_fatal():
         assert disk.fail_in is None and old.exit_codes == [1]
         run.cluster.bug_log_lines.clear()  # that it stopped was said, as it must
         new = await another_leader(run, old)
-        found = await run.get(new.name, "at-failure")
-        assert found == "2" or answer is None or answer.status == 500
+        value = await run.get(new.name, "at-failure")
+        assert value == "2" or answer is None or answer.status == 500
         assert await run.get(new.name, "before") == "1"
         old.start()
         await run.alive(within_s=60)
@@ -99,8 +99,8 @@ def test_t_startup_on_full_disk_fails_cleanly():
             node.start()
             await run.cluster.until("it gives up", lambda: not node.process.running, 30)
             assert len(node.exit_codes) == number + 1 and node.exit_codes[-1] == 1
-            told = [line for line in lines if node.name in line and "Error starting agent" in line]
-            assert len(told) == 1, lines
+            error_lines = [line for line in lines if node.name in line and "Error starting agent" in line]
+            assert len(error_lines) == 1, lines
             await run.put((await run.cluster.ready()).name, f"meanwhile/{number}", "x")
         node.host.disk.clear_faults()
         node.host.disk.store["raft"].repair()
@@ -135,7 +135,7 @@ def test_t_server_with_old_disk_catches_up():
         node.kill(power_loss=True)
         node.host.disk.store["raft"] = backup
         leaders = []
-        run.cluster.probes.elected.append(lambda who, term: leaders.append(who.name))
+        run.cluster.probes.elected.append(lambda winner, term: leaders.append(winner.name))
         node.start()
         old = await run.cluster.ready(30)
         await run.alive(within_s=60)
@@ -160,15 +160,15 @@ def test_t_resumed_leader_serves_no_stale_read():
         old = await run.cluster.ready()
         await run.put(old.name, "key", "before")
         old.process.pause()
-        asked = [asyncio.ensure_future(run.ask(old.name, "GET", "/v1/kv/key?raw", timeout_s=40)) for _ in range(5)]
+        reads = [asyncio.ensure_future(run.ask(old.name, "GET", "/v1/kv/key?raw", timeout_s=40)) for _ in range(5)]
         new = await another_leader(run, old)
         await run.put(new.name, "key", "after")
-        asked += [asyncio.ensure_future(run.ask(old.name, "GET", "/v1/kv/key?raw", timeout_s=40)) for _ in range(5)]
+        reads += [asyncio.ensure_future(run.ask(old.name, "GET", "/v1/kv/key?raw", timeout_s=40)) for _ in range(5)]
         await asyncio.sleep(0.5)
         old.process.resume()
-        answers = await asyncio.gather(*asked, return_exceptions=True)
-        told = [answer for answer in answers if not isinstance(answer, NoAnswer)]
-        assert told and all(answer.status == 500 or answer.body == b"after" for answer in told), answers
+        answers = await asyncio.gather(*reads, return_exceptions=True)
+        replies = [answer for answer in answers if not isinstance(answer, NoAnswer)]
+        assert replies and all(answer.status == 500 or answer.body == b"after" for answer in replies), answers
         await run.alive(within_s=90)
         assert await run.get(old.name, "key") == "after"
         await run.equal()
@@ -202,24 +202,24 @@ def test_t_write_is_applied_at_most_once():
     """A write whose outcome nobody learned is in the log once or not at all, whoever passed it on."""
 
     async def scenario(run):
-        seen = {}
+        applied_indexes = {}
 
         def applied(node, entry, result):
             for value in re.findall(rb"once\.\d+", entry.data or b""):
-                seen.setdefault((node.name, node.process.start_count, value), []).append(entry.index)
+                applied_indexes.setdefault((node.name, node.process.start_count, value), []).append(entry.index)
 
         run.cluster.probes.applied.append(applied)
-        sent = []
+        attempts = []
 
-        over = asyncio.Event()
+        stop = asyncio.Event()
 
         async def write(name):
-            while not over.is_set():
-                sent.append(0)
-                number = len(sent)
+            while not stop.is_set():
+                attempts.append(0)
+                number = len(attempts)
                 with suppress(NoAnswer):
                     body = b"once.%d" % number
-                    sent[number - 1] = (await run.ask(name, "PUT", f"/v1/kv/k{number % 3}", body, 3.0)).status
+                    attempts[number - 1] = (await run.ask(name, "PUT", f"/v1/kv/k{number % 3}", body, 3.0)).status
                 await asyncio.sleep(0.05)
 
         writers = [asyncio.ensure_future(write(name)) for name in run.nodes]
@@ -232,10 +232,10 @@ def test_t_write_is_applied_at_most_once():
             await asyncio.sleep(0.3)
             old.start()
             await run.alive(within_s=60)
-        over.set()
+        stop.set()
         await asyncio.gather(*writers)
-        assert sent.count(200) > 100 and sent.count(0) > 3  # of some nobody learned what came of them
-        assert all(len(indexes) == 1 for indexes in seen.values()), seen
+        assert attempts.count(200) > 100 and attempts.count(0) > 3  # of some nobody learned what came of them
+        assert all(len(indexes) == 1 for indexes in applied_indexes.values()), applied_indexes
         await run.equal()
 
     run_example(scenario, seed=25)
@@ -348,15 +348,15 @@ def test_t_duplicate_server_id_is_rejected():
         flags = {**original.flags, "node_name": "copy", "node_id": node_id}
         for key in ("bind_addr", "client_addr", "data_dir", "log_level", "ports"):
             flags.pop(key)
-        twin = run.cluster.add("copy", "10.0.0.14", **flags)
-        twin.host.disk.store["raft"] = raft
-        twin.start()
+        clone = run.cluster.add("copy", "10.0.0.14", **flags)
+        clone.host.disk.store["raft"] = raft
+        clone.start()
         for number in range(5):
             await run.put("client1", "key", f"value {number}")
             assert original.raft.last_index == leader.raft.last_index  # entries go to the one that raft knows
             await asyncio.sleep(2)
-        await run.cluster.until("it stops", lambda: not twin.process.running, 20)
-        assert twin.exit_codes == [1]
+        await run.cluster.until("it stops", lambda: not clone.process.running, 20)
+        assert clone.exit_codes == [1]
         assert (await run.cluster.ready()) is leader and leader.raft.term == term
         assert sorted(await run.json("client1", "/v1/status/peers")) == [f"10.0.0.1{n}:8300" for n in (1, 2, 3)]
         services = await run.json("client1", "/v1/catalog/service/consul")
@@ -374,22 +374,22 @@ def test_t_two_new_ips_and_t_all_new_ips(moved):
 
     async def scenario(run):
         await run.put("client1", "key", "value")
-        chosen = run.cluster.servers[-moved:]
-        for node in chosen:
+        moved_servers = run.cluster.servers[-moved:]
+        for node in moved_servers:
             node.kill()
         await asyncio.sleep(1.5)  # a leader that is left alone has stepped down
-        for number, node in enumerate(chosen):
+        for number, node in enumerate(moved_servers):
             address = f"10.0.1.{10 + number}"
             run.world.network.move_host(node.host, address)
             node.ip = address
             node.flags.update(bind_addr=address, client_addr=address)
         run.nodes["server1"].flags["retry_join"] = ["10.0.1.10", "10.0.1.11"]
-        for node in chosen[1:] if moved == 3 else chosen:
+        for node in moved_servers[1:] if moved == 3 else moved_servers:
             node.flags["retry_join"] = [run.nodes["server1"].ip]
-        for node in chosen:
+        for node in moved_servers:
             node.start()
         await run.cluster.ready(10)
-        assert await run.get(chosen[0].name, "key") == "value"
+        assert await run.get(moved_servers[0].name, "key") == "value"
 
     run_example(scenario, seed=31)
 
@@ -402,16 +402,16 @@ def test_t_anti_entropy_repairs_with_bounded_writes():
         service = {"ID": "web", "Name": "web", "Port": 80}
         await run.ask("client1", "PUT", "/v1/agent/service/register", json.dumps(service).encode())
         await asyncio.sleep(2)
-        registered = []
+        register_indexes = []
         run.cluster.probes.applied.append(
-            lambda node, entry, _: node.is_leader and entry.data[:1] == b"\x00" and registered.append(entry.index)
+            lambda node, entry, _: node.is_leader and entry.data[:1] == b"\x00" and register_indexes.append(entry.index)
         )
         foreign = {"Node": "client1", "Address": "10.0.0.21", "SkipNodeUpdate": True,
                    "Service": {"ID": "web", "Service": "web", "Port": 81}}  # fmt: skip
         for _ in range(2):
             assert (await run.ask("server1", "PUT", "/v1/catalog/register", json.dumps(foreign).encode())).status == 200
             await asyncio.sleep(130)
-        assert 4 <= len(registered) <= 8  # each one is seen, and repaired by at most a few
+        assert 4 <= len(register_indexes) <= 8  # each one is seen, and repaired by at most a few
         ports = {row["ServicePort"] for row in await run.json("server1", "/v1/catalog/service/web")}
         assert ports == {80}  # whose service it is has the last word
 
@@ -423,11 +423,11 @@ def test_t_anti_entropy_repairs_with_bounded_writes():
 
 async def wait_for(run, node, key, index, wait_s, timeout_s=60.0):
     """(index, value, seconds) of a blocking query."""
-    began = now(run)
+    started_at = now(run)
     answer = await run.ask(node, "GET", f"/v1/kv/{key}?index={index}&wait={wait_s}s", b"", timeout_s)
     value = None if answer.status == 404 else json.loads(answer.body)[0]
     assert answer.status in (200, 404), answer
-    return int(answer.headers["x-consul-index"]), value, now(run) - began
+    return int(answer.headers["x-consul-index"]), value, now(run) - started_at
 
 
 @pytest.mark.heavy
@@ -436,18 +436,18 @@ def test_t_watch_sees_last_write_across_failover():
 
     async def scenario(run):
         await run.put("client1", "w", "0")
-        seen, last = [], "write.29"
+        chains, last = [], "write.29"
 
         async def watch(name):
             index, chain = 0, []
             while not chain or chain[-1][1] != last:
                 try:
-                    index, found, _ = await wait_for(run, name, "w", index, 10)
+                    index, entry, _ = await wait_for(run, name, "w", index, 10)
                 except (NoAnswer, AssertionError):
                     await asyncio.sleep(0.2)
                     continue
-                chain.append((found["ModifyIndex"], base64.b64decode(found["Value"]).decode()))
-            seen.append(chain)
+                chain.append((entry["ModifyIndex"], base64.b64decode(entry["Value"]).decode()))
+            chains.append(chain)
 
         watchers = [asyncio.ensure_future(watch(name)) for name in ("client1", "server1", "server2", "server3")]
         old = await run.cluster.ready()
@@ -462,10 +462,10 @@ def test_t_watch_sees_last_write_across_failover():
                     break
                 await asyncio.sleep(0.2)
             await asyncio.sleep(0.05)
-        written = now(run)
+        written_at = now(run)
         await asyncio.wait_for(asyncio.gather(*watchers), 15)
-        assert now(run) - written < 12
-        for chain in seen:
+        assert now(run) - written_at < 12
+        for chain in chains:
             assert [index for index, _ in chain] == sorted(index for index, _ in chain)
             assert len({value for _, value in chain}) > 5
         await run.alive(within_s=60)
@@ -482,13 +482,13 @@ def test_t_watch_returns_lower_index_after_restore():
         for number in range(10):
             await run.put("client1", "w", f"new{number}")
         index = int((await run.ask("client1", "GET", "/v1/kv/w")).headers["x-consul-index"])
-        waiting = [asyncio.ensure_future(wait_for(run, name, "w", index, 60, 80.0)) for name in ("client1", "server2")]
+        watches = [asyncio.ensure_future(wait_for(run, name, "w", index, 60, 80.0)) for name in ("client1", "server2")]
         await asyncio.sleep(1)
         assert (await run.ask("client1", "PUT", "/v1/snapshot", archive, 60.0)).status == 200
-        restored = now(run)
-        for back, value, _ in await asyncio.gather(*waiting):
+        restored_at = now(run)
+        for back, value, _ in await asyncio.gather(*watches):
             assert back < index and value["ModifyIndex"] <= back
-        assert now(run) - restored < 10
+        assert now(run) - restored_at < 10
         await run.equal()
 
     run_example(scenario, seed=34)
@@ -501,14 +501,14 @@ def test_t_watch_ignores_unrelated_writes():
     async def scenario(run):
         await run.put("client1", "quiet", "1")
         index = int((await run.ask("client1", "GET", "/v1/kv/quiet")).headers["x-consul-index"])
-        waiting = asyncio.ensure_future(wait_for(run, "client1", "quiet", index, 120, 150.0))
+        watch = asyncio.ensure_future(wait_for(run, "client1", "quiet", index, 120, 150.0))
         for number in range(150):
             await run.put(f"server{number % 3 + 1}", f"noise/{number % 7}", str(number))
-        assert not waiting.done()
+        assert not watch.done()
         await run.put("server1", "quiet", "2")
         woken = now(run)
-        found, value, _ = await waiting
-        assert now(run) - woken < 0.5 and found == value["ModifyIndex"] > index + 100
+        new_index, value, _ = await watch
+        assert now(run) - woken < 0.5 and new_index == value["ModifyIndex"] > index + 100
 
     run_example(scenario, seed=35)
 
@@ -519,8 +519,8 @@ def test_t_watch_on_future_index_times_out():
     async def scenario(run):
         await run.put("client1", "w", "1")
         for name in run.nodes:
-            index, value, took = await wait_for(run, name, "w", 10**9, 2)
-            assert 2.0 <= took < 2.5 and index == value["ModifyIndex"] < 1000
+            index, value, elapsed_s = await wait_for(run, name, "w", 10**9, 2)
+            assert 2.0 <= elapsed_s < 2.5 and index == value["ModifyIndex"] < 1000
 
     run_example(scenario, seed=36)
 
@@ -535,17 +535,17 @@ def test_t_session_ttl_survives_failover():
     async def scenario(run):
         holder = await session(run, "client1", TTL="10s", NodeChecks=[])
         await asyncio.sleep(8)
-        renewed = now(run)
+        renewed_at = now(run)
         assert (await run.ask("client1", "PUT", f"/v1/session/renew/{holder}")).status == 200
         await asyncio.sleep(1)
         old = await run.cluster.ready()
         old.kill()
         new = await another_leader(run, old)
         failover = now(run)
-        while now(run) < renewed + 9.5:
-            assert await lives(run, new.name, holder)
+        while now(run) < renewed_at + 9.5:
+            assert await session_exists(run, new.name, holder)
             await asyncio.sleep(0.5)
-        while await lives(run, new.name, holder):
+        while await session_exists(run, new.name, holder):
             assert now(run) < failover + 21
             await asyncio.sleep(0.5)
         old.start()
@@ -562,16 +562,16 @@ def test_t_lock_delay_survives_failover():
         second = await session(run, "client1", LockDelay="8s", NodeChecks=[])
         assert await acquire(run, "client1", "lock", first) is True
         await run.ask("client1", "PUT", f"/v1/session/destroy/{first}")
-        lost = now(run)
+        lost_at = now(run)
         old = await run.cluster.ready()
         old.kill()
         new = await another_leader(run, old)
-        refused = 0
+        refusals = 0
         while await acquire(run, new.name, "lock", second) is not True:
-            refused += 1
-            assert now(run) < lost + 10
+            refusals += 1
+            assert now(run) < lost_at + 10
             await asyncio.sleep(0.25)
-        assert now(run) >= lost + 7.5 and refused > 10
+        assert now(run) >= lost_at + 7.5 and refusals > 10
         old.start()
         await run.alive(within_s=60)
 
@@ -585,13 +585,13 @@ def test_t_paused_lock_holder_is_fenced():
     async def scenario(run):
         first = await session(run, "client1", TTL="10s", LockDelay="0s", NodeChecks=[])
         assert await acquire(run, "client1", "lock", first, b"mine") is True
-        known = await row(run, "client1", "lock")
+        old_row = await row(run, "client1", "lock")
         await asyncio.sleep(25)  # the holder's process stands still; nobody renews
         second = await session(run, "server2", LockDelay="0s", NodeChecks=[])
         assert await acquire(run, "server2", "lock", second, b"theirs") is True
-        assert (await row(run, "client1", "lock"))["LockIndex"] == known["LockIndex"] + 1
-        late = await run.ask("client1", "PUT", f"/v1/kv/lock?cas={known['ModifyIndex']}", b"late")
-        assert (late.status, late.body.strip()) == (200, b"false")
+        assert (await row(run, "client1", "lock"))["LockIndex"] == old_row["LockIndex"] + 1
+        late_reply = await run.ask("client1", "PUT", f"/v1/kv/lock?cas={old_row['ModifyIndex']}", b"late")
+        assert (late_reply.status, late_reply.body.strip()) == (200, b"false")
         assert "invalid session" in str(await acquire(run, "client1", "lock", first, b"late"))
         fence = [{"KV": {"Verb": "check-session", "Key": "lock", "Session": first}},
                  {"KV": {"Verb": "set", "Key": "guarded", "Value": "eA=="}}]  # fmt: skip
@@ -609,20 +609,20 @@ def test_t_session_ttl_ignores_clock_jump():
         for sign in (1, -1):
             holder = await session(run, "client1", TTL="10s", LockDelay="3s", NodeChecks=[])
             assert await acquire(run, "client1", "lock", holder) is True
-            made = now(run)
+            created_at = now(run)
             for node in run.nodes.values():
                 node.host.wall_offset_s += sign * DAY_S
-            while now(run) < made + 9:
-                assert await lives(run, "server1", holder)
+            while now(run) < created_at + 9:
+                assert await session_exists(run, "server1", holder)
                 await asyncio.sleep(1)
-            while await lives(run, "server1", holder):
-                assert now(run) < made + 21
+            while await session_exists(run, "server1", holder):
+                assert now(run) < created_at + 21
                 await asyncio.sleep(0.25)
-            ended = now(run)
+            ended_at = now(run)
             other = await session(run, "client1", LockDelay="0s", NodeChecks=[])
             while await acquire(run, "client1", "lock", other) is not True:
                 await asyncio.sleep(0.25)
-            assert 2.0 <= now(run) - ended < 4.5
+            assert 2.0 <= now(run) - ended_at < 4.5
             await run.ask("client1", "PUT", f"/v1/session/destroy/{other}")
         await run.alive()
 

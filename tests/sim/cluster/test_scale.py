@@ -9,9 +9,9 @@ from scripts.lib.scaling.growth import CAUSES, growths
 @pytest.mark.parametrize("cause", CAUSES)
 def test_operation_cost_is_constant_at_tenfold_size(cause):
     # So few allocations drown in what other tests have left in the interpreter.
-    costs = [each for each in growths(cause, 30) if "allocations" not in each.what]
+    costs = [cost for cost in growths(cause, 30) if "allocations" not in cost.what]
     assert costs
-    assert [each for each in costs if not each.holds] == []
+    assert [cost for cost in costs if not cost.holds] == []
 
 
 @pytest.mark.parametrize("streaming", [True, False])

@@ -9,24 +9,24 @@ import pytest
 
 from pyconsul_agent import simulate
 from tests.support import journal_run
-from tests.support.tiers import fresh, seeds
+from tests.support.tiers import fresh_seeds, seed_params
 from tests.support.watching import paths
 from tests.support.watching.run import outcome
 
 HEAVY, LONG = pytest.mark.heavy, pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", [1, 2, *seeds([3], HEAVY, long=0), *seeds(range(4, 8), LONG, long=300)])
+@pytest.mark.parametrize("seed", [1, 2, *seed_params([3], HEAVY, long=0), *seed_params(range(4, 8), LONG, long=300)])
 def test_example_cluster_keeps_invariants(seed):
     assert simulate.main(["--quiet", f"--seed={seed}"]) == 0
 
 
-@pytest.mark.parametrize("seed", [*seeds([1], HEAVY, long=0), *seeds([2], LONG, long=100)])
+@pytest.mark.parametrize("seed", [*seed_params([1], HEAVY, long=0), *seed_params([2], LONG, long=100)])
 def test_example_cluster_keeps_invariants_over_tls(seed):
     assert simulate.main(["--quiet", "--tls", f"--seed={seed}"]) == 0
 
 
-@pytest.mark.parametrize("seed", seeds([634631994, 634632013], LONG, long=300))
+@pytest.mark.parametrize("seed", seed_params([634631994, 634632013], LONG, long=300))
 def test_readers_of_the_journal_get_every_change_once(seed):
     assert journal_run.run_seed(seed).total()
 
@@ -41,7 +41,7 @@ WATCHER_REGRESSIONS = [
 
 
 @pytest.mark.parametrize(
-    "seed", [*seeds([2], HEAVY, long=0), *seeds([*range(3, 8), *WATCHER_REGRESSIONS], LONG, long=150)]
+    "seed", [*seed_params([2], HEAVY, long=0), *seed_params([*range(3, 8), *WATCHER_REGRESSIONS], LONG, long=150)]
 )
 def test_watchers_miss_no_change(seed):
     failure, changes = outcome(seed)
@@ -52,8 +52,8 @@ def test_watchers_miss_no_change(seed):
 @pytest.mark.long
 def test_seeds_exercise_every_watched_path():
     changes = Counter()
-    for seed in fresh(200)[150:]:
-        failure, counted = outcome(seed)
+    for seed in fresh_seeds(200)[150:]:
+        failure, seed_changes = outcome(seed)
         assert not failure
-        changes += counted
-    assert [path for path in paths.EVERY if not changes[path] and path not in paths.ALWAYS_EMPTY] == []
+        changes += seed_changes
+    assert [path for path in paths.ALL_PATHS if not changes[path] and path not in paths.ALWAYS_EMPTY] == []

@@ -35,7 +35,7 @@ class Migration(SeedRun):
 
     async def _inject_faults(self):
         work = asyncio.get_running_loop().create_task(self.load.run())
-        self.spoken = {}
+        self.contexts_by_stage = {}
         for title, kind, settings in STAGES:
             for name, node in self.cluster.nodes.items():
                 if name.startswith(kind):
@@ -46,7 +46,7 @@ class Migration(SeedRun):
                     await self.cluster.ready(60.0)
                     await self.cluster.until(f"{title}: {name} has caught up", self._equal_soon, 60.0)
                     await asyncio.sleep(3.0)  # of load on mixed settings
-            self.spoken[title] = {name: node.agent._tls.now for name, node in self.cluster.nodes.items()}
+            self.contexts_by_stage[title] = {name: node.agent._tls.now for name, node in self.cluster.nodes.items()}
         self.load.stop()
         await work
 
@@ -60,9 +60,9 @@ class Migration(SeedRun):
 @pytest.mark.parametrize("seed", [11, pytest.param(12, marks=pytest.mark.long)])
 def test_gradual_tls_rollout_loses_no_write(seed):
     with World(seed, steps_max=3_000_000, time_max_s=SECONDS_MAX) as world:
-        drawn = choose_plan(seed, PROFILES["quick"])
-        drawn.load = WorkloadOptions(workers=6, keys=6, pause_s=0.1, weights=(("put", 6), ("get", 2), ("cas", 2)))
-        run = Migration(world, drawn, None)
+        run_plan = choose_plan(seed, PROFILES["quick"])
+        run_plan.load = WorkloadOptions(workers=6, keys=6, pause_s=0.1, weights=(("put", 6), ("get", 2), ("cas", 2)))
+        run = Migration(world, run_plan, None)
         before = {name: dict(node.flags) for name, node in run.cluster.nodes.items()}
         enable_tls(run.cluster)  # for the files; the settings come one after the other
         for name, node in run.cluster.nodes.items():
@@ -70,6 +70,6 @@ def test_gradual_tls_rollout_loses_no_write(seed):
         world.run(run.scenario())
         run.check_history()
     assert run.history.count("ok") > 500
-    for contexts in run.spoken["names are verified"].values():
+    for contexts in run.contexts_by_stage["names are verified"].values():
         assert contexts.rpc_settings.verify_incoming
         assert contexts.rpc_settings.verify_server_hostname

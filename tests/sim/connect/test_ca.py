@@ -34,8 +34,8 @@ async def sign(api, uri, token=ROOT):
 
 async def successor(api, leaf):
     for _ in range(80):
-        if (found := await api.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=50s")) != leaf:
-            return found
+        if (current := await api.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=50s")) != leaf:
+            return current
     raise AssertionError("never renewed")
 
 
@@ -82,7 +82,7 @@ def test_leaf_is_served_during_outage_until_expiry():
     simulate(scenario)
 
 
-def is_valid_at(site, leaf):
+def is_valid_now(site, leaf):
     now = datetime.fromtimestamp(site.env.clock.wall_ns() / 1e9, UTC)
     return chain(leaf)[0].not_valid_before_utc <= now < chain(leaf)[0].not_valid_after_utc
 
@@ -92,15 +92,15 @@ def test_future_dated_leaf_is_replaced_after_clock_correction(is_client_ahead_to
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
-        wrong = [server, client] if is_client_ahead_too else [server]
-        for each in wrong:
-            each.node.host.wall_offset_s += 7200
+        skewed_agents = [server, client] if is_client_ahead_too else [server]
+        for agent in skewed_agents:
+            agent.node.host.wall_offset_s += 7200
         leaf = await client.ok(LEAF)
         assert await client.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=40s") == leaf
-        for each in wrong:
-            each.node.host.wall_offset_s -= 7200
-        assert not is_valid_at(site, leaf)
-        assert is_valid_at(site, await client.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=35s"))
+        for agent in skewed_agents:
+            agent.node.host.wall_offset_s -= 7200
+        assert not is_valid_now(site, leaf)
+        assert is_valid_now(site, await client.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=35s"))
 
     simulate(scenario)
 
@@ -128,8 +128,8 @@ def test_leaf_fetched_with_fast_clock_is_renewed_in_time():
         leaf = await client.ok(LEAF)
         client.node.host.wall_offset_s -= 86400
         assert await client.ok(LEAF) == leaf
-        for each in (server, client):
-            each.node.host.wall_offset_s += 3300
+        for agent in (server, client):
+            agent.node.host.wall_offset_s += 3300
         assert await client.ok(LEAF) != leaf
 
     simulate(scenario)
@@ -140,14 +140,14 @@ def test_key_type_change_rotates_root_with_cross_signing(kind, bits):
     async def scenario(site):
         api = await site.server(connect=ON)
         old, leaf = await active(api), await api.ok(LEAF)
-        waiting = asyncio.create_task(api.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=35s"))
+        watch = asyncio.create_task(api.ok(f"{LEAF}?index={leaf['ModifyIndex']}&wait=35s"))
         await asyncio.sleep(1)
         await api.ok(CONFIGURE, builtin(PrivateKeyType=kind, PrivateKeyBits=bits))
-        new, renewed = await active(api), await waiting
-        certificate, cross = chain(renewed)
+        new, renewed_leaf = await active(api), await watch
+        certificate, cross = chain(renewed_leaf)
         for child, parent in ((certificate, new), (certificate, cross), (cross, old)):
             child.verify_directly_issued_by(parent)
-        assert (new.public_key().key_size, renewed["ServiceURI"]) == (bits, leaf["ServiceURI"])
+        assert (new.public_key().key_size, renewed_leaf["ServiceURI"]) == (bits, leaf["ServiceURI"])
         (row,) = api.node.server.machine.store.tables.ca_provider.scan()
         assert row.id.startswith("07:80:c8:de:"), "where recorded servers keep a generated key"
         assert issuing.load_key(row.private_key).public_key() == new.public_key()
@@ -159,11 +159,11 @@ def test_leaf_renewal_wakes_other_watchers():
     async def scenario(site):
         api = await site.server(connect=ON)
         lines = {f"{LEAF}{n}": (await api.ok(f"{LEAF}{n}"))["ModifyIndex"] for n in range(4)}
-        waiting = asyncio.gather(*(api.ok(f"{line}?index={index}") for line, index in lines.items()))
+        watches = asyncio.gather(*(api.ok(f"{line}?index={index}") for line, index in lines.items()))
         await api.ok(CONFIGURE, builtin(PrivateKeyBits=384))
         await asyncio.sleep(0.1)
-        renewed = [await api.ok(line) for line in lines]
-        assert await asyncio.wait_for(waiting, 0.1) == renewed
+        renewed_leaves = [await api.ok(line) for line in lines]
+        assert await asyncio.wait_for(watches, 0.1) == renewed_leaves
 
     simulate(scenario)
 
@@ -181,17 +181,17 @@ def test_restore_refreshes_roots_and_leaves_quickly():
     async def scenario(site):
         server = await site.server(connect=ON)
         client = await site.client(server)
-        saved, archive = await active(server), (await server.ask("GET /v1/snapshot")).body
+        saved_root, archive = await active(server), (await server.ask("GET /v1/snapshot")).body
         await server.ok(CONFIGURE, builtin(PrivateKeyBits=384))
         lines = [f"{LEAF}{n}?index={(await client.ok(f'{LEAF}{n}'))['ModifyIndex']}" for n in range(4)]
         lines.append(f"GET /v1/agent/connect/ca/roots?index={server.node.raft.applied_index}")
-        waiting = asyncio.gather(*map(client.ok, lines))
+        watches = asyncio.gather(*map(client.ok, lines))
         await asyncio.sleep(1)
         await server.ok("PUT /v1/snapshot", archive)
-        *leaves, roots = await asyncio.wait_for(waiting, 3)
-        assert [issuing.load_certificate(root["RootCert"]) for root in roots["Roots"]] == [saved]
+        *leaves, roots = await asyncio.wait_for(watches, 3)
+        assert [issuing.load_certificate(root["RootCert"]) for root in roots["Roots"]] == [saved_root]
         for leaf in leaves:
-            chain(leaf)[0].verify_directly_issued_by(saved)
+            chain(leaf)[0].verify_directly_issued_by(saved_root)
 
     simulate(scenario)
 
@@ -216,8 +216,8 @@ def test_root_expiry_is_logged_daily_for_last_four_weeks():
         for days in (1, 1, 28):
             api.node.host.wall_offset_s += days * 86400
             await asyncio.sleep(130)
-        soon, over = (line for line in site.log if "The Connect CA root" in line)
-        assert ("days=27" in soon, "has expired" in over) == (True, True)
+        soon, expired = (line for line in site.log if "The Connect CA root" in line)
+        assert ("days=27" in soon, "has expired" in expired) == (True, True)
         await api.ok(CONFIGURE, builtin() | {"ForceWithoutCrossSigning": True})
         await api.ok(LEAF)
 
@@ -247,13 +247,13 @@ def test_rejected_config_changes_nothing():
     simulate(scenario)
 
 
-def own_root(*extensions, curve=ec.SECP256R1):
+def custom_root_config(*extensions, curve=ec.SECP256R1):
     key, name = ec.generate_private_key(curve()), issuing.common_name("own")
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1)
     builder = builder.not_valid_before(datetime(2000, 1, 1, tzinfo=UTC))
     builder = builder.not_valid_after(datetime(2200, 1, 1, tzinfo=UTC))
-    for each in (x509.BasicConstraints(ca=True, path_length=None), *extensions):
-        builder = builder.add_extension(each, critical=True)
+    for extension in (x509.BasicConstraints(ca=True, path_length=None), *extensions):
+        builder = builder.add_extension(extension, critical=True)
     root = issuing.certificate_pem(builder.sign(key, hashes.SHA256()))
     return builtin(PrivateKey=issuing.key_pem(key), RootCert=root)
 
@@ -264,12 +264,12 @@ def test_root_with_unverifiable_leaves_is_rejected():
         before = await api.ok(ROOTS)
         names, dns, uri = x509.NameConstraints, x509.DNSName, x509.UniformResourceIdentifier
         for body, reason in (
-            (own_root(curve=ec.SECP256K1), "is secp256k1"),
-            (own_root(x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), "serverAuth and clientAuth"),
-            (own_root(names([dns("example.com"), dns("sul")], None)), "forbid the DNS name"),
-            (own_root(names(None, [dns("consul")])), "forbid the DNS name"),
-            (own_root(names([uri("consul")], None)), f"forbid the URI host {before['TrustDomain']}"),
-            (own_root(names([x509.DirectoryName(issuing.common_name("own"))], None)), "forbid the subject"),
+            (custom_root_config(curve=ec.SECP256K1), "is secp256k1"),
+            (custom_root_config(x509.ExtendedKeyUsage([x509.OID_SERVER_AUTH])), "serverAuth and clientAuth"),
+            (custom_root_config(names([dns("example.com"), dns("sul")], None)), "forbid the DNS name"),
+            (custom_root_config(names(None, [dns("consul")])), "forbid the DNS name"),
+            (custom_root_config(names([uri("consul")], None)), f"forbid the URI host {before['TrustDomain']}"),
+            (custom_root_config(names([x509.DirectoryName(issuing.common_name("own"))], None)), "forbid the subject"),
         ):
             status, text = await api.said(CONFIGURE, body)
             assert (status, reason in text) == (500, True), text
@@ -279,7 +279,7 @@ def test_root_with_unverifiable_leaves_is_rejected():
             names([dns("localhost"), dns("Consul"), uri(".consul")], [dns("example.com")]),
             names([uri(before["TrustDomain"])], None),
         ):
-            await api.ok(CONFIGURE, own_root(extension))
+            await api.ok(CONFIGURE, custom_root_config(extension))
 
     simulate(scenario)
 
@@ -371,9 +371,9 @@ def test_csr_requires_identity_and_valid_signature():
     csr = builder.sign(issuing.make_key(), hashes.SHA256())
     with pytest.raises(ValueError, match="number of URIs: 0"):
         read_request(csr.public_bytes(Encoding.PEM).decode())
-    changed = x509.load_der_x509_csr(csr.public_bytes(Encoding.DER).replace(b"original", b"modified"))
+    tampered_csr = x509.load_der_x509_csr(csr.public_bytes(Encoding.DER).replace(b"original", b"modified"))
     with pytest.raises(ValueError, match="invalid signature"):
-        read_request(changed.public_bytes(Encoding.PEM).decode())
+        read_request(tampered_csr.public_bytes(Encoding.PEM).decode())
 
 
 def test_topology_honors_redirects_intentions_and_acls():
@@ -391,14 +391,14 @@ def test_topology_honors_redirects_intentions_and_acls():
         await api.ok("PUT /v1/connect/intentions/exact?source=job&destination=db", {"Action": "allow"})
 
         async def side(name, which, token=ROOT):
-            found = await api.ok(f"GET /v1/internal/ui/service-topology/{name}?kind=", token=token)
-            assert found["FilteredByACLs"] == (token != ROOT)
-            return {each["Name"]: (each["Source"], each["Intention"]["Allowed"]) for each in found[which]}
+            topology = await api.ok(f"GET /v1/internal/ui/service-topology/{name}?kind=", token=token)
+            assert topology["FilteredByACLs"] == (token != ROOT)
+            return {row["Name"]: (row["Source"], row["Intention"]["Allowed"]) for row in topology[which]}
 
-        registered, intended = ("proxy-registration", False), ("specific-intention", True)
-        assert await side("web", "Upstreams") == {"db": registered}
-        assert await side("job", "Upstreams") == {"db": intended}
-        assert await side("db", "Downstreams") == {"web": registered, "job": intended}
+        from_registration, from_intention = ("proxy-registration", False), ("specific-intention", True)
+        assert await side("web", "Upstreams") == {"db": from_registration}
+        assert await side("job", "Upstreams") == {"db": from_intention}
+        assert await side("db", "Downstreams") == {"web": from_registration, "job": from_intention}
         assert await side("db", "Downstreams", await api.token(rule("service", "db", "read"))) == {}
 
     simulate(scenario)
@@ -407,8 +407,10 @@ def test_topology_honors_redirects_intentions_and_acls():
 def test_intention_upstreams_are_allowed_readable_services():
     async def scenario(site):
         async def upstreams(token=ROOT):
-            asked = ServiceSpecificRequest(datacenter="dc1", service_name="web", token=token)
-            return [each.name for each in (await api.node.server.call(INTERNAL_INTENTION_UPSTREAMS, asked)).services]
+            request = ServiceSpecificRequest(datacenter="dc1", service_name="web", token=token)
+            return [
+                service.name for service in (await api.node.server.call(INTERNAL_INTENTION_UPSTREAMS, request)).services
+            ]
 
         api = await site.server(connect=ON)
         for name in ("web", "db", "api", "admin"):

@@ -7,11 +7,11 @@ import pytest
 from tests.support.acl_cluster import simulate
 
 REGISTER, SIDECAR = "PUT /v1/agent/service/register", "GET /v1/agent/service/web-sidecar-proxy"
-OWN = {"both": "own", "map": {"a": "own"}}
-PROXY = {"Config": OWN, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}
+LOCAL_CONFIG = {"both": "own", "map": {"a": "own"}}
+PROXY = {"Config": LOCAL_CONFIG, "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}
 WEB = {"Name": "web", "Port": 80, "Connect": {"SidecarService": {"Proxy": PROXY}}}
 GLOBAL = {"Kind": "proxy-defaults", "Name": "global", "Config": {"both": "central", "map": {"b": "central"}}}
-MERGED = {"both": "own", "map": {"a": "own", "b": "central"}}
+MERGED_CONFIG = {"both": "own", "map": {"a": "own", "b": "central"}}
 
 
 @pytest.mark.parametrize("on_client", [False, True])
@@ -22,22 +22,22 @@ def test_defaults_are_merged_at_registration_and_on_change(on_client):
         await api.ok("PUT /v1/config", GLOBAL)
         await api.ok(REGISTER, WEB)
         first = await api.ok(SIDECAR)
-        (listed,) = await api.ok("GET /v1/catalog/service/web-sidecar-proxy")
-        assert first["Proxy"]["Config"] == listed["ServiceProxy"]["Config"] == MERGED
+        (catalog_row,) = await api.ok("GET /v1/catalog/service/web-sidecar-proxy")
+        assert first["Proxy"]["Config"] == catalog_row["ServiceProxy"]["Config"] == MERGED_CONFIG
 
-        waiting = asyncio.create_task(api.ok(f"{SIDECAR}?hash={first['ContentHash']}"))
+        watch = asyncio.create_task(api.ok(f"{SIDECAR}?hash={first['ContentHash']}"))
         upstreams = {"Defaults": {"Limits": {"MaxConnections": 7}, "MeshGateway": {"Mode": "none"}}}
         entry = {"Kind": "service-defaults", "Name": "web", "Protocol": "http", "UpstreamConfig": upstreams}
         await api.ok("PUT /v1/config", entry)
-        proxy = (await waiting)["Proxy"]
-        assert proxy["Config"] == {**MERGED, "protocol": "http"}
+        proxy = (await watch)["Proxy"]
+        assert proxy["Config"] == {**MERGED_CONFIG, "protocol": "http"}
         assert proxy["Upstreams"][0]["Config"] == {"limits": {"MaxConnections": 7}}
         assert proxy["Upstreams"][0]["MeshGateway"] == {"Mode": "none"}
 
         await api.ok("DELETE /v1/config/service-defaults/web")
         await api.ok("DELETE /v1/config/proxy-defaults/global")
         await asyncio.sleep(2)
-        assert (await api.ok(SIDECAR))["Proxy"]["Config"] == OWN
+        assert (await api.ok(SIDECAR))["Proxy"]["Config"] == LOCAL_CONFIG
 
         await api.ok("PUT /v1/agent/service/deregister/web")
         assert not [task for task in asyncio.all_tasks() if "web-sidecar-proxy" in task.get_name()]
@@ -45,7 +45,9 @@ def test_defaults_are_merged_at_registration_and_on_change(on_client):
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("version", "config", "interval"), [("1.10.11", OWN, ""), ("1.22", MERGED, "9s")])
+@pytest.mark.parametrize(
+    ("version", "config", "interval"), [("1.10.11", LOCAL_CONFIG, ""), ("1.22", MERGED_CONFIG, "9s")]
+)
 def test_newer_versions_merge_proxy_without_destination_id(version, config, interval):
     async def scenario(site):
         api = await site.server(present_version=version)
@@ -64,10 +66,10 @@ def test_sidecar_registered_during_outage_gets_defaults_afterwards():
         server, client = await site.server(acl=off), await site.agent("client", acl=off)
         await server.ok("PUT /v1/config", GLOBAL)
         await client.ok(REGISTER, WEB)
-        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == OWN
+        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == LOCAL_CONFIG
         await client.ok(f"PUT /v1/agent/join/{server.node.ip}")
         await asyncio.sleep(15)
-        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == MERGED
+        assert (await client.ok(SIDECAR))["Proxy"]["Config"] == MERGED_CONFIG
 
     simulate(scenario)
 
@@ -77,8 +79,8 @@ def test_proxy_with_zero_config_value_is_listed():
         api, config = await site.server(), {"local_request_timeout_ms": 0, "tiny": 1e-9}
         await api.ok("PUT /v1/config", {**GLOBAL, "Config": config})
         await api.ok(REGISTER, WEB)
-        for shown in (await api.ok(SIDECAR), (await api.ok("GET /v1/agent/services"))["web-sidecar-proxy"]):
-            assert shown["Proxy"]["Config"] == OWN | config
+        for service in (await api.ok(SIDECAR), (await api.ok("GET /v1/agent/services"))["web-sidecar-proxy"]):
+            assert service["Proxy"]["Config"] == LOCAL_CONFIG | config
 
     simulate(scenario)
 

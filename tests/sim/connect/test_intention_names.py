@@ -9,7 +9,7 @@ from tests.sim.single import send, with_agents
 PATH = "/v1/connect/intentions"
 WEB, DB = "default/default/web", "default/default/db"
 NAMESPACES = '"x": Namespaces is a Consul Enterprise feature'
-REFUSED = {
+REJECTED_QUERIES = {
     "exact?source=default/x/web&destination=db": f"Invalid SourceNS {NAMESPACES}",
     "exact?source=web&destination=default/x/db": f"Invalid DestinationNS {NAMESPACES}",
     "check?source=default/x/web&destination=db": f"Invalid source namespace {NAMESPACES}",
@@ -36,7 +36,7 @@ def test_newer_versions_accept_default_partition_in_name(version):
             assert (await read(f"exact?source={source}&destination=db"))["SourceName"] == "web"
         assert await read(f"check?{pair}") == {"Allowed": False}
         assert (await read(f"match?by=destination&name={DB}"))[DB][0]["SourceName"] == "web"
-        for target, text in REFUSED.items():
+        for target, text in REJECTED_QUERIES.items():
             assert await send(run, f"{PATH}/{target}", method="GET") == (500, text)
         for other in ("x/default/web", "default/x/web", "peer:p/default/web"):  # Consul writes `web` for the first two
             assert (await send(run, f"{PATH}/exact?source={other}&destination=db", {"Action": "allow"}))[0] == 500

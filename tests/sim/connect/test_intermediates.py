@@ -11,12 +11,12 @@ from pyconsul_agent.structs.config_kinds import REFERENCE_KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
-from tests.sim.connect_intermediates_support import DAY_S, ON_VAULT, VAULT, path_to, vault_of
+from tests.sim.connect_intermediates_support import DAY_S, ON_VAULT, VAULT, path_to, start_vault
 from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate
 from tests.support.vault import TOKEN
 
 
-async def secondary_of(site, primary, token=ROOT, connect=ON):
+async def start_secondary(site, primary, token=ROOT, connect=ON):
     flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": token}}
     return await site.server("secondary", connect=connect, **flags)
 
@@ -27,20 +27,20 @@ async def days_pass(site, days):
     await asyncio.sleep(70)
 
 
-def keys(api):
+def provider_states(api):
     return api.node.server.machine.store.tables.ca_provider.scan()
 
 
 def test_secondary_follows_rotation_and_signs_without_primary():
     async def scenario(site):
         primary = await site.server(connect=ON)
-        api, old = await secondary_of(site, primary), await active(primary)
+        api, old = await start_secondary(site, primary), await active(primary)
         assert len(await path_to(old, api)) == 2
         await primary.ok(CONFIGURE, builtin(PrivateKeyBits=384))
         await asyncio.sleep(5)
         _, intermediate, _ = await path_to(old, api)
         intermediate.verify_directly_issued_by(await active(primary))
-        assert (len((await api.ok(ROOTS))["Roots"]), len(keys(api))) == (2, 1)
+        assert (len((await api.ok(ROOTS))["Roots"]), len(provider_states(api))) == (2, 1)
         primary.node.kill()
         await asyncio.sleep(90)
         assert (await path_to(old, api))[1] == intermediate
@@ -53,7 +53,7 @@ def test_servers_of_two_datacenters_may_have_the_same_node_name():
         primary = await site.server(connect=ON)
         flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": ROOT}}
         api = await site.server("secondary", node_name="server", connect=ON, **flags)
-        assert [each["Node"] for each in await primary.ok("GET /v1/catalog/nodes?dc=dc2")] == ["server"]
+        assert [node["Node"] for node in await primary.ok("GET /v1/catalog/nodes?dc=dc2")] == ["server"]
         assert len(await path_to(await active(primary), api)) == 2
 
     simulate(scenario)
@@ -63,10 +63,10 @@ def test_servers_of_two_datacenters_may_have_the_same_node_name():
 @pytest.mark.parametrize("where", ["secondary", "vault", "secondary on vault"])
 def test_intermediate_is_renewed_at_half_lifetime(where):
     async def scenario(site):
-        await vault_of(site)
+        await start_vault(site)
         api = primary = await site.server(connect=ON_VAULT if where == "vault" else ON)
         if where != "vault":
-            api = await secondary_of(site, primary, connect=ON if where == "secondary" else ON_VAULT)
+            api = await start_secondary(site, primary, connect=ON if where == "secondary" else ON_VAULT)
         root = await active(primary)
         _, first = await path_to(root, api)
         await days_pass(site, 182)
@@ -81,12 +81,12 @@ def test_intermediate_is_renewed_at_half_lifetime(where):
 def test_secondary_reports_missing_permission_and_recovers():
     async def scenario(site):
         primary = await site.server(connect=ON)
-        api = await secondary_of(site, primary, await primary.token('acl = "write"'))
+        api = await start_secondary(site, primary, await primary.token('acl = "write"'))
         status, text = await api.said(ROOTS)
         assert (status, "replication token needs operator:write" in text) == (500, True)
         await api.ok("PUT /v1/agent/token/replication", {"Token": ROOT})
         await asyncio.sleep(30)
-        assert len(keys(api)) == 1
+        assert len(provider_states(api)) == 1
         await api.ok(CONFIGURE, builtin(PrivateKeyBits=384))
         assert (await path_to(await active(primary), api))[1].public_key().key_size == 384
 
@@ -96,12 +96,12 @@ def test_secondary_reports_missing_permission_and_recovers():
 def test_signing_intermediate_requires_operator_and_same_trust_domain():
     async def scenario(site):
         api = await site.server(connect=ON)
-        await secondary_of(site, api)
-        own = f"spiffe://{(await api.ok(ROOTS))['TrustDomain']}"
+        await start_secondary(site, api)
+        trust_domain_uri = f"spiffe://{(await api.ok(ROOTS))['TrustDomain']}"
         for datacenter, uri, token, reason in (
-            ("dc1", own, await api.token(rule("service", "web", "write")), "Permission denied"),
+            ("dc1", trust_domain_uri, await api.token(rule("service", "web", "write")), "Permission denied"),
             ("dc1", WEB, ROOT, "must be for spiffe://"),
-            ("dc2", own, ROOT, "not the primary"),
+            ("dc2", trust_domain_uri, ROOT, "not the primary"),
         ):
             csr = issuing.signing_request(issuing.make_key(), uri)
             with pytest.raises(RPCError, match=reason):
@@ -114,10 +114,10 @@ def test_signing_intermediate_requires_operator_and_same_trust_domain():
 
 def test_leaves_stay_valid_across_migration_to_vault_and_back():
     async def scenario(site):
-        vault, api = await vault_of(site), await site.server(connect=ON)
+        vault, api = await start_vault(site), await site.server(connect=ON)
         first = await active(api)
         await api.ok(CONFIGURE, {"Provider": "vault", "Config": VAULT})
-        assert (len(await path_to(first, api)), keys(api)) == (3, [])
+        assert (len(await path_to(first, api)), provider_states(api)) == (3, [])
         second = await active(api)
         assert second == vault.mounts["root"].issuers[0][1]
         await api.ok(CONFIGURE, builtin())
@@ -128,7 +128,7 @@ def test_leaves_stay_valid_across_migration_to_vault_and_back():
 
 def test_vault_caps_leaf_ttl_at_intermediate_expiry():
     async def scenario(site):
-        await vault_of(site)
+        await start_vault(site)
         short = VAULT | {"LeafCertTTL": "1h", "IntermediateCertTTL": "3h"}
         api = await site.server(connect=ON_VAULT | {"ca_config": short})
         root = await active(api)
@@ -141,7 +141,7 @@ def test_vault_caps_leaf_ttl_at_intermediate_expiry():
 
 def test_ca_initializes_after_vault_unseals_and_rejects_invalid_config():
     async def scenario(site):
-        vault = await vault_of(site)
+        vault = await start_vault(site)
         vault.sealed = True
         api = await site.server(connect=ON_VAULT)
         assert await api.ok("PUT /v1/kv/x", "1")
@@ -175,7 +175,7 @@ def test_intentions_and_entries_replicate_to_secondary():
         listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "db"}]}
         await primary.ok("PUT /v1/config", {"Kind": "ingress-gateway", "Name": "in", "Listeners": [listener]})
         rules = 'operator = "write"\nservice_prefix "" { policy = "read" intentions = "read" }\nacl = "write"'
-        api = await secondary_of(site, primary, await primary.token(rules))
+        api = await start_secondary(site, primary, await primary.token(rules))
 
         async def allowed():
             await asyncio.sleep(5)
@@ -190,9 +190,9 @@ def test_intentions_and_entries_replicate_to_secondary():
         await api.ok(f"PUT /v1/connect/intentions/{made['ID']}", {**intention, "Description": "changed"})
         await asyncio.sleep(0.3)  # the next two writes fall into one pause of the replication
         await primary.ok(f"DELETE /v1/connect/intentions/{made['ID']}")
-        again = await primary.ok("POST /v1/connect/intentions", intention)
+        recreated = await primary.ok("POST /v1/connect/intentions", intention)
         assert await allowed()
-        await api.ok(f"GET /v1/connect/intentions/{again['ID']}")
+        await api.ok(f"GET /v1/connect/intentions/{recreated['ID']}")
         before = await api.ask("GET /v1/config/service-intentions/db")
         await asyncio.sleep(130)
         assert (await api.ask("GET /v1/config/service-intentions/db")).body == before.body, "not written again"
@@ -204,21 +204,21 @@ def test_intentions_and_entries_replicate_to_secondary():
 
 
 def test_secondary_requests_only_kinds_older_primary_supports(monkeypatch):
-    list_all, refused = ConfigEntries.list_all, []
+    list_all, rejected_kinds = ConfigEntries.list_all, []
 
     def as_earlier(self, request, store, watch, *, caller):
-        if later := [kind for kind in request.kinds or () if kind not in REFERENCE_KINDS]:
-            refused.append(later)
-            raise RPCError(f"invalid config entry kind: {later[0]}")
+        if newer_kinds := [kind for kind in request.kinds or () if kind not in REFERENCE_KINDS]:
+            rejected_kinds.append(newer_kinds)
+            raise RPCError(f"invalid config entry kind: {newer_kinds[0]}")
         return list_all(self, request, store, watch, caller=caller)
 
     async def scenario(site):
         primary = await site.server(connect=ON)
         await primary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
-        api = await secondary_of(site, primary)
+        api = await start_secondary(site, primary)
         await asyncio.sleep(5)
         assert (await api.ok("GET /v1/config/service-defaults/db"))["Protocol"] == "http"
-        assert refused
+        assert rejected_kinds
 
     monkeypatch.setattr(ConfigEntries, "list_all", as_earlier)
     simulate(scenario)

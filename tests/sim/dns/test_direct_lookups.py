@@ -17,9 +17,9 @@ from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import PLACES, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
-SOME = rule("node_prefix", "", "read") + rule("node", "Big", "deny") + rule("node", "m2", "deny")
-SOME += rule("service_prefix", "", "read") + rule("service", "one", "deny")
-SECURED = {"acl": ACLS, "present_version": "1.16.4"}
+PARTIAL_READ_RULES = rule("node_prefix", "", "read") + rule("node", "Big", "deny") + rule("node", "m2", "deny")
+PARTIAL_READ_RULES += rule("service_prefix", "", "read") + rule("service", "one", "deny")
+ACL_FLAGS = {"acl": ACLS, "present_version": "1.16.4"}
 NODES = {
     "Big": {"NodeMeta": {"a": "x" * 240, "b": "é" * 120, "rfc1035-c": "text"}},
     "m1": {"NodeMeta": {"env": "a`b"}, "ID": "abcd1234-0000-0000-0000-000000000001"},
@@ -56,13 +56,13 @@ def any_question(draw, name):
     type_ = draw.choice([dns.A] * 4 + [dns.AAAA, dns.SRV] * 2 + [dns.ANY, dns.TXT, dns.MX])
     opt = dns.Record(".", dns.OPT, draw.choice([0, 0x8000]), (draw.choice(OPTIONS),), draw.choice([0, 512, 1232]))
     flags = draw.choice([0, dns.RD, dns.RD, dns.RD | dns.CD | dns.AD, dns.OPCODE_NOTIFY | dns.RD])
-    asked = (name, type_, draw.choice([dns.IN, dns.ANY]))
-    return dns.pack(dns.Message(draw.randrange(65536), flags, asked, additional=draw.choice([[], [opt]])))
+    question = (name, type_, draw.choice([dns.IN, dns.ANY]))
+    return dns.pack(dns.Message(draw.randrange(65536), flags, question, additional=draw.choice([[], [opt]])))
 
 
 async def fill(site):
-    for number, (name, more) in enumerate(NODES.items()):
-        node = {"Node": name, "Address": f"10.1.0.{number}", **more}
+    for number, (name, fields) in enumerate(NODES.items()):
+        node = {"Node": name, "Address": f"10.1.0.{number}", **fields}
         await site.api.ok("PUT /v1/catalog/register", node)
         for service in (service for service, nodes in SERVICES.items() if name in nodes):
             row = {"Service": service, "Port": 80 + number, "Tags": [f"V{number % 2}"]}
@@ -74,7 +74,7 @@ async def fill(site):
     await asyncio.sleep(1)
 
 
-async def ask(node, data):
+async def query_dns(node, data):
     """What the agent's socket would send; None for no reply."""
     server, replies = node.agent._dns, []
     if server._prepared is not None and (reply := server._prepared.get(data)) is not None:
@@ -88,15 +88,15 @@ async def ask(node, data):
 @pytest.fixture
 def counted(monkeypatch):
     """How often each metric of queries and calls was added to, at any agent."""
-    found = Counter()
+    counts = Counter()
 
     def add(series, value=1.0):
         if any(part in series.key[0] for part in (".dns.", ".rpc.query", ".health.", ".acl.blocked")):
-            found[series.key] += 1
+            counts[series.key] += 1
 
     monkeypatch.setattr(Series, "add", add)
     monkeypatch.setattr(Series, "add_ones", add)
-    return found
+    return counts
 
 
 @pytest.mark.heavy_variants
@@ -111,13 +111,17 @@ def test_direct_response_matches_general_path(place, secured, monkeypatch):
         )
 
     async def scenario(site):
-        tokens = [await site.api.token(SOME)] * 5 + ["", "unknown"] if secured else [""]
+        tokens = [await site.api.token(PARTIAL_READ_RULES)] * 5 + ["", "unknown"] if secured else [""]
         await fill(site)
         rounds = [
-            (draw.choice(tokens), settings, {each[2:]: each for each in (any_question(draw, name) for name in NAMES)})
+            (
+                draw.choice(tokens),
+                settings,
+                {query[2:]: query for query in (any_question(draw, name) for name in NAMES)},
+            )
             for settings in SETTINGS * 2
         ]
-        wanted = {}
+        expected = {}
         for shortcuts in (False, True):
             await site.restart(shortcuts=shortcuts)
             node = site.place(place)
@@ -125,31 +129,31 @@ def test_direct_response_matches_general_path(place, secured, monkeypatch):
             for number, (token, settings, questions) in enumerate(rounds):
                 server.reload(replace(config, token=token, **settings))
                 for data in questions.values():
-                    reply = await ask(node, data)
-                    assert reply == wanted.setdefault((number, data), reply), (data, settings)
-        codes = Counter(reply and reply[3] & 15 for reply in wanted.values())
+                    reply = await query_dns(node, data)
+                    assert reply == expected.setdefault((number, data), reply), (data, settings)
+        codes = Counter(reply and reply[3] & 15 for reply in expected.values())
         assert codes[dns.NOERROR] > 100 and codes[dns.NXDOMAIN] > 50
 
-    example(scenario, **(SECURED if secured else {}))
+    example(scenario, **(ACL_FLAGS if secured else {}))
 
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", PLACES)
 def test_common_queries_bypass_handlers_with_same_metrics(place, counted):
     async def scenario(site):
-        wanted = {}
+        expected = {}
         await site.restart(shortcuts=False)
         for name in ("n1.node", "none.node", "web.service", "v9.web.service", "nothing"):
             counted.clear()
-            await ask(site.place(place), question(f"{name}.consul."))
-            wanted[name] = dict(counted)
+            await query_dns(site.place(place), question(f"{name}.consul."))
+            expected[name] = dict(counted)
         await site.restart(shortcuts=True)
         node = site.place(place)
-        await ask(node, question("n2.node.consul."))
-        for name, counts in wanted.items():
+        await query_dns(node, question("n2.node.consul."))
+        for name, counts in expected.items():
             counted.clear()
             with patch.object(Lookups, "_answer_rows", None), patch.object(Lookups, "_resolve_hosts", None):
-                assert await ask(node, question(f"{name}.consul."))
+                assert await query_dns(node, question(f"{name}.consul."))
             assert counts and counted == counts
 
     example(scenario)
@@ -157,11 +161,11 @@ def test_common_queries_bypass_handlers_with_same_metrics(place, counted):
 
 def test_node_address_tracks_catalog_and_token():
     async def scenario(site):
-        secret, data = await site.api.token(SOME), question("N1.node.consul.")
+        secret, data = await site.api.token(PARTIAL_READ_RULES), question("N1.node.consul.")
         await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
         for number, times in enumerate((1, 3, 1)):
             await site.api.ok("PUT /v1/catalog/register", {"Node": "n1", "Address": f"10.0.0.{number}"})
-            assert {(await ask(site.leader, data))[-4:] for _ in range(times)} == {bytes((10, 0, 0, number))}
+            assert {(await query_dns(site.leader, data))[-4:] for _ in range(times)} == {bytes((10, 0, 0, number))}
         await site.api.change(secret, "")
         assert (await site.api.resolve(data)).rcode == dns.NXDOMAIN
 
@@ -172,7 +176,7 @@ def test_node_address_tracks_catalog_and_token():
 def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
     async def scenario(site):
         node = site.place(place)
-        await ask(node, question("none.node.consul."))
+        await query_dns(node, question("none.node.consul."))
         for other in site.site.cluster.servers:
             site.site.world.network.cut(site.follower.ip, other.ip)
         await asyncio.sleep(6)
@@ -180,7 +184,7 @@ def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
             assert (await site.at(node).resolve(question(name))).answers
         assert [count for (name, _), count in counted.items() if name.endswith("stale_queries")] == [2]
         await asyncio.sleep(3)
-        assert dns.parse_message(await ask(node, question("n2.node.consul."))).rcode == dns.SERVFAIL
+        assert dns.parse_message(await query_dns(node, question("n2.node.consul."))).rcode == dns.SERVFAIL
 
     example(scenario, dns_config={"max_stale": "8s"})
 
@@ -189,10 +193,10 @@ def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
 def test_malformed_query_matches_or_falls_back_to_general_parser():
     draw, parsed_count = random.Random(1), 0
     for _ in range(10_000):
-        damaged = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
-        at = draw.randrange(len(damaged) + 1)
-        damaged[at : at + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
-        data = bytes(damaged)
+        mutated = bytearray(any_question(draw, draw.choice(["n1.node", draw.choice(NAMES)])))
+        offset = draw.randrange(len(mutated) + 1)
+        mutated[offset : offset + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
+        data = bytes(mutated)
         if (query := dns.parse_usual_query(data)) is not None:
             assert replace(query, question=b"") == dns.parse_query(data)
             parsed_count += 1
@@ -202,8 +206,8 @@ def test_malformed_query_matches_or_falls_back_to_general_parser():
 def test_burst_streams_close_promptly():
     async def scenario(site):
         node = site.place("client before leader")
-        await ask(node, question("n1.node.consul."))
-        await asyncio.gather(*(ask(node, question(f"x{number}.node.consul.")) for number in range(100)))
+        await query_dns(node, question("n1.node.consul."))
+        await asyncio.gather(*(query_dns(node, question(f"x{number}.node.consul.")) for number in range(100)))
         sessions = node.agent.delegate._pool._sessions.values()
         assert max(len(session._idle) for session in sessions) == 100
         await asyncio.sleep(2 * BURST_S + 0.1)  # a call that is under way at the end of the first span begins a second

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.wire import dns
 from tests.sim.cluster_support import run_example
-from tests.sim.dns_support import DNS_PORT, addresses, ask
+from tests.sim.dns_support import DNS_PORT, query_dns, resolve_addresses
 
 
 async def register(run, node, last):
@@ -21,7 +21,7 @@ def test_empty_non_terminals_return_nodata():
         exist = ("", "service.", "node.", "dc1.", "service.dc1.", "_tcp.service.", "_tcp.", "nearest.", "addr.dc1.")
         for node in ("server1", "client1"):
             for name, code in {**dict.fromkeys(exist, 0), "web.": 3, "service.dc9.": 3, "a.b.": 3}.items():
-                reply = await ask(run, node, f"{name}consul.")
+                reply = await query_dns(run, node, f"{name}consul.")
                 assert (reply.rcode, reply.answers, len(reply.authority)) == (code, [], 1), name
 
     run_example(scenario, ports={"dns": DNS_PORT})
@@ -31,9 +31,9 @@ def test_qname_minimization_resolves_short_and_tagged_names():
     async def scenario(run):
         for node in ("server1", "client1"):
             for name in ("_web._tcp", "_v1", "_web._v1", "_v1.dc1", "_web._tcp.dc1", "web.tagged", "web.tagged.dc1"):
-                reply = await ask(run, node, f"{name}.consul.")
+                reply = await query_dns(run, node, f"{name}.consul.")
                 assert (reply.rcode, reply.answers) == (0, []), name
-            assert (await ask(run, node, "_web._tcp.dc9.consul.")).rcode == 3
+            assert (await query_dns(run, node, "_web._tcp.dc9.consul.")).rcode == 3
 
     run_example(scenario, ports={"dns": DNS_PORT})
 
@@ -45,8 +45,8 @@ def test_reverse_lookup_skips_invalid_dns_names():
             assert (await run.ask("server1", "PUT", "/v1/catalog/register", json.dumps(row).encode())).status == 200
         await run.equal("server1", "server2", "server3")
         for last, name in ((1, "b.node.dc1.consul."), (2, "web.service.dc1.consul.")):
-            reply = await ask(run, "client1", f"{last}.0.9.10.in-addr.arpa.", "PTR")
-            assert [each.data[0] for each in reply.answers] == [name]
+            reply = await query_dns(run, "client1", f"{last}.0.9.10.in-addr.arpa.", "PTR")
+            assert [record.data[0] for record in reply.answers] == [name]
 
     run_example(scenario, ports={"dns": DNS_PORT})
 
@@ -60,10 +60,12 @@ def test_invalid_instance_name_does_not_hide_service():
             assert (await run.ask("server1", "PUT", "/v1/catalog/register", json.dumps(row).encode())).status == 200
         await run.equal("server1", "server2", "server3")
         for node in ("server1", "client1") * 3:
-            assert sorted(await addresses(run, node)) == [1, 3]
-            targets = sorted(each.data[1] for each in (await ask(run, node, "web.service.consul.", "SRV")).answers)
+            assert sorted(await resolve_addresses(run, node)) == [1, 3]
+            targets = sorted(
+                record.data[1] for record in (await query_dns(run, node, "web.service.consul.", "SRV")).answers
+            )
             assert targets == ["0a090003.addr.dc1.consul.", "a.node.dc1.consul."]
-            assert await addresses(run, node, "a.node.consul.") == [1]
+            assert await resolve_addresses(run, node, "a.node.consul.") == [1]
 
     run_example(scenario, ports={"dns": DNS_PORT})
 
@@ -73,11 +75,11 @@ def test_change_is_visible_on_leader_immediately_and_elsewhere_soon():
         leader = run.cluster.leader.name
         for last in range(1, 6):
             await register(run, leader, last)
-            assert await addresses(run, leader) == [last]
+            assert await resolve_addresses(run, leader) == [last]
             await run.equal("server1", "server2", "server3")
             for name in run.nodes:
                 for _ in range(3):  # the second reply of a server is a prepared one
-                    assert await addresses(run, name) == [last], name
+                    assert await resolve_addresses(run, name) == [last], name
         replies = run.nodes[leader].agent._dns._prepared
         assert len(replies) > 0
 
@@ -91,7 +93,7 @@ def test_leaderless_responses_honor_max_stale(max_stale):
         await register(run, run.cluster.leader.name, 7)
         await run.equal("server1", "server2", "server3")
         for name in run.nodes:
-            assert await addresses(run, name) == [7]
+            assert await resolve_addresses(run, name) == [7]
         left = run.follower()
         for node in run.cluster.servers:
             if node is not left:
@@ -100,7 +102,7 @@ def test_leaderless_responses_honor_max_stale(max_stale):
         assert run.cluster.leader is None
         for name in (left.name, "client1"):
             for _ in range(2):
-                reply = await ask(run, name, "web.service.consul.")
+                reply = await query_dns(run, name, "web.service.consul.")
                 if max_stale == "5s":
                     assert reply.rcode == dns.SERVFAIL
                 else:
@@ -117,14 +119,14 @@ def test_client_cache_answers_without_servers():
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)
         await run.equal("server1", "server2", "server3")
-        assert await addresses(run, "client1") == [7]
+        assert await resolve_addresses(run, "client1") == [7]
         await register(run, run.cluster.leader.name, 8)
         await asyncio.sleep(2)
-        assert await addresses(run, "client1") == [8]
+        assert await resolve_addresses(run, "client1") == [8]
         for node in run.cluster.servers:
             node.kill()
         await asyncio.sleep(5)
-        assert await addresses(run, "client1") == [8]
+        assert await resolve_addresses(run, "client1") == [8]
         for node in run.cluster.servers:
             node.start()
         await run.cluster.ready(60)
@@ -136,7 +138,7 @@ AT_ONCE_S = 0.1
 NAMES = ("web.service.consul.", "ext.node.consul.", "web.query.consul.", "web.virtual.consul.")
 
 
-async def only_survivor(run):
+async def leave_one_follower(run):
     """A follower, after the other servers were killed."""
     await register(run, run.cluster.leader.name, 7)
     await run.equal("server1", "server2", "server3")
@@ -149,14 +151,14 @@ async def only_survivor(run):
 
 async def fails_at_once(run, node):
     for name in NAMES * 2:  # a question that came before takes another path
-        assert (await ask(run, node, name, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL, name
+        assert (await query_dns(run, node, name, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL, name
 
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("use_cache", [False, True])
 def test_restarted_survivor_fails_fast_without_nxdomain(use_cache):
     async def scenario(run):
-        left = await only_survivor(run)
+        left = await leave_one_follower(run)
         left.kill()
         if not use_cache:
             await fails_at_once(run, "client1")
@@ -166,13 +168,13 @@ def test_restarted_survivor_fails_fast_without_nxdomain(use_cache):
             await asyncio.sleep(pause_s)
             for name in (left.name,) if use_cache else (left.name, "client1"):
                 await fails_at_once(run, name)
-                assert (await ask(run, name, "consul.", "NS")).rcode == dns.SERVFAIL
+                assert (await query_dns(run, name, "consul.", "NS")).rcode == dns.SERVFAIL
         for node in run.cluster.servers:
             if not node.running:
                 node.start()
         await run.cluster.ready(60)
         await run.alive()
-        assert [await addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
+        assert [await resolve_addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
 
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": use_cache}, present_version="1.16.4")
 
@@ -181,18 +183,18 @@ def test_restarted_survivor_fails_fast_without_nxdomain(use_cache):
 @pytest.mark.parametrize("config", [{"allow_stale": False}, {"max_stale": "5s"}], ids=["not stale", "too stale"])
 def test_queries_fail_fast_after_long_leader_loss(config):
     async def scenario(run):
-        left = await only_survivor(run)
+        left = await leave_one_follower(run)
         await asyncio.sleep(6)
-        assert (await ask(run, "client1", NAMES[0])).rcode == dns.SERVFAIL  # the one that finds out
+        assert (await query_dns(run, "client1", NAMES[0])).rcode == dns.SERVFAIL  # the one that finds out
         for name in (left.name, "client1"):
-            for asked in NAMES[:2] * 2:
-                assert (await ask(run, name, asked, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL
+            for query_name in NAMES[:2] * 2:
+                assert (await query_dns(run, name, query_name, wait_s=AT_ONCE_S)).rcode == dns.SERVFAIL
         for node in run.cluster.servers:
             if not node.running:
                 node.start()
         await run.cluster.ready(60)
         await run.alive()
-        assert [await addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
+        assert [await resolve_addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
 
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config=config)
 
@@ -203,7 +205,7 @@ def test_consistent_query_waits_for_election():
         left = run.follower()
         run.cluster.leader.kill()
         for _ in range(40):
-            assert await addresses(run, left.name) == [7]
+            assert await resolve_addresses(run, left.name) == [7]
             await asyncio.sleep(0.02)
 
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"allow_stale": False})
@@ -217,19 +219,19 @@ def test_log_replay_causes_no_nxdomain(who):
             await run.put("server1", "key", str(number))
         await register(run, run.cluster.leader.name, 7)
         await run.equal("server1", "server2", "server3")
-        asked = run.follower()
-        restarted = run.cluster.servers if who == "all" else [asked]
-        for node in restarted:
+        queried_server = run.follower()
+        restarted_servers = run.cluster.servers if who == "all" else [queried_server]
+        for node in restarted_servers:
             node.kill()
         if who == "a replacement":
-            run.replace(asked)
-        for node in restarted:
+            run.replace(queried_server)
+        for node in restarted_servers:
             node.start()
-        await run.cluster.until("it runs", lambda: asked.running, 10)
+        await run.cluster.until("it runs", lambda: queried_server.running, 10)
         async with asyncio.timeout(60):
-            while asked.server.catalog_age_s() is None:
+            while queried_server.server.catalog_age_s() is None:
                 await asyncio.sleep(0.001)
-        assert asked.server.rows._store.tables.nodes.get(b"ext") is not None
-        assert await addresses(run, asked.name) == [7]
+        assert queried_server.server.rows._store.tables.nodes.get(b"ext") is not None
+        assert await resolve_addresses(run, queried_server.name) == [7]
 
     run_example(scenario, ports={"dns": DNS_PORT})

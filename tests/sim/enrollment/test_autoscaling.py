@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.raft import replication
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.enrollment_support import simulate
-from tests.sim.fleet_support import disk_of, machines, retirements, what_works
+from tests.sim.fleet_support import accepted_credentials, copy_credentials, list_machines, retirement_lines
 from tests.sim.oracle_support import HEARTBEAT_S
 from tests.sim.takeover_support import cut_off
 
@@ -48,7 +48,7 @@ class Group:
     async def replace_all(self, fault):
         """End each machine and start its successor, while the fault lasts."""
         site, leader = self.site, self.site.cluster.leader
-        disks = [disk_of(site, node) for node in self.running]
+        disks = [copy_credentials(site, node) for node in self.running]
         self.retired_disks.append(self.draw.choice(disks))
         self.running, self.spare = self.spare, self.running
         replacing = asyncio.gather(*map(self._replace, self.spare, self.running))
@@ -62,7 +62,7 @@ class Group:
         await replacing
         await self.settle()
         assert [node.exit_codes for node in self.running] == [[]] * len(self.running), "a living machine lost its name"
-        assert not any([await what_works(site, disk) for disk in disks])
+        assert not any([await accepted_credentials(site, disk) for disk in disks])
         if fault == "client is cut off":  # for so long that it is retired, and enrolls again
             await self._partition(self.draw.choice(self.running), 2 * RETIRE_AFTER_S)
             await self.settle()
@@ -93,12 +93,12 @@ class Group:
         if leader is None or not all(node.running for node in (*self.running, *self.site.cluster.servers)):
             return False
         tables, statuses = leader.server._core.store.tables, leader.statuses()
-        registered = {node.node: node.address for node in tables.nodes.scan() if node.tagged_addresses}
-        enrolled = leader.server._enrolling.is_enrolled
+        address_by_node = {node.node: node.address for node in tables.nodes.scan() if node.tagged_addresses}
+        is_enrolled = leader.server._enrolling.is_enrolled
         return all(
-            registered.get(node.flags["node_name"]) == node.ip
+            address_by_node.get(node.flags["node_name"]) == node.ip
             and statuses.get(node.flags["node_name"]) == "alive"
-            and enrolled(node.agent._enrollment._identity_store.fingerprint)
+            and is_enrolled(node.agent._enrollment._identity_store.fingerprint)
             for node in self.running
         )
 
@@ -137,14 +137,14 @@ def run_group(size, rounds, seed):
         await group.start()
         for number in range(rounds):
             await group.replace_all(FAULTS[(number + 1) % len(FAULTS)])
-            assert len(await machines(site)) == 3 + size
-        assert len(retirements(site)) >= size * rounds - rounds
+            assert len(await list_machines(site)) == 3 + size
+        assert len(retirement_lines(site)) >= size * rounds - rounds
         for node in group.running:
             node.kill()
         await asyncio.sleep(RETIRE_AFTER_S + 40)
         assert size_of_state(site) == empty
         for server in site.cluster.servers:
-            assert not any([await what_works(site, disk, server) for disk in group.retired_disks])
+            assert not any([await accepted_credentials(site, disk, server) for disk in group.retired_disks])
         assert (site.admin, site.read(site.cluster.leader, "backup.key")) == (admin, backup_key)
 
     simulate(scenario, seed)

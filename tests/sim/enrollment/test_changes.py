@@ -10,9 +10,9 @@ from pyconsul_agent.config.https_names import check_https_names
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import public_key_of
-from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
-from tests.sim.fleet_support import disk_of, machines, what_works
-from tests.sim.takeover_support import QUIET, leading, restore
+from tests.sim.enrollment_support import ROUTES, rotate, simulate, trust_secrets
+from tests.sim.fleet_support import accepted_credentials, copy_credentials, list_machines
+from tests.sim.takeover_support import QUIET, restore, wait_until_leader
 
 
 @pytest.mark.heavy
@@ -20,23 +20,28 @@ def test_rotated_admin_token_survives_restart_and_restore():
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(token := await site.token())
-        old, before, disk, archive = site.admin, secrets(site, server), disk_of(site, client), await site.snapshot()
+        old, before, disk, archive = (
+            site.admin,
+            trust_secrets(site, server),
+            copy_credentials(site, client),
+            await site.snapshot(),
+        )
         await rotate(site, "admin")
         assert (await site.said("GET /v1/acl/tokens", token=old))[0] == 403
         await asyncio.sleep(1)
         new = site.admin
-        assert new != old and secrets(site, server) == before
-        assert await what_works(site, disk) == {"token", "certificate"}
+        assert new != old and trust_secrets(site, server) == before
+        assert await accepted_credentials(site, disk) == {"token", "certificate"}
         await site.join(token)
         assert "AdminSalt" not in json.loads(site.read(server, "enrollment.json"))["Grant"]["Trust"]
         assert json.loads(site.read(client, "enrollment.extras"))["Trust"] == {}
         await server.stop()
         server.start()
-        await leading(site, server)
+        await wait_until_leader(site, server)
         await site.ok("PUT /v1/snapshot", archive)
         await asyncio.sleep(2)
         assert site.admin == new
-        assert [(await site.said("GET /v1/acl/tokens", token=each))[0] for each in (old, new)] == [403, 200]
+        assert [(await site.said("GET /v1/acl/tokens", token=secret))[0] for secret in (old, new)] == [403, 200]
 
     simulate(scenario)
 
@@ -48,7 +53,10 @@ def test_server_token_promotes_client_in_place(terms):
         await site.found(**QUIET)
         await site.join(await site.token("server"))
         node = await site.join(await site.token(**terms))
-        kept, archive = [site.read(node, name) for name in ("enrollment.key", "node-id")], await site.snapshot()
+        identity_before, archive = (
+            [site.read(node, name) for name in ("enrollment.key", "node-id")],
+            await site.snapshot(),
+        )
         await node.stop()
         node.flags["server"], node.join_token = True, await site.token("server", TTL=1)
         await asyncio.sleep(2)
@@ -58,15 +66,15 @@ def test_server_token_promotes_client_in_place(terms):
         await site.serving(node)
         await asyncio.sleep(20)
         assert await site.voters() == ["n1", "n2", "n3"]
-        assert [site.read(node, name) for name in ("enrollment.key", "node-id")] == kept
+        assert [site.read(node, name) for name in ("enrollment.key", "node-id")] == identity_before
         assert site.read(node, "admin.token").strip() == site.admin
         await site.ok("PUT /v1/snapshot", archive)
         await node.stop()
         node.join_token = None
         node.start()
         await site.serving(node)
-        listed = (await machines(site))["n3"]
-        assert listed["Role"] == "server" and "RetireAfter" not in listed
+        machine = (await list_machines(site))["n3"]
+        assert machine["Role"] == "server" and "RetireAfter" not in machine
 
     simulate(scenario)
 
@@ -84,9 +92,9 @@ def test_promotion_survives_restore_of_older_snapshot():
         await asyncio.sleep(20)
         first.kill()
         await asyncio.sleep(5)
-        await leading(site, restore(site, site.add(), archive))
+        await wait_until_leader(site, restore(site, site.add(), archive))
         await site.serving(node, within_s=90)
-        assert (await machines(site))["n2"]["Role"] == site.grant(node)["Role"] == "server"
+        assert (await list_machines(site))["n2"]["Role"] == site.grant(node)["Role"] == "server"
 
     simulate(scenario)
 
@@ -133,8 +141,8 @@ def test_join_token_expiry_ignores_skewed_leader_clock(ahead_s):
         assert site.cluster.leader is leader
         await site.join(valid, retry_join=[other.ip])
         assert "has expired" in await site.refusal(site.add(expired, retry_join=[other.ip]))
-        made = await site.ok(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 60})
-        assert abs(made["Ends"] - site.now - 60) <= 2
+        join_token = await site.ok(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 60})
+        assert abs(join_token["Ends"] - site.now - 60) <= 2
 
     simulate(scenario)
 
@@ -167,10 +175,10 @@ def test_restore_across_backup_key_change_revokes_join_tokens():
             return sum("revoked the join tokens" in line for line in site.log)
 
         await site.found()
-        token, archive, later = await site.token(), await site.snapshot(), await site.token()
+        token, archive, later_token = await site.token(), await site.snapshot(), await site.token()
         await site.ok("PUT /v1/snapshot", archive)
         await site.join(token)
-        assert "by a restore" in await site.refusal(site.add(later))
+        assert "by a restore" in await site.refusal(site.add(later_token))
         assert warnings() == 0
         await site.ok(f"PUT {ROUTES}backup-key", {"Subject": public_key_of(bytes(range(32))).hex()})
         await site.ok("PUT /v1/snapshot", archive)

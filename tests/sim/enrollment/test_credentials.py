@@ -16,25 +16,25 @@ from pyconsul_agent.structs.enrollment import Authority, Trust
 from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate
 
 
-def wanted(name, role, key, ttl_s=YEAR_S):
+def credentials_request(name, role, key, ttl_s=YEAR_S):
     return {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": create_signing_request(key, "credentials")}
 
 
-async def issue(site, name, role, key=None, **more):
+async def issue(site, name, role, key=None, **options):
     key = key or issuing.make_key()
-    issued = await site.ok(f"POST {ROUTES}credentials", wanted(name, role, key, **more))
-    site.secrets |= {issued["GossipKey"], issued["AgentToken"]} - {""}
-    return issued | {"Key": key}
+    credentials = await site.ok(f"POST {ROUTES}credentials", credentials_request(name, role, key, **options))
+    site.secrets |= {credentials["GossipKey"], credentials["AgentToken"]} - {""}
+    return credentials | {"Key": key}
 
 
-async def at_server_port(site, server, issued):
-    trust = Trust(authorities=(Authority(certificate=issued["Authority"]),))
-    return await connect(site, server, trust, issued["Certificate"], issuing.key_pem(issued["Key"]))
+async def at_server_port(site, server, credentials):
+    trust = Trust(authorities=(Authority(certificate=credentials["Authority"]),))
+    return await connect(site, server, trust, credentials["Certificate"], issuing.key_pem(credentials["Key"]))
 
 
-async def at_https(site, node, issued):
-    pair = der_of(issued["Certificate"]), issuing.key_pem(issued["Key"])
-    context = TLSMaterial(TLSSettings(), der_of(issued["Authority"]), *pair).client(check_hostname=True)
+async def connect_https(site, node, credentials):
+    pair = der_of(credentials["Certificate"]), issuing.key_pem(credentials["Key"])
+    context = TLSMaterial(TLSSettings(), der_of(credentials["Authority"]), *pair).client(check_hostname=True)
     return await upgrade_to_tls(
         await open_stream(site.env.net, node.ip, 8501, timeout_s=1), context, server_name="localhost"
     )
@@ -42,25 +42,28 @@ async def at_https(site, node, issued):
 
 async def current(site):
     machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
-    return {each["Name"]: each["Current"] for each in machines if "Ends" in each}
+    return {machine["Name"]: machine["Current"] for machine in machines if "Ends" in machine}
 
 
 def test_agent_credentials_grant_client_access_until_removed():
     async def scenario(site):
         server = await site.found()
-        issued = await issue(site, "real", "consul")
-        assert (issued["Servers"], issued["Ends"]) == (["10.0.0.1:8301"], site.now + YEAR_S)
+        credentials = await issue(site, "real", "consul")
+        assert (credentials["Servers"], credentials["Ends"]) == (["10.0.0.1:8301"], site.now + YEAR_S)
         for name, status in (("real", 200), ("n1", 403)):
             node = {"Node": name, "Address": "10.0.0.9"}
-            assert (await site.said("PUT /v1/catalog/register", node, token=issued["AgentToken"]))[0] == status
-        renewed = await issue(site, "real", "consul", issued["Key"])
-        opened = [await at_server_port(site, server, each) for each in (issued, renewed)]
-        assert [await is_cut(each) for each in opened] == [False, False]
+            assert (await site.said("PUT /v1/catalog/register", node, token=credentials["AgentToken"]))[0] == status
+        renewed_credentials = await issue(site, "real", "consul", credentials["Key"])
+        connections = [await at_server_port(site, server, each) for each in (credentials, renewed_credentials)]
+        assert [await is_cut(each) for each in connections] == [False, False]
         await remove(site, "real")
-        assert [await is_cut(each) for each in opened] == [True, True]
-        assert (await site.said("GET /v1/acl/token/self", token=issued["AgentToken"]))[0] == 403
+        assert [await is_cut(each) for each in connections] == [True, True]
+        assert (await site.said("GET /v1/acl/token/self", token=credentials["AgentToken"]))[0] == 403
         await site.settled()
-        assert "was removed" in (await site.said(f"POST {ROUTES}credentials", wanted("x", "consul", issued["Key"])))[1]
+        assert (
+            "was removed"
+            in (await site.said(f"POST {ROUTES}credentials", credentials_request("x", "consul", credentials["Key"])))[1]
+        )
 
     simulate(scenario)
 
@@ -70,16 +73,16 @@ def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
         site.flags = {"ports": {"dns": -1, "https": 8501}, "tls": {"https": {"verify_incoming": True}}}
         nodes = [await site.found(), await site.join(await site.token())]
         await issue(site, "real", "consul")
-        issued = await issue(site, "ann", "https")
-        assert [issued[each] for each in ("GossipKey", "AgentToken", "DNSToken")] == ["", "", ""]
+        credentials = await issue(site, "ann", "https")
+        assert [credentials[each] for each in ("GossipKey", "AgentToken", "DNSToken")] == ["", "", ""]
         assert "agent of ann" not in (await site.said("GET /v1/acl/tokens"))[1]
-        assert await is_cut(await at_server_port(site, nodes[0], issued))
-        opened = [await at_https(site, node, issued) for node in nodes]
-        assert [await is_cut(each) for each in opened] == [False, False]
+        assert await is_cut(await at_server_port(site, nodes[0], credentials))
+        connections = [await connect_https(site, node, credentials) for node in nodes]
+        assert [await is_cut(each) for each in connections] == [False, False]
         assert (await remove(site, "ann"))["Stage"] == ""
-        opened += [await at_https(site, node, issued) for node in nodes]
-        assert [await is_cut(each) for each in opened] == [True] * 4
-        assert [await is_cut(await at_https(site, node, issued)) for node in nodes] == [True, True]
+        connections += [await connect_https(site, node, credentials) for node in nodes]
+        assert [await is_cut(each) for each in connections] == [True] * 4
+        assert [await is_cut(await connect_https(site, node, credentials)) for node in nodes] == [True, True]
         assert await current(site) == {"real": True}
 
     simulate(scenario)
@@ -95,11 +98,14 @@ def test_rotation_lists_invalidated_credentials_without_waiting():
         assert site.cluster.leader.statuses()["real"] == "alive"
         await rotate(site, "gossip")
         assert await current(site) == {"ann": True, "real": False}
-        assert "in progress" in (await site.said(f"POST {ROUTES}credentials", wanted("real", "consul", real["Key"])))[1]
+        assert (
+            "in progress"
+            in (await site.said(f"POST {ROUTES}credentials", credentials_request("real", "consul", real["Key"])))[1]
+        )
         await site.settled(5)
         await asyncio.sleep(15)
-        found = (await site.said("GET /v1/status/diagnosis"))[1]
-        assert "credentials-expired" in found and "certificate of real" in found and "of ann" not in found
+        diagnosis = (await site.said("GET /v1/status/diagnosis"))[1]
+        assert "credentials-expired" in diagnosis and "certificate of real" in diagnosis and "of ann" not in diagnosis
         await issue(site, "real", "consul", real["Key"])
         assert await current(site) == {"ann": True, "real": True}
         await rotate(site, "ca")
@@ -112,8 +118,8 @@ def test_rotation_lists_invalidated_credentials_without_waiting():
 def test_credentials_expire_before_ca_replacement():
     async def scenario(site):
         await site.found()
-        ends = (await issue(site, "ann", "https", ttl_s=9 * YEAR_S))["Ends"]
-        site.jump(ends - site.now - 10)
+        expires_at = (await issue(site, "ann", "https", ttl_s=9 * YEAR_S))["Ends"]
+        site.jump(expires_at - site.now - 10)
         await asyncio.sleep(5)
         assert await current(site) == {"ann": True}
         await asyncio.sleep(6)
@@ -128,18 +134,23 @@ def test_credentials_cannot_impersonate_or_enroll():
         server = await site.found()
         key, new = (await issue(site, "ann", "https"))["Key"], issuing.make_key()
         for body, cause in (
-            (wanted("N1", "consul", new), "the name n1 is taken"),
-            (wanted("Ann", "https", new), "the name ann is taken"),
-            (wanted("ann", "consul", key), "keep the same name and role"),
-            (wanted("x", "consul", issuing.load_key(site.read(server, "enrollment.key"))), "belongs to n1"),
-            (wanted("x", "server", new), "the role consul or https"),
-            (wanted('x" {', "consul", new), "a name of up to 128"),
-            (wanted("x", "consul", new, 0), "a TTL of at least"),
-            (wanted("x", "consul", new) | {"CSR": "none"}, "is malformed"),
+            (credentials_request("N1", "consul", new), "the name n1 is taken"),
+            (credentials_request("Ann", "https", new), "the name ann is taken"),
+            (credentials_request("ann", "consul", key), "keep the same name and role"),
+            (
+                credentials_request("x", "consul", issuing.load_key(site.read(server, "enrollment.key"))),
+                "belongs to n1",
+            ),
+            (credentials_request("x", "server", new), "the role consul or https"),
+            (credentials_request('x" {', "consul", new), "a name of up to 128"),
+            (credentials_request("x", "consul", new, 0), "a TTL of at least"),
+            (credentials_request("x", "consul", new) | {"CSR": "none"}, "is malformed"),
         ):
             assert cause in (await site.said(f"POST {ROUTES}credentials", body))[1]
-        own = site.grant(server)["AgentToken"]
-        assert (await site.said(f"POST {ROUTES}credentials", wanted("x", "consul", new), token=own))[0] == 403
+        agent_token = site.grant(server)["AgentToken"]
+        assert (
+            await site.said(f"POST {ROUTES}credentials", credentials_request("x", "consul", new), token=agent_token)
+        )[0] == 403
         node = site.add(await site.token(), name="ann")
         site.files(node).make_dirs(DATA_DIR)
         site.files(node).write_atomic(f"{DATA_DIR}/enrollment.key", issuing.key_pem(key).encode())

@@ -45,17 +45,21 @@ def test_server_secrets_never_reach_clients_or_responses():
         ca_key = trust["Authorities"][0]["Key"].splitlines()[1]
         files = site.files(client)
         paths = [f"{DATA_DIR}/{name}" for name in files.list_dir(DATA_DIR)]
-        held = b"".join(files.read(path) for path in paths if files.is_file(path)).decode()
-        assert [each for each in (site.admin, ca_key, trust["Seeds"][0], token) if each in held] == []
+        disk_text = b"".join(files.read(path) for path in paths if files.is_file(path)).decode()
+        assert [secret for secret in (site.admin, ca_key, trust["Seeds"][0], token) if secret in disk_text] == []
         assert read_certificate(client.agent._tls.now.rpc_certificate).names == ("client.dc1.consul", "localhost")
         assert (await site.said("GET /v1/acl/tokens", token=token))[0] == 403
-        own = site.grant(client)["AgentToken"]
-        assert (await site.said(f"POST {ROUTES}tokens", {"Subject": "server", "TTL": 9}, token=own))[0] == 403
-        assert (await site.said("PUT /v1/catalog/register", {"Node": "n1", "Address": "1.1.1.1"}, token=own))[0] == 403
+        agent_token = site.grant(client)["AgentToken"]
+        assert (await site.said(f"POST {ROUTES}tokens", {"Subject": "server", "TTL": 9}, token=agent_token))[0] == 403
+        assert (await site.said("PUT /v1/catalog/register", {"Node": "n1", "Address": "1.1.1.1"}, token=agent_token))[
+            0
+        ] == 403
         for path in ("agent/self", "kv/?recurse", "changes", "operator/enrollment/tokens"):
             status, text = await site.said(f"GET /v1/{path}")
             assert status == 200, path
-            assert [each for each in (ca_key, trust["Seeds"][0], trust["GossipKeys"][0], token) if each in text] == []
+            assert [
+                secret for secret in (ca_key, trust["Seeds"][0], trust["GossipKeys"][0], token) if secret in text
+            ] == []
         status, text = await site.said("GET /v1/operator/keyring")
         assert status == 500 and "n2: Enrollment manages the gossip keys" in text
 
@@ -66,23 +70,25 @@ def test_server_secrets_never_reach_clients_or_responses():
 def test_failed_enrollment_names_its_cause_and_can_be_retried():
     async def scenario(site):
         await site.found()
-        expired, used, revoked, good = [await site.token(**more) for more in ({"TTL": 1}, {"Uses": 1}, {}, {})]
-        await site.join(used)
-        known = {each["ID"]: each for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"]}
-        assert sorted((each["Uses"], each["UsesMax"]) for each in known.values()) == [(0, 0), (0, 0), (1, 1)]
-        await site.ok(f"DELETE {ROUTES}tokens", {"Subject": secret_digest(parse_join_token(revoked).secret)[:12]})
-        foreign = replace(parse_join_token(good), authority="0" * 64).text()
-        node = site.add(good)
+        expired, used_token, revoked_token, valid_token = [
+            await site.token(**options) for options in ({"TTL": 1}, {"Uses": 1}, {}, {})
+        ]
+        await site.join(used_token)
+        tokens_by_id = {row["ID"]: row for row in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"]}
+        assert sorted((row["Uses"], row["UsesMax"]) for row in tokens_by_id.values()) == [(0, 0), (0, 0), (1, 1)]
+        await site.ok(f"DELETE {ROUTES}tokens", {"Subject": secret_digest(parse_join_token(revoked_token).secret)[:12]})
+        foreign = replace(parse_join_token(valid_token), authority="0" * 64).text()
+        node = site.add(valid_token)
         for token, flags, cause in (
             (expired, {}, "has expired: create a new one"),
-            (used, {}, "is used up: create a new one"),
-            (revoked, {}, "was revoked: create a new one"),
+            (used_token, {}, "is used up: create a new one"),
+            (revoked_token, {}, "was revoked: create a new one"),
             (foreign, {}, "server belongs to another cluster"),
-            (good, {"node_name": "N2"}, "the name n2 is taken"),
-            (good, {"node_name": 'a" {'}, "choose one with -node"),
-            (good, {"datacenter": "dc2"}, "check -datacenter"),
-            (good, {"retry_join": []}, "needs -retry-join"),
-            (good, {"retry_join": ["10.0.0.77"], "retry_max": 1}, "cannot enroll at 10.0.0.77:8300"),
+            (valid_token, {"node_name": "N2"}, "the name n2 is taken"),
+            (valid_token, {"node_name": 'a" {'}, "choose one with -node"),
+            (valid_token, {"datacenter": "dc2"}, "check -datacenter"),
+            (valid_token, {"retry_join": []}, "needs -retry-join"),
+            (valid_token, {"retry_join": ["10.0.0.77"], "retry_max": 1}, "cannot enroll at 10.0.0.77:8300"),
         ):
             before, node.join_token = node.flags, token
             node.flags = before | flags
@@ -114,16 +120,16 @@ def test_enrollment_rejects_wrong_secret_unknown_key_and_csr_for_other_server(mo
         server = await site.found()
         client = await site.join(await site.token())
         await asyncio.sleep(30)
-        known = [parse_join_token(await site.token()).authority]
+        authorities = [parse_join_token(await site.token()).authority]
 
         def ask(key, **request):
             exchange = EnrollmentClient(site.env.net, site.env.clock, key, "server.dc1.consul")
-            return exchange.ask(server.ip, 8300, GrantRequest(**request), authorities=known, wrong_clock=str)
+            return exchange.ask(server.ip, 8300, GrantRequest(**request), authorities=authorities, wrong_clock=str)
 
-        written = server.raft.last_index
+        index_before = server.raft.last_index
         assert "unknown" in (await ask(issuing.make_key(), name="x", secret=bytes(24))).refusal
         assert "does not know this machine" in (await ask(issuing.make_key(), name="n2")).refusal
-        assert server.raft.last_index == written
+        assert server.raft.last_index == index_before
         key = issuing.load_key(site.read(client, "enrollment.key"))
         assert (await ask(key, name="n2")).grant.role == "client"
         for_another = certificates.create_signing_request(key, "0" * 64)

@@ -7,8 +7,8 @@ import pytest
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.server.enrollment.presence import ARRIVAL_GRACE_S
 from tests.sim.enrollment_support import ROUTES, YEAR_S, remove, simulate
-from tests.sim.fleet_support import disk_of, machines, retirements, what_works
-from tests.sim.takeover_support import QUIET, cut_off, leading, restore
+from tests.sim.fleet_support import accepted_credentials, copy_credentials, list_machines, retirement_lines
+from tests.sim.takeover_support import QUIET, cut_off, restore, wait_until_leader
 
 
 @pytest.mark.heavy
@@ -16,20 +16,20 @@ def test_retired_machine_reenrolls_despite_expired_token():
     async def scenario(site):
         server = await site.found(**QUIET)
         node = await site.join(await site.token(RetireAfter=40, TTL=20))
-        disk, trust = disk_of(site, node), site.grant(server)["Trust"]
-        assert await what_works(site, disk) == {"token", "certificate"}
+        disk, trust = copy_credentials(site, node), site.grant(server)["Trust"]
+        assert await accepted_credentials(site, disk) == {"token", "certificate"}
         await node.leave()
         await asyncio.sleep(30)
-        assert "n2" in await machines(site)
+        assert "n2" in await list_machines(site)
         await asyncio.sleep(25)
-        assert set(await machines(site)) == set(server.statuses()) == {"n1"}
-        assert await what_works(site, disk) == set()
+        assert set(await list_machines(site)) == set(server.statuses()) == {"n1"}
+        assert await accepted_credentials(site, disk) == set()
         assert "has expired" in await site.refusal(site.add(node.join_token))
         node.join_token = None
         node.start()
         await site.serving(node)
-        assert disk_of(site, node).key != disk.key
-        assert await what_works(site, disk) == set()
+        assert copy_credentials(site, node).key != disk.key
+        assert await accepted_credentials(site, disk) == set()
         assert site.grant(server)["Trust"] == trust
 
     simulate(scenario)
@@ -40,18 +40,18 @@ def test_name_is_reusable_only_after_holder_is_gone():
         await site.found(**QUIET)
         token = await site.token(RetireAfter=3600, Uses=1)
         old = await site.join(token, name="web")
-        disk = disk_of(site, old)
+        disk = copy_credentials(site, old)
         assert "taken by a running machine" in await site.refusal(site.add(token, name="web"))
         old.kill(power_loss=True)
         assert "the name web is taken" in await site.refusal(site.add(await site.token(RetireAfter=60), name="web"))
         new = site.add(token, name="web")
         new.start()
         await site.serving(new, within_s=25)
-        assert await what_works(site, disk) == set()
+        assert await accepted_credentials(site, disk) == set()
         old.start()
         await site.cluster.until("the old one stops", lambda: not old.process.running, 60)
         await site.serving(new)
-        assert len(retirements(site)) == 1
+        assert len(retirement_lines(site)) == 1
 
     simulate(scenario)
 
@@ -65,7 +65,7 @@ def test_first_machine_wins_name_conflict():
             node.start()
         await asyncio.sleep(ARRIVAL_GRACE_S + 10)
         assert sorted(node.process.running for node in twins) == [False, True]
-        assert retirements(site) == []
+        assert retirement_lines(site) == []
 
     simulate(scenario)
 
@@ -75,10 +75,10 @@ def test_faults_never_retire_live_machine():
     async def scenario(site):
         *servers, _ = await site.whole(**QUIET)
         node = await site.join(await site.token(RetireAfter=20))
-        for wrong, jump_s in ((site.cluster.leader, YEAR_S), (node, -YEAR_S)):
-            wrong.host.wall_offset_s += jump_s
+        for skewed_node, jump_s in ((site.cluster.leader, YEAR_S), (node, -YEAR_S)):
+            skewed_node.host.wall_offset_s += jump_s
             await asyncio.sleep(30)
-            wrong.host.wall_offset_s -= jump_s
+            skewed_node.host.wall_offset_s -= jump_s
         await site.serving(node)
         first = site.cluster.leader
         cut_off(site, first)
@@ -97,7 +97,7 @@ def test_faults_never_retire_live_machine():
             server.start()
         await site.serving(node)
         await asyncio.sleep(ARRIVAL_GRACE_S + 10)
-        assert retirements(site) == []
+        assert retirement_lines(site) == []
 
     simulate(scenario)
 
@@ -108,7 +108,7 @@ def test_long_partitioned_machine_reenrolls_without_restart():
         await site.found(**QUIET)
         node = await site.join(await site.token(RetireAfter=10))
         cut_off(site, node)
-        await site.cluster.until("it is retired", lambda: retirements(site), 40)
+        await site.cluster.until("it is retired", lambda: retirement_lines(site), 40)
         site.world.network.heal()
         await site.serving(node, within_s=90)
 
@@ -123,18 +123,18 @@ def test_restore_keeps_live_machines_and_revives_no_retired_key():
         token = await site.token(RetireAfter=20)
         old = await site.join(token, name="web")
         other = await site.join(token)
-        with_old, disks = await site.snapshot(), [disk_of(site, old), disk_of(site, other)]
+        with_old, disks = await site.snapshot(), [copy_credentials(site, old), copy_credentials(site, other)]
         await old.leave()
         await other.leave()
         new = await site.join(token, name="web")
-        await site.cluster.until("both are retired", lambda: len(retirements(site)) == 2, 40)
+        await site.cluster.until("both are retired", lambda: len(retirement_lines(site)) == 2, 40)
         await site.ok(f"POST {ROUTES}rotation", {"Subject": "admin"})
         await asyncio.sleep(1)
         for archive in (with_old, before_token):
             await site.ok("PUT /v1/snapshot", archive)
             await asyncio.sleep(2)
-            assert set(await machines(site)) == {"n1", "web"}
-            assert [await what_works(site, disk) for disk in disks] == [set(), set()]
+            assert set(await list_machines(site)) == {"n1", "web"}
+            assert [await accepted_credentials(site, disk) for disk in disks] == [set(), set()]
             await site.serving(new)
         await site.join(token)
         assert new.exit_codes == []
@@ -152,9 +152,9 @@ def test_live_machine_reclaims_name_after_restore_to_new_cluster():
         await old.leave()
         new = await site.join(token, name="web", retry_join=[server.ip, "10.0.0.4"])
         server.kill()
-        await leading(site, restore(site, site.add(), archive))
+        await wait_until_leader(site, restore(site, site.add(), archive))
         await site.serving(new, within_s=120)
-        assert (await machines(site))["web"]["RetireAfter"] == 3600
+        assert (await list_machines(site))["web"]["RetireAfter"] == 3600
 
     simulate(scenario)
 

@@ -50,10 +50,10 @@ def test_enrolled_agent_logs_why_join_token_is_ignored():
             (foreign, "WARN", "another cluster"),
         ):
             await client.stop()
-            client.join_token, known = token, len(site.log)
+            client.join_token, log_start = token, len(site.log)
             client.start()
             await site.serving(client)
-            (line,) = [line for line in site.log[known:] if "The join token is ignored" in line]
+            (line,) = [line for line in site.log[log_start:] if "The join token is ignored" in line]
             assert level in line and cause in line
 
     simulate(scenario)

@@ -18,7 +18,7 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantRequest
 from pyconsul_agent.wire.join_token import parse_join_token, secret_digest
 from pyconsul_agent.wire.netrpc import FirstByte
-from tests.sim.enrollment_support import ROUTES, connect, is_cut, remove, rotate, secrets, simulate
+from tests.sim.enrollment_support import ROUTES, connect, is_cut, remove, rotate, simulate, trust_secrets
 
 
 @pytest.fixture
@@ -40,12 +40,14 @@ def test_join_secret_goes_only_to_verified_server_and_private_key_stays_local(se
         token = await site.token()
         client, foreign = await site.join(token), await site.found()
         assert "server belongs to another cluster" in await site.refusal(site.add(token, retry_join=[foreign.ip]))
-        own = server.server._enrolling._identity_store
+        identity_store = server.server._enrolling._identity_store
         sent_before = len(sent)
-        shown = certificates.sign(own.trust, "client", own.key.public_key(), site.now + 999)
-        own._use(replace(own.identity.grant, certificate=shown))
+        client_certificate = certificates.sign(
+            identity_store.trust, "client", identity_store.key.public_key(), site.now + 999
+        )
+        identity_store._use(replace(identity_store.identity.grant, certificate=client_certificate))
         assert "server's certificate is for client.dc1.consul" in await site.refusal(site.add(token))
-        assert [each for each in sent[sent_before:] if each[0] is GRANT and each[2].secret] == []
+        assert [call for call in sent[sent_before:] if call[0] is GRANT and call[2].secret] == []
         assert {method for method, host, _ in sent if host == foreign.ip} == {GREET}
         key = site.read(client, "enrollment.key").splitlines()[1]
         rows = "".join(row.value for row in server.server._core.store.tables.system_metadata.scan())
@@ -61,14 +63,14 @@ def test_client_impersonating_server_is_rejected():
         stolen, client = await site.join(await site.token()), await site.join(await site.token())
         grant, key = stored_identity(site.files(stolen), DATA_DIR).grant, site.read(stolen, "enrollment.key")
         assert await is_cut(await connect(site, server, grant.trust, grant.certificate, key, FirstByte.RAFT))
-        heard, dialed = [], []
+        received, first_bytes = [], []
 
         async def listen(reader, writer):
-            dialed.append(await reader.readexactly(1))
+            first_bytes.append(await reader.readexactly(1))
             with contextlib.suppress(OSError):
                 context, hello = stolen.agent._tls.now.rpc_anonymous, await reader.read(9999)
                 reader, writer = await upgrade_to_tls((reader, writer), context, server_side=True, received=hello)
-                heard.append(await reader.read(9999))
+                received.append(await reader.read(9999))
             writer.transport.abort()
 
         listener = await serve_streams(make_env(site.world, stolen.host).net, listen, stolen.ip, 8300)
@@ -79,8 +81,8 @@ def test_client_impersonating_server_is_rejected():
         assert router._list.set_order(sorted(router.servers, key=lambda each: each.name != stolen.name))
         await site.ok("PUT /v1/kv/a", "1", at=client)
         await asyncio.sleep(70)
-        assert bytes([FirstByte.TLS]) in dialed
-        assert [each for each in heard if each and not each.endswith(b"Enrollment.Greet\x80")] == []
+        assert bytes([FirstByte.TLS]) in first_bytes
+        assert [each for each in received if each and not each.endswith(b"Enrollment.Greet\x80")] == []
         assert len(server.raft.configuration()[0].servers) == 1
         assert [each["Node"] for each in await site.ok("GET /v1/catalog/service/consul")] == ["n1"]
         await listener.close()
@@ -122,13 +124,13 @@ def test_invalid_token_flood_causes_no_writes_logs_or_lockout():
             env = make_env(site.world, site.world.host(f"10.0.1.{1 + number % 4}"))
             request = GrantRequest(name=f"x{number}", secret=number.to_bytes(24))
             asking = EnrollmentClient(env.net, env.clock, key, "server.dc1.consul")
-            known = [parse_join_token(token).authority]
-            return (await asking.ask(server.ip, 8300, request, authorities=known, wrong_clock=str)).refusal
+            authorities = [parse_join_token(token).authority]
+            return (await asking.ask(server.ip, 8300, request, authorities=authorities, wrong_clock=str)).refusal
 
-        written, logged = server.raft.last_index, len(site.log)
+        index_before, log_start = server.raft.last_index, len(site.log)
         (refusal,) = set(await asyncio.gather(*map(guess, range(200))))
-        assert "unknown or was revoked" in refusal and server.raft.last_index == written
-        assert [line for line in site.log[logged:] if "[DEBUG]" not in line] == []
+        assert "unknown or was revoked" in refusal and server.raft.last_index == index_before
+        assert [line for line in site.log[log_start:] if "[DEBUG]" not in line] == []
         await asyncio.gather(site.join(token), *map(guess, range(100)))
 
     simulate(scenario)
@@ -181,16 +183,16 @@ def test_client_with_full_disk_during_rotation_rejoins():
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
-        before, client.host.disk.full = secrets(site, client), True
+        before, client.host.disk.full = trust_secrets(site, client), True
         await rotate(site, "ca")
         await site.settled(300)
         await site.ok("PUT /v1/kv/a", "1", at=client)
-        assert secrets(site, client) == before and any("cannot store the enrollment" in line for line in site.log)
+        assert trust_secrets(site, client) == before and any("cannot store the enrollment" in line for line in site.log)
         client.kill(power_loss=True)
         client.host.disk.full = False
         client.start()
         await site.serving(client)
-        assert secrets(site, client) == secrets(site, server) != before
+        assert trust_secrets(site, client) == trust_secrets(site, server) != before
 
     simulate(scenario)
 
@@ -219,7 +221,7 @@ def test_autopilot_cleanup_keeps_server_enrolled():
         await asyncio.sleep(40)
         assert await site.voters() == ["n2", "n3", "n5"]
         machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
-        assert [each["Name"] for each in machines if not each["Alive"]] == ["n1"]
+        assert [machine["Name"] for machine in machines if not machine["Alive"]] == ["n1"]
         await remove(site, "n1")
         await site.settled()
         assert len(site.grant(site.cluster.leader)["Trust"]["Servers"]) == 3

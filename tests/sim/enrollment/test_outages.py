@@ -14,9 +14,9 @@ from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
 def test_leader_replaying_log_returns_no_stale_state():
     async def scenario(site):
         *servers, client = await site.whole()
-        admin, told = site.admin, set()
+        admin, generations = site.admin, set()
         client.kill()
-        begun = await remove(site, client.name)
+        removal = await remove(site, client.name)
         for server in servers:
             server.kill()
         for server in servers:
@@ -27,10 +27,10 @@ def test_leader_replaying_log_returns_no_stale_state():
             for _ in range(20):
                 status, text = await site.said(f"GET {ROUTES}machines", at=server, token=admin)
                 if status == 200:
-                    told.add(json.loads(text)["Generation"])
+                    generations.add(json.loads(text)["Generation"])
 
         await asyncio.gather(*map(ask, servers))
-        assert min(told) >= begun["Generation"]
+        assert min(generations) >= removal["Generation"]
 
     simulate(scenario)
 
@@ -59,9 +59,12 @@ def test_leader_transfer_neither_fails_nor_duplicates_writes():
     simulate(scenario)
 
 
-async def found_at(site, node):
+async def finding_actions(site, node):
     """The actions by kind."""
-    return {each["Kind"]: each["Action"] for each in (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"]}
+    return {
+        finding["Kind"]: finding["Action"]
+        for finding in (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"]
+    }
 
 
 @pytest.mark.heavy_variants
@@ -76,7 +79,7 @@ def test_single_use_of_old_gossip_key_is_not_reported(is_removed):
         client.start()
         await asyncio.sleep(10)
         assert any("No installed keys" in line for line in site.log)
-        assert await found_at(site, server) == {}
+        assert await finding_actions(site, server) == {}
 
     simulate(scenario)
 
@@ -86,7 +89,7 @@ def test_persistent_wrong_gossip_key_is_reported_with_fix():
         server = await site.found()
         site.cluster.add("stranger", "10.0.0.9", server=False, retry_join=["10.0.0.1"]).start()
         await asyncio.sleep(45)
-        action = (await found_at(site, server))["gossip-key-wrong"]
+        action = (await finding_actions(site, server))["gossip-key-wrong"]
         assert "enroll" in action and "`encrypt`" not in action
 
     simulate(scenario)
@@ -96,10 +99,10 @@ def test_persistent_wrong_gossip_key_is_reported_with_fix():
 def test_removal_lists_revoked_join_tokens():
     async def scenario(site):
         await site.found()
-        shared, _ = await site.token(), await site.token()
-        first, second = await site.join(shared), await site.join(shared)
-        (used,) = [each["ID"] for each in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"] if each["Uses"]]
-        assert (await remove(site, first.name))["RevokedTokens"] == [used]
+        shared_token, _ = await site.token(), await site.token()
+        first, second = await site.join(shared_token), await site.join(shared_token)
+        (used_token_id,) = [row["ID"] for row in (await site.ok(f"GET {ROUTES}tokens"))["Tokens"] if row["Uses"]]
+        assert (await remove(site, first.name))["RevokedTokens"] == [used_token_id]
         assert not (await remove(site, second.name))["RevokedTokens"]
 
     simulate(scenario)
@@ -108,14 +111,14 @@ def test_removal_lists_revoked_join_tokens():
 @pytest.mark.heavy
 def test_login_url_survives_attempt_without_leader():
     async def scenario(site):
-        first, *others, _ = await site.whole()
+        first, *other_servers, _ = await site.whole()
         code = (await site.ok("POST /v1/internal/ui/login-code", at=first))["Code"].encode()
-        for server in others:
+        for server in other_servers:
             server.kill()
         await asyncio.sleep(5)
         login = partial(site.said, "POST /v1/internal/ui/login", code, at=first, token="")
         assert await login() == (500, "No cluster leader")
-        others[0].start()
+        other_servers[0].start()
         await site.serving(first)
         assert [(await login())[0], (await login())[0]] == [200, 403]
 

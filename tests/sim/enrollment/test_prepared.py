@@ -12,64 +12,68 @@ from tests.sim.enrollment_support import simulate
 SERVERS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
 
 
-def now_at(site):
+def wall_time_s(site):
     return int(site.env.clock.wall_ns() / 1e9 + site.offset_s)
 
 
-def founder(site, prepared, **flags):
+def founder(site, init_secret, **flags):
     node = site.add(**flags)
     node.init_flags = {"init_file": "/init.secret"}
-    site.files(node).write_atomic("/init.secret", gojson.encode(prepared))
-    site.secrets |= set(prepared.tokens)
+    site.files(node).write_atomic("/init.secret", gojson.encode(init_secret))
+    site.secrets |= set(init_secret.tokens)
     return node
 
 
 async def started_at_once(site):
-    prepared = generate_init_secret("dc1", "consul", now_at(site), 3600, os.urandom)
+    init_secret = generate_init_secret("dc1", "consul", wall_time_s(site), 3600, os.urandom)
     site.flags = {"retry_join": SERVERS}
-    server, client = prepared.tokens
-    nodes = [founder(site, prepared), *map(site.add, (server, server, client))]
+    server, client = init_secret.tokens
+    nodes = [founder(site, init_secret), *map(site.add, (server, server, client))]
     for node in reversed(nodes):
         node.start()
     await asyncio.sleep(30)
     await site.serving(*nodes)
     assert await site.voters() == ["n1", "n2", "n3"]
-    return prepared, nodes
+    return init_secret, nodes
 
 
 @pytest.mark.heavy
 def test_reused_init_file_cannot_create_second_cluster():
     async def scenario(site):
-        prepared, (first, *others) = await started_at_once(site)
-        assert prepared.authority.key not in [each["Key"] for each in site.grant(first)["Trust"]["Authorities"]]
+        init_secret, (first, *other_nodes) = await started_at_once(site)
+        assert init_secret.authority.key not in [
+            authority["Key"] for authority in site.grant(first)["Trust"]["Authorities"]
+        ]
         first.kill()
-        again = founder(site, prepared, name="n1")
-        assert "already exists, with a server at 10.0.0.2:8300: run `cluster retire n1`" in await site.refusal(again)
+        second_founder = founder(site, init_secret, name="n1")
+        assert "already exists, with a server at 10.0.0.2:8300: run `cluster retire n1`" in await site.refusal(
+            second_founder
+        )
 
-        for node in others:
+        for node in other_nodes:
             node.kill()
-        again.start()
+        second_founder.start()
         await asyncio.sleep(10)
-        assert again.raft.is_leader
-        for node in others:
+        assert second_founder.raft.is_leader
+        for node in other_nodes:
             node.start()
         await asyncio.sleep(15)
-        assert not again.process.running
+        assert not second_founder.process.running
         assert "already exists" in "".join(site.log[-200:])
-        assert site.grant(again)["Trust"]["GossipKeys"] != site.grant(others[0])["Trust"]["GossipKeys"]
-        await site.serving(*others)
+        assert site.grant(second_founder)["Trust"]["GossipKeys"] != site.grant(other_nodes[0])["Trust"]["GossipKeys"]
+        await site.serving(*other_nodes)
 
     simulate(scenario)
 
 
 def test_invalid_init_file_fails_startup_and_allows_retry():
     async def scenario(site):
-        now = now_at(site)
-        good = generate_init_secret("dc1", "consul", now, 3600, os.urandom)
-        node = founder(site, good)
+        now = wall_time_s(site)
+        valid_secret = generate_init_secret("dc1", "consul", now, 3600, os.urandom)
+        node = founder(site, valid_secret)
         for content, cause in (
-            (gojson.encode(good)[:-9], "is damaged"),
-            (good.tokens[0].encode(), "is not an init.secret"),
+            (gojson.encode(valid_secret)[:-9], "is damaged"),
+            (valid_secret.tokens[0].encode(), "is not an init.secret"),
             (
                 gojson.encode(generate_init_secret("dc2", "consul", now, 3600, os.urandom)),
                 "prepared for -datacenter=dc2",
@@ -80,12 +84,12 @@ def test_invalid_init_file_fails_startup_and_allows_retry():
             assert cause in await site.refusal(node)
         site.files(node).remove("/init.secret")
         assert "no such file" in await site.refusal(node)
-        site.files(node).write_atomic("/init.secret", gojson.encode(good))
+        site.files(node).write_atomic("/init.secret", gojson.encode(valid_secret))
         node.start()
         await asyncio.sleep(5)
         node.kill()
         site.files(node).remove("/init.secret")
         node.start()
-        await site.join(good.tokens[1])
+        await site.join(valid_secret.tokens[1])
 
     simulate(scenario)

@@ -16,8 +16,8 @@ from pyconsul_agent.server.metadata_tables import TRUST
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest, Trust
 from pyconsul_agent.wire.go.gojson_reader import parse
-from tests.sim.enrollment_support import ROUTES, rotate, secrets, simulate
-from tests.sim.takeover_support import QUIET, leading, restore
+from tests.sim.enrollment_support import ROUTES, rotate, simulate, trust_secrets
+from tests.sim.takeover_support import QUIET, restore, wait_until_leader
 
 TRUST_OF_0_3_0 = {
     *("Cluster", "Generation", "Datacenter", "Domain", "Begins", "Authorities", "Succession", "GossipKeys"),
@@ -25,12 +25,12 @@ TRUST_OF_0_3_0 = {
 }
 
 
-def ask(site, server, node, name=None):
+def request_grant(site, server, node, name=None):
     """Ask for a grant with the key of `node`."""
     key = issuing.load_key(site.read(node, "enrollment.key"))
     exchange = EnrollmentClient(site.env.net, site.env.clock, key, "server.dc1.consul")
-    known = certificates.ca_fingerprints(site.grant(server)["Trust"]["Succession"])
-    return exchange.ask(server.ip, 8300, GrantRequest(name=name or node.name), authorities=known, wrong_clock=str)
+    authorities = certificates.ca_fingerprints(site.grant(server)["Trust"]["Succession"])
+    return exchange.ask(server.ip, 8300, GrantRequest(name=name or node.name), authorities=authorities, wrong_clock=str)
 
 
 def as_0_3_0(patch):
@@ -47,16 +47,16 @@ def test_replayed_request_is_rejected(monkeypatch):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())
         client.kill()
-        captured, request_for = [], certificates.create_signing_request
+        captured_csrs, request_for = [], certificates.create_signing_request
 
         def first_request(key, audience):
-            captured.append(request_for(key, audience))
-            return captured[0]
+            captured_csrs.append(request_for(key, audience))
+            return captured_csrs[0]
 
         monkeypatch.setattr(certificates, "create_signing_request", first_request)
-        assert (await ask(site, server, client)).grant.role == "client"
+        assert (await request_grant(site, server, client)).grant.role == "client"
         with pytest.raises(RPCError, match="for another server or connection"):
-            await ask(site, server, client)
+            await request_grant(site, server, client)
 
     simulate(scenario)
 
@@ -75,14 +75,14 @@ def test_legacy_proof_works_only_before_upgrade_or_after_rollback(monkeypatch):
         await site.ok("PUT /v1/snapshot", archive)
         with monkeypatch.context() as patch:
             as_0_3_0(patch)
-            assert "may be a replay" in (await ask(site, server, client)).refusal
-            assert "may be a replay" in (await ask(site, server, server, name="any")).refusal
+            assert "may be a replay" in (await request_grant(site, server, client)).refusal
+            assert "may be a replay" in (await request_grant(site, server, server, name="any")).refusal
             client.kill()
             client.start()
             await asyncio.sleep(5)
             await rotate(site, "ca")
             await site.settled(30)
-            assert secrets(site, client) == secrets(site, server)
+            assert trust_secrets(site, client) == trust_secrets(site, server)
 
     simulate(scenario)
 
@@ -104,10 +104,10 @@ def test_restored_state_is_readable_by_0_3_0():
         archive = await site.snapshot()
         server.kill()
         new = restore(site, site.add(), archive)
-        await leading(site, new)
-        stored = json.loads(site.read(new, "enrollment.json"))
-        assert set(stored) == {"Name", "Grant", "Servers", "Founding", "JoinTokens", "RestoredFrom"}
-        assert set(stored["Grant"]["Trust"]) == TRUST_OF_0_3_0
+        await wait_until_leader(site, new)
+        identity = json.loads(site.read(new, "enrollment.json"))
+        assert set(identity) == {"Name", "Grant", "Servers", "Founding", "JoinTokens", "RestoredFrom"}
+        assert set(identity["Grant"]["Trust"]) == TRUST_OF_0_3_0
         assert stored_identity(site.files(new), DATA_DIR).grant.trust.takeover.found_down
         rows = {
             row.key: parse(row.value.encode())

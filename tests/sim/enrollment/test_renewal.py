@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.errors import NetError, RPCError
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient
-from tests.sim.backup_support import findings
+from tests.sim.backup_support import node_findings
 from tests.sim.enrollment_support import YEAR_S, simulate
 
 SHORT = {"enrollment": {"certificate_ttl": "30s"}}
@@ -16,14 +16,14 @@ SHORT = {"enrollment": {"certificate_ttl": "30s"}}
 def test_certificates_are_renewed_in_time_and_no_request_fails():
     async def scenario(site):
         nodes = await site.whole(**SHORT)
-        shown = {node: set() for node in nodes}
+        certificates_by_node = {node: set() for node in nodes}
         for _ in range(30):
             await asyncio.sleep(2)
             for node in nodes:
                 assert site.is_current(node)
-                shown[node].add(node.agent._tls.now.rpc_certificate)
+                certificates_by_node[node].add(node.agent._tls.now.rpc_certificate)
                 await site.ok("PUT /v1/kv/a", "1", at=node)
-        assert all(4 <= len(each) <= 6 for each in shown.values())
+        assert all(4 <= len(history) <= 6 for history in certificates_by_node.values())
         assert not any("expires soon" in line for line in site.log)
 
     simulate(scenario)
@@ -45,9 +45,9 @@ def test_server_renews_certificates_without_quorum():
 @pytest.mark.heavy
 def test_client_rejoins_without_its_configured_server():
     async def scenario(site):
-        named, *_, client = await site.whole()
+        configured_server, *_, client = await site.whole()
         assert await client.leave()
-        named.kill()
+        configured_server.kill()
         client.start()
         await site.serving(client, within_s=20)
 
@@ -93,11 +93,11 @@ def test_clock_skew_is_reported_without_flooding_servers():
         await site.found()
         client = await site.join(await site.token())
         client.host.wall_offset_s += YEAR_S
-        shown = set()
+        seen_certificates = set()
         for _ in range(120):
             await asyncio.sleep(1)
-            shown.add(client.agent._tls.now.rpc_certificate)
-        assert 2 <= len(shown) <= 6
+            seen_certificates.add(client.agent._tls.now.rpc_certificate)
+        assert 2 <= len(seen_certificates) <= 6
         assert any("the clock of this machine is" in line for line in site.log)
 
     simulate(scenario)
@@ -108,12 +108,12 @@ def test_renewal_succeeds_on_full_disk_and_is_saved_later():
     async def scenario(site):
         await site.found(**SHORT)
         client = await site.join(await site.token())
-        stored, client.host.disk.full = site.grant(client)["Ends"], True
+        stored_expiry, client.host.disk.full = site.grant(client)["Ends"], True
         await asyncio.sleep(60)
-        assert site.is_current(client) and site.grant(client)["Ends"] == stored
+        assert site.is_current(client) and site.grant(client)["Ends"] == stored_expiry
         client.host.disk.full = False
         await asyncio.sleep(6)
-        assert site.grant(client)["Ends"] > stored
+        assert site.grant(client)["Ends"] > stored_expiry
 
     simulate(scenario)
 
@@ -127,7 +127,7 @@ def test_renewal_finding_lists_rejection_before_network_errors(monkeypatch):
         *_, client = await site.whole()
         monkeypatch.setattr(EnrollmentClient, "ask", fail)
         await asyncio.sleep(60)
-        summary = (await findings(site, client))["renewal-failing"]
+        summary = (await node_findings(site, client))["renewal-failing"]
         assert "(10.0.0.2:8300: refused; 10.0.0.1:8300, 10.0.0.3:8300: i/o timeout)" in summary
 
     simulate(scenario)

@@ -7,9 +7,9 @@ import pytest
 
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.server.enrollment import retirement, stages
-from tests.sim.enrollment_support import ROUTES, remove, secrets, simulate
-from tests.sim.fleet_support import disk_of, machines, retire, what_works
-from tests.sim.takeover_support import QUIET, leading, recover, restore
+from tests.sim.enrollment_support import ROUTES, remove, simulate, trust_secrets
+from tests.sim.fleet_support import accepted_credentials, copy_credentials, list_machines, retire
+from tests.sim.takeover_support import QUIET, recover, restore, wait_until_leader
 
 
 def test_retiring_client_revokes_only_its_key_and_name():
@@ -17,26 +17,26 @@ def test_retiring_client_revokes_only_its_key_and_name():
         server = await site.found(**QUIET)
         token = await site.token()
         old = await site.join(token)
-        disk, before, admin = disk_of(site, old), secrets(site, server), site.admin
-        assert await what_works(site, disk) == {"token", "certificate"}
+        disk, before, admin = copy_credentials(site, old), trust_secrets(site, server), site.admin
+        assert await accepted_credentials(site, disk) == {"token", "certificate"}
         status, text = await retire(site, "n2")
         assert status == 500 and "n2 is alive" in text
         old.kill()
         assert "run `cluster retire n2`" in await site.refusal(site.add(token, name="n2"))
         assert json.loads((await retire(site, "N2"))[1]) == {"Name": "n2", "Role": "client"}
         await asyncio.sleep(1)
-        assert await what_works(site, disk) == set()
+        assert await accepted_credentials(site, disk) == set()
         assert json.loads((await retire(site, "n2"))[1]) == {"Name": "n2", "Role": ""}
         assert "no machine of that name" in (await retire(site, "n9"))[1]
         await asyncio.sleep(10)
         assert set(server.statuses()) == {"n1"}
-        assert [each["Node"] for each in await site.ok("GET /v1/catalog/nodes")] == ["n1"]
+        assert [row["Node"] for row in await site.ok("GET /v1/catalog/nodes")] == ["n1"]
         new = await site.join(token, name="n2")
         old.start()
         await site.cluster.until("the old disk stops", lambda: not old.process.running, 30)
         assert old.exit_codes[-1] == EXIT_REMOVED
         await site.serving(new)
-        assert (secrets(site, server), site.admin) == (before, admin)
+        assert (trust_secrets(site, server), site.admin) == (before, admin)
 
     simulate(scenario)
 
@@ -44,21 +44,21 @@ def test_retiring_client_revokes_only_its_key_and_name():
 @pytest.mark.heavy
 def test_retiring_server_removes_voter_and_keeps_secrets():
     async def scenario(site):
-        first, _, gone, _ = await site.whole(**QUIET)
-        token, before, admin = await site.token("server"), secrets(site, first), site.admin
-        disk = disk_of(site, gone)
-        gone.kill(power_loss=True)
+        first, _, retired, _ = await site.whole(**QUIET)
+        token, before, admin = await site.token("server"), trust_secrets(site, first), site.admin
+        disk = copy_credentials(site, retired)
+        retired.kill(power_loss=True)
         assert (await retire(site, "n3"))[0] == 200
         await asyncio.sleep(1)
         assert await site.voters() == ["n1", "n2"]
         assert "n3" not in first.statuses()
         for line in (f"DELETE {ROUTES}machines", f"POST {ROUTES}removal-plan"):
             assert "n3 was retired, which does not replace" in (await site.said(line, {"Subject": "n3"}))[1]
-        assert await what_works(site, disk) == set()
+        assert await accepted_credentials(site, disk) == set()
         await site.join(token, name="n3")
         await asyncio.sleep(20)
         assert await site.voters() == ["n1", "n2", "n3"]
-        assert (secrets(site, first), site.admin) == (before, admin)
+        assert (trust_secrets(site, first), site.admin) == (before, admin)
 
     simulate(scenario)
 
@@ -68,7 +68,7 @@ def test_retiring_server_removes_voter_and_keeps_secrets():
 def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way):
     async def scenario(site):
         *servers, client = await site.whole(**QUIET)
-        archive, disk = await site.snapshot(), disk_of(site, servers[2])
+        archive, disk = await site.snapshot(), copy_credentials(site, servers[2])
         for server in servers:
             server.kill()
         if way == "restore":
@@ -76,17 +76,17 @@ def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way)
         else:
             recover(site, survivor := servers.pop(0))
             survivor.start()
-        await leading(site, survivor)
+        await wait_until_leader(site, survivor)
         await site.ok(f"POST {ROUTES}takeover")
         assert {(await retire(site, server.name))[0] for server in servers} == {200}
         await site.serving(client, within_s=90)
         await site.join(await site.token("server"), name="n3", retry_join=[survivor.ip])
-        assert "certificate" not in await what_works(site, disk)
+        assert "certificate" not in await accepted_credentials(site, disk)
         await asyncio.sleep(20)
         assert await site.voters() == sorted([survivor.name, "n3"])
-        assert set(await machines(site)) == set(survivor.statuses()) == {survivor.name, "n3", "n4"}
+        assert set(await list_machines(site)) == set(survivor.statuses()) == {survivor.name, "n3", "n4"}
         findings = (await site.ok("GET /v1/status/diagnosis"))["Findings"]
-        assert [each for each in findings if each["Severity"] == "critical"] == []
+        assert [finding for finding in findings if finding["Severity"] == "critical"] == []
 
     simulate(scenario)
 
@@ -101,8 +101,8 @@ def test_client_forgets_retired_servers_unknown_to_restored_one(retired_before_i
             server.kill()
         await asyncio.sleep(60)
         assert {client.statuses()[server.name] for server in servers} == {"failed"}
-        restored = restore(site, site.add(), archive)
-        await leading(site, restored)
+        restored_server = restore(site, site.add(), archive)
+        await wait_until_leader(site, restored_server)
         for server in servers if retired_before_its_return else ():
             assert (await retire(site, server.name))[0] == 200
         await site.ok(f"POST {ROUTES}takeover")
@@ -110,7 +110,7 @@ def test_client_forgets_retired_servers_unknown_to_restored_one(retired_before_i
         for server in servers:
             assert (await retire(site, server.name))[0] == 200
         await asyncio.sleep(10)
-        assert set(client.statuses()) == {restored.name, client.name}
+        assert set(client.statuses()) == {restored_server.name, client.name}
 
     simulate(scenario)
 
@@ -130,14 +130,14 @@ def test_last_contact_survives_restart():
     async def scenario(site):
         server = await site.found(**QUIET)
         client = await site.join(await site.token())
-        alive = (await machines(site))["n2"]
+        alive = (await list_machines(site))["n2"]
         await client.leave()
         left = site.now
         await asyncio.sleep(retirement.NOTED_AFTER_S + 10)
         await server.stop()
         server.start()
-        await leading(site, server)
-        absent = (await machines(site))["n2"]
+        await wait_until_leader(site, server)
+        absent = (await list_machines(site))["n2"]
         assert not absent["Alive"] and left - 10 <= absent["LastContact"] <= left
         assert (absent["Release"], absent["JoinToken"]) == (alive["Release"], alive["JoinToken"])
 
@@ -166,17 +166,17 @@ def test_gossip_key_rotation_is_deferred_and_done_once(monkeypatch):
 
     async def scenario(site):
         server = await site.found(**QUIET)
-        staying, gone = [await site.join(await site.token()) for _ in range(2)]
-        before = secrets(site, server)
-        await gone.leave()
+        staying, departed = [await site.join(await site.token()) for _ in range(2)]
+        before = trust_secrets(site, server)
+        await departed.leave()
         await retire(site, "n3")
         await asyncio.sleep(25)
-        assert secrets(site, server) == before
+        assert trust_secrets(site, server) == before
         await asyncio.sleep(25)
-        after = secrets(site, server)
+        after = trust_secrets(site, server)
         assert after["ca"] == before["ca"] and not set(after["gossip"]) & set(before["gossip"])
         await asyncio.sleep(50)
-        assert secrets(site, staying) == secrets(site, server) == after
+        assert trust_secrets(site, staying) == trust_secrets(site, server) == after
 
     simulate(scenario)
 
@@ -188,35 +188,35 @@ def test_pruning_records_keeps_secrets_and_revocations(monkeypatch, restored):
 
     async def scenario(site):
         server = await site.found(**QUIET)
-        admin, backup_key, authority = site.admin, site.read(server, "backup.key"), secrets(site, server)["ca"]
-        gone = [await site.join(await site.token()) for _ in range(3)]
-        archive, disk = await site.snapshot(), disk_of(site, gone[0])
-        for node in gone:
+        admin, backup_key, authority = site.admin, site.read(server, "backup.key"), trust_secrets(site, server)["ca"]
+        retired_nodes = [await site.join(await site.token()) for _ in range(3)]
+        archive, disk = await site.snapshot(), copy_credentials(site, retired_nodes[0])
+        for node in retired_nodes:
             node.kill()
             await remove(site, node.name)
             await site.settled()
         await asyncio.sleep(10)
         assert len(site.grant(server)["Trust"]["Removed"]) == 1
         assert (site.admin, site.read(server, "backup.key")) == (admin, backup_key)
-        assert secrets(site, server)["ca"] == authority
-        assert await what_works(site, disk) == set()
+        assert trust_secrets(site, server)["ca"] == authority
+        assert await accepted_credentials(site, disk) == set()
         if restored == "anew":
             archive = await site.snapshot()
-        late = await site.join(await site.token())
+        late_client = await site.join(await site.token())
         if restored == "anew":
             server.kill()
             server = restore(site, site.add(), archive)
-            await leading(site, server)
-            gone[0].flags["retry_join"] = [server.ip]
-            late.flags["retry_join"] = [server.ip]
-            await late.stop()
-            late.start()
+            await wait_until_leader(site, server)
+            retired_nodes[0].flags["retry_join"] = [server.ip]
+            late_client.flags["retry_join"] = [server.ip]
+            await late_client.stop()
+            late_client.start()
         else:
             await site.ok("PUT /v1/snapshot", archive)
-        await site.serving(late, within_s=90)
-        gone[0].start()
-        await site.cluster.until("the removed machine stops", lambda: not gone[0].process.running, 90)
-        assert gone[0].exit_codes[-1] == EXIT_REMOVED
-        assert not {"n2", "n3", "n4"} & set(await machines(site))
+        await site.serving(late_client, within_s=90)
+        retired_nodes[0].start()
+        await site.cluster.until("the removed machine stops", lambda: not retired_nodes[0].process.running, 90)
+        assert retired_nodes[0].exit_codes[-1] == EXIT_REMOVED
+        assert not {"n2", "n3", "n4"} & set(await list_machines(site))
 
     simulate(scenario)

@@ -16,14 +16,14 @@ from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
 from pyconsul_agent.wire.join_token import parse_join_token
-from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, secrets, simulate
+from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate, trust_secrets
 
 
 @pytest.fixture
 def stubborn(monkeypatch):
     """Agents go on when they are told of their removal, as a stolen one would."""
     init = Renewal.__init__
-    monkeypatch.setattr(Renewal, "__init__", lambda self, *more: init(self, *more[:-1], lambda error: None))
+    monkeypatch.setattr(Renewal, "__init__", lambda self, *args: init(self, *args[:-1], lambda error: None))
 
 
 @pytest.mark.heavy
@@ -31,7 +31,7 @@ def stubborn(monkeypatch):
 def test_rotation_replaces_secret_without_failed_requests(subject):
     async def scenario(site):
         nodes = await site.whole()
-        before, token, logged = secrets(site, nodes[0]), await site.token(), len(site.log)
+        before, token, log_start = trust_secrets(site, nodes[0]), await site.token(), len(site.log)
         await rotate(site, subject)
         await rotate(site, subject)
         for _ in range(25):
@@ -40,10 +40,10 @@ def test_rotation_replaces_secret_without_failed_requests(subject):
                 await site.ok("PUT /v1/kv/a", "1", at=node)
         await site.settled(1)
         for node in nodes:
-            after = secrets(site, node)
+            after = trust_secrets(site, node)
             assert [name for name in after if after[name] != before[name]] == [subject]
-            assert after == secrets(site, nodes[0]) and len(after[subject]) == 1
-        assert [line for line in site.log[logged:] if "[ERROR]" in line or "[WARN]" in line] == []
+            assert after == trust_secrets(site, nodes[0]) and len(after[subject]) == 1
+        assert [line for line in site.log[log_start:] if "[ERROR]" in line or "[WARN]" in line] == []
         await site.join(token)
 
     simulate(scenario)
@@ -54,11 +54,11 @@ def test_new_ca_signs_only_after_all_live_machines_trust_it():
     async def scenario(site):
         server = await site.found()
         slow = await site.join(await site.token())
-        held, key = stored_identity(site.files(slow), DATA_DIR).grant, site.read(slow, "enrollment.key")
+        old_grant, key = stored_identity(site.files(slow), DATA_DIR).grant, site.read(slow, "enrollment.key")
         slow.host.disk.full = True
         await rotate(site, "ca")
         await asyncio.sleep(30)
-        assert not await is_cut(await connect(site, server, held.trust, held.certificate, key))
+        assert not await is_cut(await connect(site, server, old_grant.trust, old_grant.certificate, key))
         slow.host.disk.full = False
         await site.settled(10)
 
@@ -71,9 +71,12 @@ def test_join_token_works_at_every_rotation_stage():
         server = await site.found()
         await rotate(site, "ca")
         for _ in range(50):
-            pinned, own = parse_join_token(await site.token()).authority, server.server._enrolling._identity_store
+            pinned_fingerprint, identity_store = (
+                parse_join_token(await site.token()).authority,
+                server.server._enrolling._identity_store,
+            )
             assert certificates.is_signed_by_known_ca(
-                server.agent._tls.now.rpc_certificate, own.trust.succession, [pinned]
+                server.agent._tls.now.rpc_certificate, identity_store.trust.succession, [pinned_fingerprint]
             )
             await asyncio.sleep(0.03)
         assert any("stage=done" in line for line in site.log)
@@ -97,7 +100,7 @@ def test_machines_rejoin_after_missed_rotations_without_quorum():
         for node in (client, third, second):
             node.start()
         await site.serving(second, third, client)
-        assert secrets(site, client) == secrets(site, third) == secrets(site, second)
+        assert trust_secrets(site, client) == trust_secrets(site, third) == trust_secrets(site, second)
 
     simulate(scenario)
 
@@ -106,13 +109,13 @@ def test_machines_rejoin_after_missed_rotations_without_quorum():
 def test_new_leader_finishes_rotation():
     async def scenario(site):
         nodes = await site.whole()
-        before, leader = secrets(site, nodes[0]), site.cluster.leader
+        before, leader = trust_secrets(site, nodes[0]), site.cluster.leader
         await rotate(site, "ca")
         leader.kill(power_loss=True)
         await site.settled()
         leader.start()
         await site.serving(*nodes)
-        assert secrets(site, leader) == secrets(site, nodes[3]) != before
+        assert trust_secrets(site, leader) == trust_secrets(site, nodes[3]) != before
 
     simulate(scenario)
 
@@ -122,15 +125,17 @@ def test_ca_is_repeatedly_replaced_before_expiry():
     async def scenario(site):
         server = await site.found()
         client = await site.join(await site.token())
-        seen = secrets(site, client)["ca"]
+        ca_history = trust_secrets(site, client)["ca"]
         for _ in range(2):
             site.jump(3 * YEAR_S + 86400)
             await site.serving(server, client)
-            assert secrets(site, client)["ca"] == seen[-1:], "a clock that has just jumped replaces no CA"
+            assert trust_secrets(site, client)["ca"] == ca_history[-1:], "a clock that has just jumped replaces no CA"
             await asyncio.sleep(JUMP_HOLD_S + 10)
             await site.serving(server, client)
-            seen += secrets(site, client)["ca"]
-        assert len({certificates.ca_fingerprint(Authority(certificate=each)) for each in seen}) == len(seen) == 3
+            ca_history += trust_secrets(site, client)["ca"]
+        assert (
+            len({certificates.ca_fingerprint(Authority(certificate=pem)) for pem in ca_history}) == len(ca_history) == 3
+        )
 
     simulate(scenario)
 
@@ -149,7 +154,7 @@ def test_removed_client_cannot_reconnect(stubborn):
         assert await is_cut(connection)
         await site.settled(20)
         assert "n2" not in server.statuses()
-        assert not set(secrets(site, other)["gossip"]) & set(secrets(site, client)["gossip"])
+        assert not set(trust_secrets(site, other)["gossip"]) & set(trust_secrets(site, client)["gossip"])
         await asyncio.sleep(20)
         assert "n2" not in server.statuses() and await site.ok("GET /v1/catalog/node/n2") is None
         assert "was revoked" in await site.refusal(site.add(token))
@@ -167,21 +172,21 @@ def test_removed_client_cannot_reconnect(stubborn):
 def test_machine_catches_up_on_missed_removal(stubborn):
     async def scenario(site):
         server = await site.found()
-        removed, absent = await site.join(await site.token()), await site.join(await site.token())
+        removed_client, absent = await site.join(await site.token()), await site.join(await site.token())
         absent.kill()
         await asyncio.sleep(10)
-        await remove(site, removed.name)
+        await remove(site, removed_client.name)
         await site.settled()
         await asyncio.sleep(40)  # until gossip has forgotten that it died
         site.world.network.cut(absent.host, server.host)
         absent.start()
-        await site.cluster.until("they meet", lambda: absent.running and removed.name in absent.statuses(), 60)
+        await site.cluster.until("they meet", lambda: absent.running and removed_client.name in absent.statuses(), 60)
         site.cluster.heal()
-        await site.cluster.until("the new key", lambda: secrets(site, absent) == secrets(site, server), 60)
+        await site.cluster.until("the new key", lambda: trust_secrets(site, absent) == trust_secrets(site, server), 60)
         await absent.agent.delegate.lan.join([server.ip])
-        await site.cluster.until("it is passed on", lambda: removed.name in server.statuses(), 1)
-        await site.cluster.until("it is pruned", lambda: removed.name not in server.statuses(), 30)
-        assert await site.ok(f"GET /v1/catalog/node/{removed.name}") is None
+        await site.cluster.until("it is passed on", lambda: removed_client.name in server.statuses(), 1)
+        await site.cluster.until("it is pruned", lambda: removed_client.name not in server.statuses(), 30)
+        assert await site.ok(f"GET /v1/catalog/node/{removed_client.name}") is None
 
     simulate(scenario)
 
@@ -216,17 +221,17 @@ def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
     async def scenario(site):
         first, second, third, client = await site.whole()
         assert site.cluster.leader is first
-        own = await site.ok("PUT /v1/acl/token", {"Description": "of the operator"})
+        operator_token = await site.ok("PUT /v1/acl/token", {"Description": "of the operator"})
         admin, token, old = site.admin, await site.token("server"), stored_identity(site.files(first), DATA_DIR).grant
         old_agent_token, key = site.grant(client)["AgentToken"], issuing.make_key()
-        forged = [
+        forged_credentials = [
             (old.trust, certificates.sign(old.trust, role, key.public_key(), old.ends), issuing.key_pem(key))
             for role in ("server", "client")
         ]
-        opened = [await connect(site, second, *each) for each in forged]
-        begun = await remove(site, "n1", at=second)
-        assert begun["ExposedTokens"] == {own["AccessorID"]: "of the operator"}
-        assert [await is_cut(each) for each in opened] == [True, True]
+        connections = [await connect(site, second, *each) for each in forged_credentials]
+        removal = await remove(site, "n1", at=second)
+        assert removal["ExposedTokens"] == {operator_token["AccessorID"]: "of the operator"}
+        assert [await is_cut(each) for each in connections] == [True, True]
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
         assert "being replaced" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
         await site.settled(20)
@@ -234,11 +239,13 @@ def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
         await asyncio.sleep(30)
         new = stored_identity(site.files(second), DATA_DIR).grant.trust
-        seen = site.read(first, "enrollment.json") + "".join(
+        leaked_text = site.read(first, "enrollment.json") + "".join(
             row.value for row in first.server._core.store.tables.system_metadata.scan()
         )
-        assert [each for each in (*new.gossip_keys, *new.seeds, new.authorities[0].key[40:80]) if each in seen] == []
-        for _, certificate, pem in forged:
+        assert [
+            each for each in (*new.gossip_keys, *new.seeds, new.authorities[0].key[40:80]) if each in leaked_text
+        ] == []
+        for _, certificate, pem in forged_credentials:
             assert await is_cut(await connect(site, second, new, certificate, pem))
         for secret in (admin, old_agent_token, old.dns_token):
             assert (await site.said("GET /v1/acl/token/self", token=secret))[0] == 403
@@ -280,12 +287,12 @@ def test_removal_rejects_quorum_loss_and_unknown_name():
 @pytest.mark.heavy
 def test_removing_reaped_server_drops_its_vote():
     async def scenario(site):
-        *living, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
-        for node in (*living, dead, client):
+        *survivors, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
+        for node in (*survivors, dead, client):
             node.kill()
-        for node in living:
+        for node in survivors:
             node.start()
-        await site.serving(*living)
+        await site.serving(*survivors)
         await site.ok("PUT /v1/catalog/deregister", {"Node": dead.name})
         assert await site.voters() == ["(unknown)", "n1", "n2"]
         await remove(site, dead.name)
@@ -313,9 +320,11 @@ def test_machines_enrolled_after_snapshot_survive_restore():
 def test_machine_certificate_cannot_act_as_successor_ca():
     authority, key, forged_key = certificates.make_authority(0, 1), issuing.make_key(), issuing.make_key()
     trust = Trust(datacenter="dc1", domain="consul", authorities=(authority,))
-    own = certificates.sign(trust, "client", key.public_key(), 9)
-    posing = replace(trust, authorities=(Authority(certificate=own, key=issuing.key_pem(key)),))
-    (forged,) = der_of(certificates.sign(posing, "server", forged_key.public_key(), 9))
-    known = [certificates.ca_fingerprint(authority)]
-    assert certificates.is_signed_by_known_ca(der_of(own)[0], [authority.certificate], known)
-    assert not certificates.is_signed_by_known_ca(forged, [authority.certificate, own], known)
+    client_certificate = certificates.sign(trust, "client", key.public_key(), 9)
+    posing = replace(trust, authorities=(Authority(certificate=client_certificate, key=issuing.key_pem(key)),))
+    (forged_certificate,) = der_of(certificates.sign(posing, "server", forged_key.public_key(), 9))
+    fingerprints = [certificates.ca_fingerprint(authority)]
+    assert certificates.is_signed_by_known_ca(der_of(client_certificate)[0], [authority.certificate], fingerprints)
+    assert not certificates.is_signed_by_known_ca(
+        forged_certificate, [authority.certificate, client_certificate], fingerprints
+    )

@@ -15,8 +15,8 @@ from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.enrollment import CLIENT, Authority
 from pyconsul_agent.structs.raft import Suffrage
-from tests.sim.enrollment_support import ROUTES, YEAR_S, rotate, secrets, simulate
-from tests.support.tiers import seeds
+from tests.sim.enrollment_support import ROUTES, YEAR_S, rotate, simulate, trust_secrets
+from tests.support.tiers import seed_params
 
 SETTINGS = {"enrollment": {"certificate_ttl": "30s"}, "autopilot": {"cleanup_dead_servers": False}, "log_level": "INFO"}
 AUTHORITY_LIFE_S, AUTHORITY_USED_S = 200, 70
@@ -42,8 +42,8 @@ def stolen_clients(monkeypatch):
     """Clients go on when they are told of their removal. Servers stop, and are started again."""
     init = Renewal.__init__
 
-    def deaf(self, identity_store, *more, **named):
-        init(self, identity_store, *more, **named)
+    def deaf(self, identity_store, *args, **kwargs):
+        init(self, identity_store, *args, **kwargs)
         if identity_store.identity.grant.role == CLIENT:
             self._removed = lambda error: None
 
@@ -62,7 +62,7 @@ class Run:
         print(f"{self.site.world.loop.time():9.3f} {text}")
 
     def authority(self):
-        return certificates.ca_fingerprint(Authority(certificate=secrets(self.site, self.members[0])["ca"][0]))
+        return certificates.ca_fingerprint(Authority(certificate=trust_secrets(self.site, self.members[0])["ca"][0]))
 
     async def calm(self):
         """Writes at every machine, across a rotation by an operator and until the CA has renewed itself."""
@@ -107,12 +107,12 @@ class Run:
 
     async def blackout(self, node):
         """All are off for a year, and one stays so."""
-        for each in self.cluster.nodes.values():
-            each.kill(power_loss=True)
+        for machine in self.cluster.nodes.values():
+            machine.kill(power_loss=True)
         self.site.jump(YEAR_S)
-        for each in self.cluster.nodes.values():
-            if each is not node:
-                each.start()
+        for machine in self.cluster.nodes.values():
+            if machine is not node:
+                machine.start()
 
     async def partition(self, node):
         self.cluster.isolate(node)
@@ -127,8 +127,8 @@ class Run:
         self.site.jump(YEAR_S)
 
     async def heal(self, node=None):
-        for each in self.cluster.nodes.values():
-            each.host.disk.full, each.host.wall_offset_s = False, self.site.offset_s
+        for machine in self.cluster.nodes.values():
+            machine.host.disk.full, machine.host.wall_offset_s = False, self.site.offset_s
         self.cluster.heal()
 
     async def rotation(self, node):
@@ -143,7 +143,7 @@ class Run:
 
     async def tried(self, line, subject):
         """The text of a refusal, or else None."""
-        if self.cluster.leader is None or not (running := [each for each in self.members if each.running]):
+        if self.cluster.leader is None or not (running := [member for member in self.members if member.running]):
             return "nobody to ask"
         with contextlib.suppress(NoAnswer):
             status, text = await self.site.said(line, {"Subject": subject}, at=self.draw.choice(running))
@@ -168,21 +168,23 @@ class Run:
             await asyncio.sleep(1)
         await self.site.serving(*self.members)
         await self.site.settled(RETURN_S)
-        assert not set(secrets(self.site, node)["gossip"]) & set(secrets(self.site, self.cluster.leader)["gossip"])
+        assert not set(trust_secrets(self.site, node)["gossip"]) & set(
+            trust_secrets(self.site, self.cluster.leader)["gossip"]
+        )
         token = await self.site.token("server" if node.is_server else "client")
-        joins = [each.ip for each in self.members if each.is_server]
+        joins = [member.ip for member in self.members if member.is_server]
         self.members.append(await self.site.join(token, retry_join=joins))
         await self.cluster.until("three voters", lambda: self.voters() == 3, 60)
 
     def voters(self):
         leader = self.cluster.leader
-        return leader and sum(each.suffrage == Suffrage.VOTER for each in leader.raft.configuration()[0].servers)
+        return leader and sum(server.suffrage == Suffrage.VOTER for server in leader.raft.configuration()[0].servers)
 
     def agree(self):
         trusts = [self.site.grant(node)["Trust"] for node in self.members]
         names = [node.name for node in self.members]
         return (
-            {(each["Generation"], each["Stage"]) for each in trusts} == {(trusts[0]["Generation"], "")}
+            {(trust["Generation"], trust["Stage"]) for trust in trusts} == {(trusts[0]["Generation"], "")}
             and all(node.running and self.site.is_current(node) for node in self.members)
             and all(node.statuses().get(name) == "alive" for node in self.members for name in names)
         )
@@ -191,29 +193,29 @@ class Run:
         site = self.site
         self.cluster.heal()
         await asyncio.sleep(10)
-        peers = [each["Node"] for each in (await site.ok("GET /v1/operator/raft/configuration"))["Servers"]]
+        peers = [member["Node"] for member in (await site.ok("GET /v1/operator/raft/configuration"))["Servers"]]
         assert sorted(peers) == sorted(node.name for node in self.members if node.is_server)
         for node, token in self.removed.items():
-            assert all(each.statuses().get(node.name) != "alive" for each in self.members)
+            assert all(member.statuses().get(node.name) != "alive" for member in self.members)
             assert await site.ok(f"GET /v1/catalog/node/{node.name}") is None
             assert (await site.said("GET /v1/acl/token/self", token=token))[0] == 403
-            assert not set(secrets(site, node)["gossip"]) & set(secrets(site, self.members[0])["gossip"])
+            assert not set(trust_secrets(site, node)["gossip"]) & set(trust_secrets(site, self.members[0])["gossip"])
             with contextlib.suppress(NoAnswer):
                 assert (await site.said("PUT /v1/kv/a", "1", at=node))[0] != 200
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", [1, *seeds([5, 634632009, 794965019], pytest.mark.long, long=40)])
+@pytest.mark.parametrize("seed", [1, *seed_params([5, 634632009, 794965019], pytest.mark.long, long=40)])
 def test_enrollment_invariants_hold_under_random_faults(seed, monkeypatch):
     async def scenario(site):
         run = Run(site, [*await site.whole(**SETTINGS), await site.join(await site.token())])
-        logged = len(site.log)
+        log_start = len(site.log)
         await run.calm()
-        assert [line for line in site.log[logged:] if "[ERROR]" in line] == [], "retries hide refused connections"
+        assert [line for line in site.log[log_start:] if "[ERROR]" in line] == [], "retries hide refused connections"
         for _ in range(STORMS):
             await run.storm()
             await run.recover()
-        if certificates.expiry_time(secrets(site, run.members[0])["ca"][0]) > site.now + AUTHORITY_LIFE_S:
+        if certificates.expiry_time(trust_secrets(site, run.members[0])["ca"][0]) > site.now + AUTHORITY_LIFE_S:
             await run.year(None)  # a leader whose clock was ahead has made this CA
             await run.recover()
         monkeypatch.setattr(agreed_time, "JUMP_HOLD_S", CALM_JUMP_HOLD_S)

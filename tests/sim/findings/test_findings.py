@@ -24,66 +24,68 @@ UNKNOWN_SECRET = "00000000-0000-4000-8000-00000000dead"
 # Each fault is a generator: it breaks the agent `sick`, yields, and cures it.
 
 
-def certificate(*, restart=False, **how):
-    async def fault(site, sick):
+def certificate(*, restart=False, **options):
+    async def fault(site, victim):
         async def apply():
-            await (site.restart(sick) if restart else site.nodes[sick].agent.reload())
+            await (site.restart(victim) if restart else site.nodes[victim].agent.reload())
 
-        site.certify(sick, **{key: value() if callable(value) else value for key, value in how.items()})
+        site.certify(victim, **{key: value() if callable(value) else value for key, value in options.items()})
         await apply()
         yield
-        site.certify(sick)
+        site.certify(victim)
         await apply()
 
     return fault
 
 
-def own_ca(valid):
-    async def fault(site, sick):
+def foreign_ca_fault(valid):
+    async def fault(site, victim):
         ca = Authority("Another CA", valid=valid)
-        async for _ in certificate(signer=ca, trusted=authority().pem + ca.pem)(site, sick):
+        async for _ in certificate(signer=ca, trusted=authority().pem + ca.pem)(site, victim):
             yield
 
     return fault
 
 
 def clock(ahead_s):
-    async def fault(site, sick):
-        site.nodes[sick].host.wall_offset_s += ahead_s
+    async def fault(site, victim):
+        site.nodes[victim].host.wall_offset_s += ahead_s
         yield
-        site.nodes[sick].host.wall_offset_s -= ahead_s
+        site.nodes[victim].host.wall_offset_s -= ahead_s
 
     return fault
 
 
 def disk(free_bytes):
-    async def fault(site, sick):
-        held = site.nodes[sick].host.disk
-        before, held.free_bytes = held.free_bytes, free_bytes
+    async def fault(site, victim):
+        victim_disk = site.nodes[victim].host.disk
+        before, victim_disk.free_bytes = victim_disk.free_bytes, free_bytes
         yield
-        held.free_bytes = before
+        victim_disk.free_bytes = before
 
     return fault
 
 
 def token(kind, secret):
-    async def fault(site, sick):
-        await site.api(sick).ok(f"PUT /v1/agent/token/{kind}", {"Token": secret})
+    async def fault(site, victim):
+        await site.api(victim).ok(f"PUT /v1/agent/token/{kind}", {"Token": secret})
         yield
-        await site.api(sick).ok(f"PUT /v1/agent/token/{kind}", {"Token": site.secrets[sick] if kind == "agent" else ""})
+        await site.api(victim).ok(
+            f"PUT /v1/agent/token/{kind}", {"Token": site.secrets[victim] if kind == "agent" else ""}
+        )
 
     return fault
 
 
-def configured(**keys):
-    async def fault(site, sick):
-        node = site.nodes[sick]
+def config_fault(**keys):
+    async def fault(site, victim):
+        node = site.nodes[victim]
 
         async def start_with(flags):
             await node.leave()
-            site.files(sick).remove_tree(f"{DATA_DIR}/serf")
+            site.files(victim).remove_tree(f"{DATA_DIR}/serf")
             node.flags = flags
-            await site.restart(sick)
+            await site.restart(victim)
 
         before = node.flags
         await start_with(before | keys)
@@ -93,41 +95,41 @@ def configured(**keys):
     return fault
 
 
-def restarted(change):
+def restart_fault(change):
     """With its data, and with the flags that `change` makes of its own."""
 
-    async def fault(site, sick):
-        node = site.nodes[sick]
+    async def fault(site, victim):
+        node = site.nodes[victim]
         before, node.flags = node.flags, change(node.flags)
-        await site.restart(sick)
+        await site.restart(victim)
         yield
         node.flags = before
-        await site.restart(sick)
+        await site.restart(victim)
 
     return fault
 
 
-async def deleted_token(site, sick):
-    await site.api("s1").revoke(site.secrets[sick])
+async def deleted_token(site, victim):
+    await site.api("s1").revoke(site.secrets[victim])
     yield
-    await site.create_token(sick, at="s1")
+    await site.create_token(victim, at="s1")
 
 
-async def lost_identity(site, sick):
+async def lost_identity(site, victim):
     # The next full sync would turn the warning into a refusal. After one now, it is at least a minute away.
-    site.nodes[sick].agent._sync.tokens_changed()
+    site.nodes[victim].agent._sync.tokens_changed()
     await asyncio.sleep(5)
     api = site.api("s1")
-    own = await api.ok("GET /v1/acl/token/self", token=site.secrets[sick])
-    line = f"PUT /v1/acl/token/{own['AccessorID']}"
+    agent_token = await api.ok("GET /v1/acl/token/self", token=site.secrets[victim])
+    line = f"PUT /v1/acl/token/{agent_token['AccessorID']}"
     await api.ok(line, {"NodeIdentities": []})
     await asyncio.sleep(10)  # an update of the coordinate may take all of the 30 s
     yield
-    await api.ok(line, {"NodeIdentities": own["NodeIdentities"]})
+    await api.ok(line, {"NodeIdentities": agent_token["NodeIdentities"]})
 
 
-async def refused_service(site, sick):
-    api = site.api(sick)
+async def refused_service(site, victim):
+    api = site.api(victim)
     secret = await api.token(rule("service", "web", "write"))
     await asyncio.sleep(1)  # any server may be asked about the token
     await api.ok("GET /v1/agent/services", token=secret)  # the agent remembers its rights
@@ -137,28 +139,28 @@ async def refused_service(site, sick):
     await api.change(secret, rule("service", "web", "write"))
 
 
-async def killed(site, sick):
-    site.nodes[sick].kill(power_loss=True)
+async def kill_fault(site, victim):
+    site.nodes[victim].kill(power_loss=True)
     yield
-    await site.restart(sick)
+    await site.restart(victim)
 
 
-async def left(site, sick):
-    await site.nodes[sick].leave()
+async def left(site, victim):
+    await site.nodes[victim].leave()
     yield
-    await site.restart(sick)
+    await site.restart(victim)
 
 
-async def lost_quorum(site, sick):
-    others = [node for node in site.cluster.servers if node.name != sick]
-    for node in others:
+async def lost_quorum(site, victim):
+    other_servers = [node for node in site.cluster.servers if node.name != victim]
+    for node in other_servers:
         node.kill()
     yield
-    for node in others:
+    for node in other_servers:
         await site.restart(node.name)
 
 
-async def strict_autopilot(site, sick):
+async def strict_autopilot(site, victim):
     line = "PUT /v1/operator/autopilot/configuration"
     before = await site.api("c1").ok(line.replace("PUT", "GET"))
     await site.api("c1").ok(line, before | {"LastContactThreshold": "1ns"})
@@ -166,24 +168,24 @@ async def strict_autopilot(site, sick):
     await site.api("c1").ok(line, before)
 
 
-async def no_udp(site, sick):
-    others = [node.host for node in site.nodes.values() if node.name != sick]
+async def no_udp(site, victim):
+    other_hosts = [node.host for node in site.nodes.values() if node.name != victim]
     for loss in (1.0, 0.0):
-        for host in others:
-            site.world.network.set_link(site.nodes[sick].host, host, loss=loss)
+        for host in other_hosts:
+            site.world.network.set_link(site.nodes[victim].host, host, loss=loss)
         if loss:
             yield
 
 
-async def stuck_journal(site, sick):
-    held = site.nodes[sick].host.disk
-    held.fail("write", errno.EACCES, prefix=f"{DATA_DIR}/raft/history", count=1000)
+async def stuck_journal(site, victim):
+    victim_disk = site.nodes[victim].host.disk
+    victim_disk.fail("write", errno.EACCES, prefix=f"{DATA_DIR}/raft/history", count=1000)
     await site.api("c1").ok("PUT /v1/kv/a", "1")
     yield
-    held.clear_faults()
+    victim_disk.clear_faults()
 
 
-async def peer_upstream(site, sick):
+async def peer_upstream(site, victim):
     proxy = {
         "DestinationServiceName": "web",
         "Upstreams": [{"DestinationName": "db", "DestinationPeer": "far", "LocalBindPort": 1}],
@@ -195,7 +197,7 @@ async def peer_upstream(site, sick):
 
 
 def external_check(meta):
-    async def fault(site, sick):
+    async def fault(site, victim):
         check = {"CheckID": "up", "Name": "up", "Status": "passing", "Definition": {"TCP": "10.0.0.11:8500"}}
         node = {"Node": "db", "Address": "10.0.0.99", "NodeMeta": meta, "Check": check}
         await site.api("c1").ok("PUT /v1/catalog/register", node)
@@ -205,7 +207,7 @@ def external_check(meta):
     return fault
 
 
-async def ending_connect_ca(site, sick):
+async def ending_connect_ca(site, victim):
     async def rotate(valid):
         ca = Authority("Connect", make_key=p256_key, valid=valid)
         body = {"Provider": "consul", "Config": {"PrivateKey": ca.key_pem, "RootCert": ca.pem}}
@@ -242,9 +244,9 @@ CERTIFICATES = {
     "leader's certificate expired": Row(certificate(valid=PAST), "leader", "certificate-expired"),
     "certificate ends soon": Row(certificate(valid=SOON), "c1", "certificate-expiring", "warning"),
     "certificate not yet valid": Row(certificate(valid=FUTURE), "follower", "certificate-not-yet-valid"),
-    "CA expired": Row(own_ca(PAST), "c1", "ca-expired", words="Another CA"),
-    "CA ends soon": Row(own_ca(SOON), "follower", "ca-expiring", "warning"),
-    "CA not yet valid": Row(own_ca(FUTURE), "c1", "ca-not-yet-valid"),
+    "CA expired": Row(foreign_ca_fault(PAST), "c1", "ca-expired", words="Another CA"),
+    "CA ends soon": Row(foreign_ca_fault(SOON), "follower", "ca-expiring", "warning"),
+    "CA not yet valid": Row(foreign_ca_fault(FUTURE), "c1", "ca-not-yet-valid"),
     "certificate of another CA": Row(
         certificate(signer=lambda: Authority("Other"), restart=True),
         "c1",
@@ -272,10 +274,10 @@ MACHINES = {
     "disk nearly full": Row(disk(500 * MIB), "follower", "disk-space", "warning", words="500 of 20480 MiB"),
     "disk full": Row(disk(0), "c1", "disk-space"),
     "journal cannot be written": Row(stuck_journal, "follower", "journal-unwritable", "warning"),
-    "other gossip key": Row(configured(encrypt=OTHER_KEY), "c1", "gossip-key-wrong", elsewhere=STRANGER),
-    "no gossip key": Row(configured(encrypt=""), "c1", "gossip-key-wrong", elsewhere=STRANGER),
+    "other gossip key": Row(config_fault(encrypt=OTHER_KEY), "c1", "gossip-key-wrong", elsewhere=STRANGER),
+    "no gossip key": Row(config_fault(encrypt=""), "c1", "gossip-key-wrong", elsewhere=STRANGER),
     "client without TLS": Row(
-        configured(verify_incoming=False, verify_server_hostname=False), "c1", "servers-unreachable"
+        config_fault(verify_incoming=False, verify_server_hostname=False), "c1", "servers-unreachable"
     ),
 }
 REGISTRATIONS = {
@@ -291,13 +293,13 @@ REGISTRATIONS = {
     "external node without its mark": Row(external_check({}), "follower", "check-unattended", "warning", node="*"),
     "agent token lost its rights": Row(lost_identity, "c1", "token-too-weak", "warning"),
     "unknown token for external checks": Row(
-        restarted(lambda flags: flags | {"external_checks": {"enabled": True, "token": UNKNOWN_SECRET}}),
+        restart_fault(lambda flags: flags | {"external_checks": {"enabled": True, "token": UNKNOWN_SECRET}}),
         "c1",
         "token-unknown",
         words="external_checks.token",
     ),
     "server allows by default": Row(
-        restarted(lambda flags: flags | {"acl": flags["acl"] | {"default_policy": "allow"}}),
+        restart_fault(lambda flags: flags | {"acl": flags["acl"] | {"default_policy": "allow"}}),
         "follower",
         "acl-mismatch",
         "warning",
@@ -305,11 +307,11 @@ REGISTRATIONS = {
     ),
 }
 SERVERS = {
-    "client switched off": Row(killed, "c1", "agent-failed", "unknown"),
-    "server switched off": Row(killed, "follower", "server-missing"),
+    "client switched off": Row(kill_fault, "c1", "agent-failed", "unknown"),
+    "server switched off": Row(kill_fault, "follower", "server-missing"),
     "server left": Row(left, "follower", "no-failure-tolerance", "warning", node=""),
     "server restarted as a client": Row(
-        restarted(lambda flags: flags | {"server": False, "bootstrap_expect": 0}),
+        restart_fault(lambda flags: flags | {"server": False, "bootstrap_expect": 0}),
         "follower",
         "server-as-client",
         "warning",
@@ -322,16 +324,16 @@ SERVERS = {
 TABLES = {"certificates": CERTIFICATES, "machines": MACHINES, "registrations": REGISTRATIONS, "servers": SERVERS}
 
 
-async def named(site, asked, row, sick, deadline):
+async def assert_reported(site, observer, row, victim, deadline):
     """Wait for the metric, which nobody's request must have brought about; then the route and the command agree."""
     kind, severity, words = row.kind, row.severity, row.words
-    node = sick if row.node is None else row.node
-    if asked != sick and row.elsewhere:
+    node = victim if row.node is None else row.node
+    if observer != victim and row.elsewhere:
         (kind, severity, words), node = row.elsewhere, "*"
-    if asked.startswith("c") and asked != sick:
-        await site.findings(asked)  # only from now on a client asks other clients
-    while not (await site.gauges(asked)).get((kind, severity)):
-        assert site.world.loop.time() < deadline, (asked, await site.findings(asked))
+    if observer.startswith("c") and observer != victim:
+        await site.findings(observer)  # only from now on a client asks other clients
+    while not (await site.gauges(observer)).get((kind, severity)):
+        assert site.world.loop.time() < deadline, (observer, await site.findings(observer))
         await asyncio.sleep(1)
 
     def fits(each):
@@ -341,13 +343,15 @@ async def named(site, asked, row, sick, deadline):
             and words in each["Summary"]
         )
 
-    while not any(map(fits, found := await site.findings(asked))):  # a lack of leader is first this agent's, then all's
-        assert site.world.loop.time() < deadline, (asked, found)
+    while not any(
+        map(fits, findings := await site.findings(observer))
+    ):  # a lack of leader is first this agent's, then all's
+        assert site.world.loop.time() < deadline, (observer, findings)
         await asyncio.sleep(1)
-    code, text = await site.troubleshoot(asked)
+    code, text = await site.troubleshoot(observer)
     assert f": {kind} since " in text, text
     assert "all is well" not in text
-    assert code == any(each["Severity"] == "critical" for each in found), text
+    assert code == any(each["Severity"] == "critical" for each in findings), text
 
 
 @pytest.mark.heavy
@@ -358,21 +362,21 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
             print(title)  # of a failure, the last one tells the row
             leader = (await site.cluster.ready()).name
             follower, third = (node.name for node in site.cluster.servers if node.name != leader)
-            sick = {"leader": leader, "follower": follower}.get(row.sick, row.sick)
-            fault = row.fault(site, sick)
+            victim = {"leader": leader, "follower": follower}.get(row.sick, row.sick)
+            fault = row.fault(site, victim)
             await anext(fault)
             deadline = site.world.loop.time() + NAMED_WITHIN_S
-            for asked in (third, sick, "c2"):
-                if site.nodes[asked].running:
-                    await named(site, asked, row, sick, deadline)
+            for observer in (third, victim, "c2"):
+                if site.nodes[observer].running:
+                    await assert_reported(site, observer, row, victim, deadline)
             await anext(fault, None)
             await site.until_well()
             for name in site.nodes:
                 assert not any((await site.gauges(name)).values())
-        told = f"pyconsul {VERSION}: c1, c2, s1, s2, s3\nall is well\n"
+        healthy_output = f"pyconsul {VERSION}: c1, c2, s1, s2, s3\nall is well\n"
         assert await site.troubleshoot("c1") == (
             0,
-            f"c1 is in a cluster of 5, its leader is {site.cluster.leader.ip}:8300\n{told}",
+            f"c1 is in a cluster of 5, its leader is {site.cluster.leader.ip}:8300\n{healthy_output}",
         )
 
     simulate(scenario)
@@ -380,13 +384,15 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
 
 def test_packet_loss_is_reported_until_it_ends():
     async def scenario(site):
-        network, sick, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
-        network.set_link(leader.host, sick, loss=0.4)
+        network, victim, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
+        network.set_link(leader.host, victim, loss=0.4)
         deadline = site.world.loop.time() + 120
-        while ("packet-loss", "c1") not in [(each["Kind"], each["Node"]) for each in await site.findings(leader.name)]:
+        while ("packet-loss", "c1") not in [
+            (finding["Kind"], finding["Node"]) for finding in await site.findings(leader.name)
+        ]:
             assert site.world.loop.time() < deadline  # at some moments it is called silent instead
             await asyncio.sleep(3)
-        network.set_link(leader.host, sick, loss=0.0)
+        network.set_link(leader.host, victim, loss=0.0)
         await site.until_well(within_s=130)
 
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
@@ -396,32 +402,32 @@ def test_packet_loss_is_reported_until_it_ends():
 def test_separately_bootstrapped_server_is_reported_everywhere():
     async def scenario(site):
         leader = site.cluster.leader
-        sick = next(node for node in site.cluster.servers if node is not leader)
-        await sick.stop()
-        sick.host.disk.wipe()
-        site.certify(sick.name)
-        sick.flags = sick.flags | {"bootstrap_expect": 1}
-        site.world.network.partition([[sick.host], [node.host for node in site.nodes.values() if node is not sick]])
-        await site.restart(sick.name)
-        await site.cluster.until("it leads", lambda: sick.is_leader, 30)  # if the leader is heard first, it follows
+        victim = next(node for node in site.cluster.servers if node is not leader)
+        await victim.stop()
+        victim.host.disk.wipe()
+        site.certify(victim.name)
+        victim.flags = victim.flags | {"bootstrap_expect": 1}
+        site.world.network.partition([[victim.host], [node.host for node in site.nodes.values() if node is not victim]])
+        await site.restart(victim.name)
+        await site.cluster.until("it leads", lambda: victim.is_leader, 30)  # if the leader is heard first, it follows
 
         async def named(observer, kind):
-            return {each["Node"] for each in await site.findings(observer) if each["Kind"] == kind}
+            return {finding["Node"] for finding in await site.findings(observer) if finding["Kind"] == kind}
 
         # While only gossip gets through, it cannot compare logs with the real leader, and goes on leading.
         site.world.network.heal()
         for server in site.cluster.servers:
-            if server is not sick:
-                site.world.network.block_port(server.host, sick.host, 8300)
+            if server is not victim:
+                site.world.network.block_port(server.host, victim.host, 8300)
         await asyncio.sleep(NAMED_WITHIN_S)
         for name in site.nodes:
-            assert await named(name, "several-leaders") == {leader.name, sick.name}
+            assert await named(name, "several-leaders") == {leader.name, victim.name}
 
         site.world.network.heal()
         await asyncio.sleep(NAMED_WITHIN_S)
-        assert (leader.is_leader, sick.is_leader) == (True, False)
+        assert (leader.is_leader, victim.is_leader) == (True, False)
         for name in site.nodes:
-            assert await named(name, "stray-server") == {sick.name}
+            assert await named(name, "stray-server") == {victim.name}
             assert await named(name, "several-leaders") == set()
 
     simulate(scenario, names=("s1", "s2", "s3", "c1"))
@@ -440,7 +446,7 @@ def test_healthy_cluster_reports_only_restarts(calm_s, monkeypatch):
             """Every look of every agent is seen, since each lasts for seconds."""
             for _ in range(span_s // 2):
                 await asyncio.sleep(2)
-                assert [each for ledger in ledgers for each in ledger.findings] == []
+                assert [finding for ledger in ledgers for finding in ledger.findings] == []
 
         for name in 2 * list(site.nodes):
             await site.restart(name)

@@ -20,7 +20,7 @@ from tests.sim.oracle_support import (
     Faults,
     start_cluster,
 )
-from tests.support.tiers import seeds
+from tests.support.tiers import seed_params
 
 pytestmark = pytest.mark.heavy
 
@@ -30,7 +30,7 @@ def few_heartbeats(monkeypatch):
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
 
 
-@pytest.mark.parametrize("seed", [1, *seeds([2, 3, 4, 407922744, 407922752, 794965148], long=200)])
+@pytest.mark.parametrize("seed", [1, *seed_params([2, 3, 4, 407922744, 407922752, 794965148], long=200)])
 def test_reported_health_matches_actual_health(seed):
     async def scenario(site):
         draw = site.world.draw("layout")
@@ -64,8 +64,8 @@ def followers_of(site):
 
 
 def no_rule_for_commits_or_disks(monkeypatch):
-    hidden = (progress_rules.commit_faults, progress_rules.disk_write_faults)
-    monkeypatch.setattr(rules, "RULES", tuple(rule for rule in rules.RULES if rule not in hidden))
+    disabled_rules = (progress_rules.commit_faults, progress_rules.disk_write_faults)
+    monkeypatch.setattr(rules, "RULES", tuple(rule for rule in rules.RULES if rule not in disabled_rules))
     monkeypatch.setattr(server_health, "_next_expected_entry", lambda *_: None)
     return 1, lambda site, faults: faults.hung_disk(site.cluster.leader)
 
@@ -84,9 +84,9 @@ def links_not_checked(monkeypatch):
     monkeypatch.setattr(LinkProbe, "links", lambda probe: {peer.id: "" for peer in probe._peers()})
 
     def block(site, faults):
-        one, other = (node.host for node in followers_of(site))
-        site.world.network.block_port(one, other, SERVER_PORT)
-        site.world.network.block_port(other, one, SERVER_PORT)
+        first, other = (node.host for node in followers_of(site))
+        site.world.network.block_port(first, other, SERVER_PORT)
+        site.world.network.block_port(other, first, SERVER_PORT)
 
     return 3, block
 

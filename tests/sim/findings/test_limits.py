@@ -21,8 +21,11 @@ def test_findings_are_filtered_by_token_and_marked_partial():
         site.nodes["c1"].host.disk.free_bytes = site.nodes["s2"].host.disk.free_bytes = 0
         secret = await api.token(rule("agent", "s1", "read") + rule("node", "s2", "read"))
         await asyncio.sleep(12)
-        found = (await api.ok("GET /v1/status/diagnosis", token=secret))["Findings"]
-        assert [(each["Kind"], each["Node"]) for each in found] == [("disk-space", "s2"), ("nodes-hidden", "")]
+        findings = (await api.ok("GET /v1/status/diagnosis", token=secret))["Findings"]
+        assert [(finding["Kind"], finding["Node"]) for finding in findings] == [
+            ("disk-space", "s2"),
+            ("nodes-hidden", ""),
+        ]
 
     simulate(scenario)
 
@@ -31,9 +34,9 @@ def test_findings_are_filtered_by_token_and_marked_partial():
 def test_recovery_token_survives_restart_and_works_only_on_its_own_agent(monkeypatch):
     modes, write = {}, SimFiles.write_atomic
 
-    def noted(files, path, data, **how):
-        modes[path] = how.get("mode")
-        write(files, path, data, **how)
+    def noted(files, path, data, **options):
+        modes[path] = options.get("mode")
+        write(files, path, data, **options)
 
     monkeypatch.setattr(SimFiles, "write_atomic", noted)
 
@@ -58,15 +61,15 @@ def test_recovery_token_survives_restart_and_works_only_on_its_own_agent(monkeyp
 def test_leader_with_fast_clock_deletes_no_token():
     async def scenario(site):
         token = await site.api("c1").ok("PUT /v1/acl/token", {"ExpirationTTL": "12h"})
-        ahead = next(node for node in site.cluster.servers if not node.is_leader)
-        ahead.host.wall_offset_s += 4 * DAY_S
-        await site.restart(ahead.name)
+        skewed_server = next(node for node in site.cluster.servers if not node.is_leader)
+        skewed_server.host.wall_offset_s += 4 * DAY_S
+        await site.restart(skewed_server.name)
         await asyncio.sleep(15)
-        await site.api("c1").ok(f"POST /v1/operator/raft/transfer-leader?id={ahead.agent.node_id}")
+        await site.api("c1").ok(f"POST /v1/operator/raft/transfer-leader?id={skewed_server.agent.node_id}")
         await asyncio.sleep(20)
-        assert ahead.is_leader
-        ahead.host.wall_offset_s -= 4 * DAY_S
-        await site.api(ahead.name).ok("GET /v1/acl/token/self", token=token["SecretID"])
+        assert skewed_server.is_leader
+        skewed_server.host.wall_offset_s -= 4 * DAY_S
+        await site.api(skewed_server.name).ok("GET /v1/acl/token/self", token=token["SecretID"])
         assert any("clock is ahead" in line for line in site.log)
 
     simulate(scenario)

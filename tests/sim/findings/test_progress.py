@@ -42,17 +42,19 @@ class Idle:
 
         def summaries():
             findings = self.witness.agent._findings._tracker.findings
-            return [each.summary for each in findings if (each.kind, each.severity, each.node) == expected]
+            return [
+                finding.summary for finding in findings if (finding.kind, finding.severity, finding.node) == expected
+            ]
 
         await self.site.cluster.until(f"the finding {expected}", summaries, within_s)
         return summaries()[0]
 
     async def until_well(self, within_s=45):
         deadline = self.site.world.loop.time() + within_s
-        while found := await self.oracle.findings(self.witness):
-            assert self.site.world.loop.time() < deadline, found
+        while findings := await self.oracle.findings(self.witness):
+            assert self.site.world.loop.time() < deadline, findings
             await asyncio.sleep(2)
-        assert found == []
+        assert findings == []
 
     async def health(self):
         health = await self.oracle.get(self.leader, HEALTH, statuses=(200, 429))
@@ -88,8 +90,8 @@ def test_hung_follower_disk_removes_failure_tolerance():
         assert "has not stored a log entry" in await idle.found("server-lagging", "warning", idle.follower, within_s=40)
         assert await idle.health() == (False, 0)
         indexes = {
-            each["Name"]: each["LastIndex"]
-            for each in (await idle.oracle.get(idle.leader, HEALTH, statuses=(429,)))["Servers"]
+            server["Name"]: server["LastIndex"]
+            for server in (await idle.oracle.get(idle.leader, HEALTH, statuses=(429,)))["Servers"]
         }
         assert indexes[idle.follower.name] < indexes[idle.witness.name] <= idle.follower.raft.last_index
         idle.follower.host.disk.clear_faults()
@@ -160,13 +162,13 @@ def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
 def test_client_never_selects_unreachable_server():
     async def scenario(idle):
         router = idle.client.agent.delegate._router
-        sick = idle.follower if router.first().name != idle.follower.name else idle.witness
+        victim = idle.follower if router.first().name != idle.follower.name else idle.witness
         for node in idle.oracle.members:
-            idle.network.block_port(node.host, sick.host, SERVER_PORT)
+            idle.network.block_port(node.host, victim.host, SERVER_PORT)
         await asyncio.sleep(20)
         for _ in range(3):
             router._list.mark_failed(router.first())
-            assert router.first().name != sick.name
+            assert router.first().name != victim.name
         idle.network.heal()
         await idle.until_well()
         assert router.unreachable == ()
@@ -177,12 +179,12 @@ def test_client_never_selects_unreachable_server():
 @pytest.mark.heavy
 def test_enrolled_server_absent_from_raft_is_reported_missing():
     async def scenario(idle):
-        gone, gone_id = idle.follower, idle.follower.agent.node_id
-        await gone.leave()
-        assert gone_id not in [each.id for each in idle.leader.raft.configuration()[0].servers]
-        await idle.site.ok(f"PUT /v1/agent/force-leave/{gone.name}?prune")
-        assert "2 of 3 servers" in await idle.found("server-missing", "critical", gone)
-        gone.start()
+        departed, gone_id = idle.follower, idle.follower.agent.node_id
+        await departed.leave()
+        assert gone_id not in [server.id for server in idle.leader.raft.configuration()[0].servers]
+        await idle.site.ok(f"PUT /v1/agent/force-leave/{departed.name}?prune")
+        assert "2 of 3 servers" in await idle.found("server-missing", "critical", departed)
+        departed.start()
         await idle.until_well(60)
 
     run(scenario, is_enrolled=True)
@@ -203,7 +205,9 @@ def test_commit_probe_is_invisible_and_pauses_under_writes():
         assert not any(watcher.done() for watcher in watchers)
         assert idle.leader.server._core.history.journal.sizes == journal_bytes
         after = await asyncio.gather(*watchers)
-        assert [each.headers["x-consul-index"] for each in after] == [each.headers["x-consul-index"] for each in before]
+        assert [reply.headers["x-consul-index"] for reply in after] == [
+            reply.headers["x-consul-index"] for reply in before
+        ]
 
         assert await idle.oracle.write(idle.leader)
         first_index = raft.last_index
@@ -222,7 +226,7 @@ def test_client_disk_failure_is_reported_without_queuing_jobs():
         await idle.found("disk-stalled", "critical", idle.client)
         await asyncio.sleep(120)
         assert len(worker._jobs) == 1
-        assert "disk-stalled" in [each["Kind"] for each in await idle.oracle.findings(idle.client)]
+        assert "disk-stalled" in [finding["Kind"] for finding in await idle.oracle.findings(idle.client)]
         disk.clear_faults()
         await idle.until_well()
         disk.fail("write", errno.EROFS, count=1000)
@@ -258,14 +262,14 @@ def test_oversized_disk_probe_file_is_truncated():
 
 def test_http_connection_limit_raises_critical_limit_reached_finding():
     async def scenario(idle):
-        held = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
-        for _, writer in held:
+        connections = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
+        for _, writer in connections:
             writer.write(b"GET /v1/kv/a?index=999999&wait=5m HTTP/1.1\r\nHost: a\r\n\r\n")
         await asyncio.sleep(1)
         assert (await API(idle.site.env.net, idle.client).ask("GET /v1/status/leader")).status == 429
         await asyncio.sleep(60)
         assert "limits.http_max_conns_per_client" in await idle.found("limit-reached", "critical", idle.client)
-        for _, writer in held:
+        for _, writer in connections:
             writer.transport.abort()
         await idle.until_well()
 
@@ -275,10 +279,10 @@ def test_http_connection_limit_raises_critical_limit_reached_finding():
 @pytest.mark.parametrize("mode", ["enforcing", "permissive"])
 def test_rate_limit_raises_limit_reached_finding_only_in_enforcing_mode(mode):
     async def scenario(idle):
-        written = [await idle.oracle.write(idle.leader) for _ in range(60)]
+        write_results = [await idle.oracle.write(idle.leader) for _ in range(60)]
         await asyncio.sleep(6)
-        kinds = [each["Kind"] for each in await idle.oracle.findings(idle.client)]
-        assert (all(written), kinds) == ((False, ["limit-reached"]) if mode == "enforcing" else (True, []))
+        kinds = [finding["Kind"] for finding in await idle.oracle.findings(idle.client)]
+        assert (all(write_results), kinds) == ((False, ["limit-reached"]) if mode == "enforcing" else (True, []))
         await idle.until_well()
 
     run(scenario, servers=1, limits={"request_limits": {"mode": mode, "write_rate": 2}})
@@ -356,7 +360,7 @@ def test_invalid_config_files_are_reported_without_reload():
 def test_repeated_elections_are_reported_until_leader_is_stable():
     async def scenario(idle):
         for _ in range(4):
-            assert "elections-repeated" not in [each["Kind"] for each in await idle.oracle.findings(idle.witness)]
+            assert "elections-repeated" not in [finding["Kind"] for finding in await idle.oracle.findings(idle.witness)]
             await API(idle.site.env.net, idle.witness).ok("POST /v1/operator/raft/transfer-leader")
             await asyncio.sleep(15)
         await idle.found("elections-repeated", "warning")
@@ -388,7 +392,7 @@ def test_single_renewal_failure_is_not_reported():
         idle.leader.start()
         for _ in range(20):
             await asyncio.sleep(2)
-            assert "renewal-failing" not in [each["Kind"] for each in await idle.oracle.findings(idle.client)]
+            assert "renewal-failing" not in [finding["Kind"] for finding in await idle.oracle.findings(idle.client)]
 
     run(scenario, is_enrolled=True, servers=1)
 

@@ -5,7 +5,7 @@ import base64
 
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
-from tests.sim.xds_support import ON, REGISTER, SIDECAR, subscribed, web
+from tests.sim.xds_support import ON, REGISTER, SIDECAR, open_subscription, web
 from tests.support.acl_cluster import simulate
 
 CONFIG = "PUT /v1/config"
@@ -20,10 +20,10 @@ INTENTIONS = {
 }
 
 
-async def findings(api, after_s=10):
+async def proxy_findings(api, after_s=10):
     await asyncio.sleep(after_s)
-    found = (await api.ok("GET /v1/status/diagnosis"))["Findings"]
-    return {each["Kind"]: each["Summary"] for each in found if each["Kind"].startswith("proxy-")}
+    all_findings = (await api.ok("GET /v1/status/diagnosis"))["Findings"]
+    return {finding["Kind"]: finding["Summary"] for finding in all_findings if finding["Kind"].startswith("proxy-")}
 
 
 def test_unenforceable_and_rejected_config_is_reported_until_fixed():
@@ -33,19 +33,19 @@ def test_unenforceable_and_rejected_config_is_reported_until_fixed():
         for entry in (PROVIDER, INTENTIONS):
             await api.ok(CONFIG, entry)
         await api.ok(REGISTER, web())
-        async with subscribed(site, api, kind=xds.FILTERS, more=bytes_field(3, FILTER.encode())) as stream:
-            assert "intentions that require a JWT deny" in (await findings(api))["proxy-config-incomplete"]
+        async with open_subscription(site, api, kind=xds.FILTERS, more=bytes_field(3, FILTER.encode())) as stream:
+            assert "intentions that require a JWT deny" in (await proxy_findings(api))["proxy-config-incomplete"]
             await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
-            assert await findings(api) == {} and "first-key" in stream.held[FILTER]
+            assert await proxy_findings(api) == {} and "first-key" in stream.held[FILTER]
             stream.rejects = "keys.json"
             await api.ok(CONFIG, PROVIDER | {"JSONWebKeySet": {"Local": {"Filename": "keys.json"}}})
-            rejected = {"proxy-config-rejected": f"The Envoy proxy {SIDECAR} rejects {FILTER}: cannot use that"}
+            rejection = {"proxy-config-rejected": f"The Envoy proxy {SIDECAR} rejects {FILTER}: cannot use that"}
             for _ in range(4):  # also across the agent's retry
-                assert await findings(api) == rejected
+                assert await proxy_findings(api) == rejection
             assert "login" not in stream.held[FILTER], "the fallback verifies no token"
-            assert SIDECAR not in (await findings(server, 40))["proxy-config-rejected"], "gossip names no service"
+            assert SIDECAR not in (await proxy_findings(server, 40))["proxy-config-rejected"], "gossip names no service"
             stream.rejects = None
-            assert await findings(api, 35) == {} and "keys.json" in stream.held[FILTER]
+            assert await proxy_findings(api, 35) == {} and "keys.json" in stream.held[FILTER]
 
     simulate(scenario)
 
@@ -54,15 +54,15 @@ def test_denied_stream_is_reported_until_served_or_abandoned():
     async def scenario(site):
         api = await site.server(**ON)
         await api.ok(REGISTER, web())
-        async with subscribed(site, api, proxy="nobody", minor=20):
-            assert await findings(api) == {}, "anyone can ask for a proxy that is not registered"
-        async with subscribed(site, api, token=""):
-            assert (await findings(api))["proxy-not-served"].endswith("is refused (permission denied)")
-        async with subscribed(site, api):
-            assert await findings(api) == {}
-        async with subscribed(site, api, minor=20):
-            assert "too old" in (await findings(api))["proxy-not-served"]
-        assert await findings(api, 60) == {}
+        async with open_subscription(site, api, proxy="nobody", minor=20):
+            assert await proxy_findings(api) == {}, "anyone can ask for a proxy that is not registered"
+        async with open_subscription(site, api, token=""):
+            assert (await proxy_findings(api))["proxy-not-served"].endswith("is refused (permission denied)")
+        async with open_subscription(site, api):
+            assert await proxy_findings(api) == {}
+        async with open_subscription(site, api, minor=20):
+            assert "too old" in (await proxy_findings(api))["proxy-not-served"]
+        assert await proxy_findings(api, 60) == {}
 
     simulate(scenario)
 
@@ -72,8 +72,8 @@ def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
         server = await site.server(connect={"enabled": False})
         api = await site.client(server, **ON)
         await api.ok(REGISTER, web())
-        async with subscribed(site, api):
-            assert await findings(api, 1) == {}
-            assert "waiting for the CA roots (" in (await findings(api, 30))["proxy-not-served"]
+        async with open_subscription(site, api):
+            assert await proxy_findings(api, 1) == {}
+            assert "waiting for the CA roots (" in (await proxy_findings(api, 30))["proxy-not-served"]
 
     simulate(scenario)

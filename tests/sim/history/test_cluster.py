@@ -11,12 +11,21 @@ from pyconsul_agent.server.history.journal import REASON_REPLACED
 from pyconsul_agent.server.history.peers import PeerJournals
 from tests.sim import enrollment_support
 from tests.support.acl_cluster import rule, simulate
-from tests.support.journal_api import ALL_VALUES, Stream, changes, files_of, fill, gone, present, restart
+from tests.support.journal_api import (
+    ALL_VALUES,
+    Stream,
+    assert_gone,
+    fill,
+    get_changes,
+    journal_files,
+    present,
+    restart,
+)
 
-KEPT = "/v1/changes/kept"
+KEPT_PATH = "/v1/changes/kept"
 
 
-async def joined(site, first, name, **flags):
+async def join_server(site, first, name, **flags):
     api = await site.agent(name, server=True, retry_join=[first.node.ip], **flags)
     await asyncio.sleep(25)  # autopilot makes it a voter
     return api
@@ -29,11 +38,11 @@ async def lead(site, api):
 
 
 async def kept_values(api, query=""):
-    return [(row["Key"], row["HasValue"]) for row in await changes(api, f"kind=kv&stale&{query}")]
+    return [(row["Key"], row["HasValue"]) for row in await get_changes(api, f"kind=kv&stale&{query}")]
 
 
 def on_disk(api, text):
-    return any(text in inode.data for inode in files_of(api).values())
+    return any(text in inode.data for inode in journal_files(api).values())
 
 
 @pytest.mark.heavy
@@ -48,20 +57,20 @@ def test_new_leader_uses_other_servers_journal_for_rollback(from_snapshot):
         before = await present(old)
         await old.ok("DELETE /v1/kv/app/?recurse")
         await asyncio.sleep(15)
-        new = await joined(site, old, "new", history=ALL_VALUES)
-        await joined(site, old, "third", history=ALL_VALUES)
+        new = await join_server(site, old, "new", history=ALL_VALUES)
+        await join_server(site, old, "third", history=ALL_VALUES)
         await lead(site, new)
         assert await kept_values(new, "key=app/color") == ([] if from_snapshot else [("app/color", False)] * 2)
 
         token = await new.token(rule("key_prefix", "app/", "write"))
-        written, deleted = await changes(new, "key=app/color&values", token=token)
-        assert written["Value"] == deleted["Previous"]["Value"] == "Ymx1ZQ=="
-        assert await changes(new, "key=secret&values", token=token) == []
-        assert len(await changes(new, f"index={before}&prefix=app/", token=token)) == 1501
+        write_row, deleted = await get_changes(new, "key=app/color&values", token=token)
+        assert write_row["Value"] == deleted["Previous"]["Value"] == "Ymx1ZQ=="
+        assert await get_changes(new, "key=secret&values", token=token) == []
+        assert len(await get_changes(new, f"index={before}&prefix=app/", token=token)) == 1501
         rollback = f"PUT /v1/changes/rollback?prefix=app/&index={before}"
         old.node.kill()
-        status, said = await new.said(rollback, token=token)
-        assert status in (409, 410) and "did not respond: server" in said
+        status, text = await new.said(rollback, token=token)
+        assert status in (409, 410) and "did not respond: server" in text
         old.node.start()
         await asyncio.sleep(30)
         assert new.node.is_leader
@@ -70,20 +79,20 @@ def test_new_leader_uses_other_servers_journal_for_rollback(from_snapshot):
 
         assert (await new.ok("PUT /v1/changes/forget?prefix=app/"))["Pending"] == []
         await new.ok("DELETE /v1/kv/app/color")
-        status, said = await new.said(rollback)
-        assert status == 409 and "no other server has the changes" in said
+        status, text = await new.said(rollback)
+        assert status == 409 and "no other server has the changes" in text
 
     simulate(scenario)
 
 
 async def servers_with_short_logs(site):
     first = await site.server(raft_trailing_logs=1)
-    return first, *[await joined(site, first, name, raft_trailing_logs=1) for name in ("second", "third")]
+    return first, *[await join_server(site, first, name, raft_trailing_logs=1) for name in ("second", "third")]
 
 
 async def restore_without(site, leader, absent, writes):
     """Make `absent` skip `writes` by installing a restored snapshot, and then make it the leader."""
-    saved = (await leader.ask("GET /v1/snapshot")).body
+    archive = (await leader.ask("GET /v1/snapshot")).body
     await asyncio.sleep(1)  # the followers apply all earlier writes
     await absent.node.stop()
     for write in writes:
@@ -91,7 +100,7 @@ async def restore_without(site, leader, absent, writes):
     await leader.ok("PUT /v1/session/create")  # the one trailing log entry, which has no journal row
     await leader.ask("GET /v1/snapshot")  # removes the writes from the log
     await asyncio.sleep(1)  # the remaining follower applies them
-    assert (await leader.ask("PUT /v1/snapshot", saved)).status == 200
+    assert (await leader.ask("PUT /v1/snapshot", archive)).status == 200
     absent.node.start()
     await asyncio.sleep(30)
     await lead(site, absent)
@@ -119,7 +128,7 @@ def test_new_leader_lists_changes_it_missed_by_installing_snapshot():
         page = await third.ok("GET /v1/changes?kind=kv&limit=4")
         assert page["Index"] == page["Changes"][-1]["Index"] < page["Since"]["Index"]
         assert await keys(f"newest&before={page['Index']}") == ("abc", False)
-        await gone(third, page["Index"])
+        await assert_gone(third, page["Index"])
 
     simulate(scenario)
 
@@ -128,18 +137,18 @@ def test_new_leader_lists_changes_it_missed_by_installing_snapshot():
 def test_new_leader_returns_all_parts_of_skipped_large_commit(monkeypatch):
     read = PeerJournals.read
 
-    async def read_only_the_first_part(self, server, request, through):
+    async def read_only_the_first_part(self, server, request, through_index):
         if request.rest:
             raise RPCError("the server is down")
-        return await read(self, server, request, through)
+        return await read(self, server, request, through_index)
 
     async def scenario(site):
         first, second, _ = await servers_with_short_logs(site)
         await fill(first, "app/", 2500)
         await restore_without(site, first, second, ["DELETE /v1/kv/app/?recurse"])
 
-        assert await changes(second, "kind=kv&op=delete&stale") == []
-        deleted = [row["Key"] for row in await changes(second, "kind=kv&op=delete")]
+        assert await get_changes(second, "kind=kv&op=delete&stale") == []
+        deleted = [row["Key"] for row in await get_changes(second, "kind=kv&op=delete")]
         assert deleted == [f"app/{number:05}" for number in range(2500)]
 
         monkeypatch.setattr(PeerJournals, "read", read_only_the_first_part)
@@ -157,8 +166,8 @@ def test_new_leader_returns_all_parts_of_skipped_large_commit(monkeypatch):
 def test_only_one_concurrent_update_of_retained_prefixes_succeeds():
     async def scenario(site):
         api = await site.server()
-        await joined(site, api, "second")  # a commit now takes a round trip, so the requests overlap
-        requests = [api.ask(f"PUT {KEPT}", {"Prefixes": [prefix]}) for prefix in ("a/", "b/", "c/", "d/")]
+        await join_server(site, api, "second")  # a commit now takes a round trip, so the requests overlap
+        requests = [api.ask(f"PUT {KEPT_PATH}", {"Prefixes": [prefix]}) for prefix in ("a/", "b/", "c/", "d/")]
         assert sorted(response.status for response in await asyncio.gather(*requests)) == [200, 409, 409, 409]
 
     simulate(scenario)
@@ -168,19 +177,19 @@ def test_only_one_concurrent_update_of_retained_prefixes_succeeds():
 def test_value_retention_setting_is_replicated_and_persistent():
     async def scenario(site):
         first = await site.server(history={"kv_prefixes": ["old/"]})
-        second = await joined(site, first, "second")
+        second = await join_server(site, first, "second")
         await first.ok("PUT /v1/kv/old/a", "first-value")
         await first.ok("PUT /v1/kv/app/before", "v")
         reader = await first.token('operator = "read"')
-        assert (await first.ok(f"GET {KEPT}", token=reader))["Source"] == "configuration"
-        assert (await first.ask(f"PUT {KEPT}", {"Prefixes": [""]}, token=reader)).status == 403
-        assert (await first.ask(f"PUT {KEPT}", {})).status == 400
-        status, said = await second.said(f"PUT {KEPT}", {"Prefixes": ["app/"]})
-        assert (status, json.loads(said)["WouldErase"]) == (409, ["old/"])
+        assert (await first.ok(f"GET {KEPT_PATH}", token=reader))["Source"] == "configuration"
+        assert (await first.ask(f"PUT {KEPT_PATH}", {"Prefixes": [""]}, token=reader)).status == 403
+        assert (await first.ask(f"PUT {KEPT_PATH}", {})).status == 400
+        status, text = await second.said(f"PUT {KEPT_PATH}", {"Prefixes": ["app/"]})
+        assert (status, json.loads(text)["WouldErase"]) == (409, ["old/"])
         await asyncio.sleep(2)
         assert on_disk(first, b"first-value")
 
-        assert (await second.ok(f"PUT {KEPT}", {"Prefixes": ["app/"], "Erase": True}))["Pending"] == []
+        assert (await second.ok(f"PUT {KEPT_PATH}", {"Prefixes": ["app/"], "Erase": True}))["Pending"] == []
         assert not on_disk(first, b"first-value")
         await first.ok("PUT /v1/kv/app/after", "v")
         await asyncio.sleep(2)
@@ -192,7 +201,7 @@ def test_value_retention_setting_is_replicated_and_persistent():
         await asyncio.sleep(2)
         assert await kept_values(first) == await kept_values(second) == [*expected, ("app/later", True)]
 
-        await first.ok(f"PUT {KEPT}", {"Reset": True, "Erase": True})
+        await first.ok(f"PUT {KEPT_PATH}", {"Reset": True, "Erase": True})
         await first.ok("PUT /v1/kv/old/b", "v")
         await asyncio.sleep(2)
         assert [key for key, has_value in await kept_values(first) if has_value] == ["old/b"]
@@ -203,12 +212,12 @@ def test_value_retention_setting_is_replicated_and_persistent():
 def test_retained_prefixes_survive_restore_of_snapshot_without_them():
     async def scenario(site):
         api = await site.server()
-        saved = (await api.ask("GET /v1/snapshot")).body
-        await api.ok(f"PUT {KEPT}", {"Prefixes": [""]})
+        archive = (await api.ask("GET /v1/snapshot")).body
+        await api.ok(f"PUT {KEPT_PATH}", {"Prefixes": [""]})
         await api.ok("PUT /v1/kv/a", "v")
-        assert (await api.ask("PUT /v1/snapshot", saved)).status == 200
+        assert (await api.ask("PUT /v1/snapshot", archive)).status == 200
         await api.ok("PUT /v1/kv/b", "v")
-        assert (await api.ok(f"GET {KEPT}"))["Prefixes"] == [""]
+        assert (await api.ok(f"GET {KEPT_PATH}"))["Prefixes"] == [""]
         assert await kept_values(api) == [("a", True), ("b", True)]
 
     simulate(scenario)
@@ -219,7 +228,7 @@ def test_enrolled_cluster_keeps_all_values_by_default(flags, prefixes):
     async def scenario(site):
         await site.serving(await site.found(**flags))
         await site.ok("PUT /v1/kv/a", "v")
-        assert (await site.ok(f"GET {KEPT}"))["Prefixes"] == prefixes
+        assert (await site.ok(f"GET {KEPT_PATH}"))["Prefixes"] == prefixes
         assert [row["HasValue"] for row in (await site.ok("GET /v1/changes?key=a"))["Changes"]] == [bool(prefixes)]
 
     enrollment_support.simulate(scenario)
@@ -240,14 +249,14 @@ def test_forgetting_prefix_erases_values_and_is_recorded(monkeypatch):
         assert await kept_values(api) == [("app/a", False), ("app/b/c", False), ("apple", True)]
 
         accessor = (await api.ok("GET /v1/acl/token/self"))["AccessorID"]
-        rows = [(row["Type"], row["Name"], row["Actor"]) for row in await changes(api) if row["Kind"] == "forget"]
+        rows = [(row["Type"], row["Name"], row["Actor"]) for row in await get_changes(api) if row["Kind"] == "forget"]
         assert rows == [("prefix", "app/", accessor), ("key", "other", accessor)]
-        assert [row["Name"] for row in await changes(api, "kind=forget", token=partly)] == ["app/"]
-        assert [row["Name"] for row in await changes(api, "kind=forget&key=app/a")] == ["app/"]
-        assert await changes(api, "kind=restore") == await changes(api, "key=other") == []
+        assert [row["Name"] for row in await get_changes(api, "kind=forget", token=partly)] == ["app/"]
+        assert [row["Name"] for row in await get_changes(api, "kind=forget&key=app/a")] == ["app/"]
+        assert await get_changes(api, "kind=restore") == await get_changes(api, "key=other") == []
 
         monkeypatch.setattr(tags, "ANNOUNCED", ())
-        await joined(site, api, "older")
+        await join_server(site, api, "older")
         assert (await api.ok("PUT /v1/changes/forget?prefix="))["Pending"] == ["older"]
 
     simulate(scenario)

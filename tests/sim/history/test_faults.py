@@ -11,4 +11,4 @@ def test_reader_stays_in_sync_or_gets_410_under_faults(seed):
     counts = journal_run.run_seed(seed)
     assert counts["changes"] > 50
     assert counts["gone"] >= counts["restores"]
-    assert counts["values"] > 0 and counts["forgotten"] > 0 and counts[journal_run.ending_of(seed)] == 1
+    assert counts["values"] > 0 and counts["forgotten"] > 0 and counts[journal_run.ending_for_seed(seed)] == 1

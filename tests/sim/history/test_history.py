@@ -14,17 +14,17 @@ from tests.support.journal_api import (
     ALL_VALUES,
     FOLDER,
     Stream,
-    changes,
-    files_of,
+    assert_gone,
     fill,
-    gone,
+    get_changes,
     instance,
+    journal_files,
     present,
     restart,
 )
 
 
-def told(rows):
+def summarize(rows):
     return [(row["Op"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row["Node"]) for row in rows]
 
 
@@ -37,23 +37,28 @@ def test_change_rows_match_commits_and_wake_only_matching_readers():
         session = await api.ok("PUT /v1/session/create", body)
         await api.ok(f"PUT /v1/kv/lock?acquire={session['ID']}", "v")
         index = await present(api)
-        waiting = asyncio.ensure_future(changes(api, f"index={index}&service=WEB"))
+        watch = asyncio.ensure_future(get_changes(api, f"index={index}&service=WEB"))
         await instance(api, "ext", "web", output="only the output")
         await instance(api, "other", "db")
         await api.ok(f"PUT /v1/kv/lock?acquire={session['ID']}", "v")  # as it is
         await asyncio.sleep(2)
-        assert not waiting.done()
+        assert not watch.done()
         index = await present(api)
         await api.ok("PUT /v1/catalog/deregister", {"Node": "ext"})
-        assert told(await waiting) == [("delete", "c-i"), ("delete", "i")]
-        rows = await changes(api, f"index={index}&limit=1&values")
-        assert told(rows) == [("delete", "c-i"), ("delete", "i"), ("delete", "ext"), ("delete", "lock")]
+        assert summarize(await watch) == [("delete", "c-i"), ("delete", "i")]
+        rows = await get_changes(api, f"index={index}&limit=1&values")
+        assert summarize(rows) == [("delete", "c-i"), ("delete", "i"), ("delete", "ext"), ("delete", "lock")]
         assert len({(row["Index"], row["Time"]) for row in rows}) == 1
         assert rows[0]["PreviousStatus"] == "passing" and "Previous" not in rows[3]
-        assert told(await changes(api, "key=lock&values")) == [("set", "lock"), ("delete", "lock")]
-        assert "Value" not in (await changes(api, "key=lock&values"))[0]
-        assert told(await changes(api, "node=other&kind=node&kind=check")) == [("set", "other"), ("set", "c-i")]
-        assert told(await changes(api, f"key=lock&newest&limit=1&before={rows[0]['Index']}")) == [("set", "lock")]
+        assert summarize(await get_changes(api, "key=lock&values")) == [("set", "lock"), ("delete", "lock")]
+        assert "Value" not in (await get_changes(api, "key=lock&values"))[0]
+        assert summarize(await get_changes(api, "node=other&kind=node&kind=check")) == [
+            ("set", "other"),
+            ("set", "c-i"),
+        ]
+        assert summarize(await get_changes(api, f"key=lock&newest&limit=1&before={rows[0]['Index']}")) == [
+            ("set", "lock")
+        ]
         quiet = await api.ok(f"GET /v1/changes?index={index}&key=never&wait=1s")
         assert quiet["Changes"] == [] and quiet["Index"] >= rows[0]["Index"]
         for query in (
@@ -69,7 +74,7 @@ def test_change_rows_match_commits_and_wake_only_matching_readers():
             "filter=a",
         ):
             assert (await api.said(f"GET /v1/changes?{query}"))[0] == 400, query
-        assert "future" in (await gone(api, 2**64 - 1))["Reason"]
+        assert "future" in (await assert_gone(api, 2**64 - 1))["Reason"]
 
     simulate(scenario)
 
@@ -80,29 +85,32 @@ def test_hidden_rows_do_not_leak_by_content_count_or_wakeup():
         rules = rule("key_prefix", "open/", "list") + rule("key_prefix", "named/", "read")
         token = await api.token(rules + rule("node", "n1", "read") + rule("service", "web", "read"))
         index = await present(api)
-        waiting = asyncio.ensure_future(api.ok(f"GET /v1/changes?index={index}&limit=1&values", token=token))
+        watch = asyncio.ensure_future(api.ok(f"GET /v1/changes?index={index}&limit=1&values", token=token))
         for key in ("secret/a", "named/a"):
             await api.ok(f"PUT /v1/kv/{key}", "v")
         await api.ok("DELETE /v1/kv/secret/?recurse")
         await instance(api, "n2", "web")
         await asyncio.sleep(2)
-        assert not waiting.done()
+        assert not watch.done()
         await api.ok("PUT /v1/kv/open/a", "v")
-        assert told((await waiting)["Changes"]) == [("set", "open/a")]
+        assert summarize((await watch)["Changes"]) == [("set", "open/a")]
         await instance(api, "n1", "bank", "critical")
         await instance(api, "n1", "web")  # the same instance and check, now of a service that is seen
         await api.ok("DELETE /v1/kv/?recurse")
-        rows = await changes(api, "values", token=token)
-        assert told(rows) == [("set", "open/a"), ("set", "n1"), ("set", "i"), ("set", "c-i"), ("delete", "open/a")]
+        rows = await get_changes(api, "values", token=token)
+        assert summarize(rows) == [("set", "open/a"), ("set", "n1"), ("set", "i"), ("set", "c-i"), ("delete", "open/a")]
         assert rows[3]["PreviousStatus"] == ""
-        assert told(await changes(api, "key=named/a", token=token)) == [("set", "named/a"), ("delete", "named/a")]
-        assert await changes(api, "key=secret/a&values", token=token) == await changes(api, token="") == []
+        assert summarize(await get_changes(api, "key=named/a", token=token)) == [
+            ("set", "named/a"),
+            ("delete", "named/a"),
+        ]
+        assert await get_changes(api, "key=secret/a&values", token=token) == await get_changes(api, token="") == []
         assert (await api.said("GET /v1/changes", token="11111111-1111-4111-8111-111111111111"))[0] == 403
-        waiting = asyncio.ensure_future(changes(api, f"index={await present(api)}&wait=5s", token=token))
+        watch = asyncio.ensure_future(get_changes(api, f"index={await present(api)}&wait=5s", token=token))
         await asyncio.sleep(1)
         await api.change(token, rule("node", "n1", "read"))
         await api.ok("PUT /v1/kv/open/b", "v")
-        assert await waiting == []
+        assert await watch == []
 
     simulate(scenario)
 
@@ -125,7 +133,7 @@ def test_large_delete_is_never_split_across_pages_and_stream_resumes_inside_it(m
         await api.ok("PUT /v1/kv/next%0A%0Adata:", "v")
         await asyncio.sleep(2)
         page = await api.ok(f"GET /v1/changes?index={index}&limit=5")
-        assert told(page["Changes"]) == keys and page["More"]
+        assert summarize(page["Changes"]) == keys and page["More"]
         for number, (_, key) in enumerate(keys[:-1]):
             assert (await stream.event())[1]["Key"] == key
             if number in (0, 549, 550, 551, 1100):
@@ -139,12 +147,12 @@ def test_large_delete_is_never_split_across_pages_and_stream_resumes_inside_it(m
         name, last = await stream.event()
         assert name in ("gone", "failure"), last
         stream.writer.close()
-        refusal = await gone(api, stream.last_id)
+        refusal = await assert_gone(api, stream.last_id)
         assert "snapshot" in refusal["Reason"]
-        before = await changes(api, "kind=kv&op=delete&limit=10000")
-        assert told(before) == [each for each in keys if each[0] == "delete"]
+        before = await get_changes(api, "kind=kv&op=delete&limit=10000")
+        assert summarize(before) == [change for change in keys if change[0] == "delete"]
         await api.ok("PUT /v1/kv/later", "v")
-        assert told(await changes(api, f"index={refusal['Index']}&kind=kv")) == [("set", "later")]
+        assert summarize(await get_changes(api, f"index={refusal['Index']}&kind=kv")) == [("set", "later")]
 
     simulate(scenario)
 
@@ -162,20 +170,24 @@ def test_interrupted_stream_delivers_each_event_once():
         await instance(api, "ext", "db")
         await fill(api, "k", 3)
         await api.ok("PUT /v1/catalog/deregister", {"Node": "ext"})
-        rows, inside = await changes(api, f"index={index}"), ""
+        rows, mid_commit_id = await get_changes(api, f"index={index}"), ""
         for number, row in enumerate(rows):
             stream.writer.close()
             stream = await Stream.open(site, (api, server)[number % 2], query, resume=stream.last_id)
             assert await stream.event() == ("message", row)
-            inside = stream.last_id if row.get("Key") == "k00000" else inside
+            mid_commit_id = stream.last_id if row.get("Key") == "k00000" else mid_commit_id
         stream.writer.close()
-        for other, resume, status in (("prefix=first", inside, 410), ("", "7-x", 400), ("", "0-" + "a" * 16, 400)):
+        for other, resume, status in (
+            ("prefix=first", mid_commit_id, 410),
+            ("", "7-x", 400),
+            ("", "0-" + "a" * 16, 400),
+        ):
             stream = await Stream.open(site, api, other, resume=resume)
             stream.writer.close()
             assert f" {status} " in stream.head
         await server.node.stop()
-        stream = await Stream.open(site, api, query, resume=inside)
-        assert " 200 " in stream.head and (await stream.event())[0] == "failure" and stream.last_id == inside
+        stream = await Stream.open(site, api, query, resume=mid_commit_id)
+        assert " 200 " in stream.head and (await stream.event())[0] == "failure" and stream.last_id == mid_commit_id
         stream.writer.close()
 
     simulate(scenario)
@@ -192,21 +204,24 @@ def test_restart_keeps_rows_and_drops_values_of_removed_prefix():
         await api.ok("DELETE /v1/kv/secret/b")
         await asyncio.sleep(2)
         await api.ok("PUT /v1/kv/app/a", "not in a file yet")
-        before = await changes(api, "index=0&kind=kv&values")
+        before = await get_changes(api, "index=0&kind=kv&values")
         await restart(site, api, power_loss=True)
-        assert await changes(api, "index=0&kind=kv&values") == before and len(before) == 8
+        assert await get_changes(api, "index=0&kind=kv&values") == before and len(before) == 8
         await restart(site, api, history={"kv_prefixes": ["app/"]})
-        rows = await changes(api, "index=0&kind=kv&values")
+        rows = await get_changes(api, "index=0&kind=kv&values")
         assert [row["Key"] for row in rows if "Value" in row or "Previous" in row] == ["app/a"] * 3
-        stored = b"".join(inode.data for inode in files_of(api).values())
-        assert b"first of app/a" in stored and b"of secret" not in stored
+        disk_bytes = b"".join(inode.data for inode in journal_files(api).values())
+        assert b"first of app/a" in disk_bytes and b"of secret" not in disk_bytes
         await restart(site, api, history={"enabled": False})
-        assert files_of(api) == {}
-        assert await gone(api, 1) == {"Index": 0, "Reason": "the server keeps no journal (history.enabled is false)"}
+        assert journal_files(api) == {}
+        assert await assert_gone(api, 1) == {
+            "Index": 0,
+            "Reason": "the server keeps no journal (history.enabled is false)",
+        }
         await api.ok("PUT /v1/kv/unseen", "v")
         await api.ask("GET /v1/snapshot")
         await restart(site, api, history=ALL_VALUES)
-        assert "ended before the snapshot" in (await gone(api, rows[-1]["Index"]))["Reason"]
+        assert "ended before the snapshot" in (await assert_gone(api, rows[-1]["Index"]))["Reason"]
 
     simulate(scenario)
 
@@ -227,43 +242,43 @@ def test_journal_limits_and_faults_never_fail_writes():
             return indexes
 
         indexes = await write(10, padded=True)
-        assert sum(len(inode.data) for inode in files_of(api).values()) <= 2 * 65536  # rows, and values
-        assert "max_bytes" in (await gone(api, indexes[0]))["Reason"]
+        assert sum(len(inode.data) for inode in journal_files(api).values()) <= 2 * 65536  # rows, and values
+        assert "max_bytes" in (await assert_gone(api, indexes[0]))["Reason"]
 
         def flip():
             segments = [
-                inode for name, inode in files_of(api).items() if name.endswith(".v2") and b"pad/" in inode.data
+                inode for name, inode in journal_files(api).items() if name.endswith(".v2") and b"pad/" in inode.data
             ]
             segments[-2].data[3000] ^= 1
 
         since = (await api.ok("GET /v1/changes?limit=1"))["Since"]["Index"]
         await restart(site, api, meanwhile=flip)
-        assert "damaged" in (await gone(api, f"{since}&limit=10000"))["Reason"]
-        (row,) = await changes(api, f"index={indexes[-1]}&kind=kv&values")
+        assert "damaged" in (await assert_gone(api, f"{since}&limit=10000"))["Reason"]
+        (row,) = await get_changes(api, f"index={indexes[-1]}&kind=kv&values")
         assert base64.b64decode(row["Value"]) == b"%d" % indexes[-1] * 2000
 
         api.node.host.disk.fail("write", 28, prefix=FOLDER, count=4)
         indexes = await write(2)
-        assert len(await changes(api, f"index={indexes[0]}&kind=kv")) == 2
+        assert len(await get_changes(api, f"index={indexes[0]}&kind=kv")) == 2
         await asyncio.sleep(5)
         await api.ask("GET /v1/snapshot")
         await restart(site, api)
-        assert len(await changes(api, f"index={indexes[0]}&kind=kv")) == 2
+        assert len(await get_changes(api, f"index={indexes[0]}&kind=kv")) == 2
         assert sum("cannot be written" in line for line in site.log) == 1
 
         api.node.host.wall_offset_s = -3600.0
         (index,) = await write(1)
-        earlier, later = await changes(api, "kind=kv&newest&limit=2")
+        earlier, later = await get_changes(api, "kind=kv&newest&limit=2")
         assert earlier["Index"] < later["Index"] and earlier["Time"] > later["Time"]
         api.node.host.wall_offset_s = 0.0
         await asyncio.sleep(25)
-        assert len(await changes(api, f"index={indexes[-1]}&kind=kv")) == 2
+        assert len(await get_changes(api, f"index={indexes[-1]}&kind=kv")) == 2
         api.node.host.wall_offset_s = 200.0
         await asyncio.sleep(25)
-        assert await changes(api, f"index={index}&kind=kv&wait=1s"), "a clock that has just jumped deletes nothing"
+        assert await get_changes(api, f"index={index}&kind=kv&wait=1s"), "a clock that has just jumped deletes nothing"
         await asyncio.sleep(JUMP_HOLD_S)
-        assert "max_age" in (await gone(api, index))["Reason"]
-        assert not any(len(inode.data) > 1000 for inode in files_of(api).values())
+        assert "max_age" in (await assert_gone(api, index))["Reason"]
+        assert not any(len(inode.data) > 1000 for inode in journal_files(api).values())
 
     simulate(scenario)
 
@@ -287,8 +302,8 @@ def test_key_pages_are_complete_even_from_servers_without_paging():
         for _ in range(2):
             for query in ("keys", "keys&separator=/"):
                 assert await walk(api, query, token) == await api.ok(f"GET /v1/kv/a/?{query}", token=token)
-            whole = await api.ok("GET /v1/kv/a/?recurse", token=token)
-            assert await walk(api, "recurse", token, lambda row: row["Key"]) == whole
+            all_rows = await api.ok("GET /v1/kv/a/?recurse", token=token)
+            assert await walk(api, "recurse", token, lambda row: row["Key"]) == all_rows
             assert await api.ok("GET /v1/kv/a/?keys&separator=/&after=a/b/1&limit=1") == ["a/b0"]
             api.node.server._dispatcher._endpoints.pop("KVS.Page", None)
         assert (await api.said("GET /v1/kv/a/?keys&limit=none"))[0] == 400

@@ -31,10 +31,10 @@ def test_cached_bytes_match_handler_and_track_changes(path, place):
         for number, name in ((3, "web"), (4, "db"), (5, "web")):
             await line.warm(path)
             with counted_lookups() as lookups:
-                stored = await line.get(path)
+                cached_reply = await line.get(path)
                 assert not lookups.called
-            assert stored.headers["x-cache"] == "HIT"
-            assert without_date(stored) == without_date(await line.get(path, f"X-Unique: {number}\r\n"))
+            assert cached_reply.headers["x-cache"] == "HIT"
+            assert without_date(cached_reply) == without_date(await line.get(path, f"X-Unique: {number}\r\n"))
             await site.register(number, name=name)
             await asyncio.sleep(1.5)
             assert without_date(await line.get(path)) == without_date(await line.get(path, f"X-Other: {number}\r\n"))

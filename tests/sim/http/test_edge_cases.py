@@ -41,8 +41,8 @@ def test_blocking_queries_return_on_shutdown(place, end):
 def test_json_validation_matches_go():
     async def scenario(site):
         api = site.api
-        made = await api.ok("PUT /v1/session/create", {"NodeChecks": [None]})
-        assert (await api.ok(f"GET /v1/session/info/{made['ID']}"))[0]["NodeChecks"] == ["serfHealth"]
+        session = await api.ok("PUT /v1/session/create", {"NodeChecks": [None]})
+        assert (await api.ok(f"GET /v1/session/info/{session['ID']}"))[0]["NodeChecks"] == ["serfHealth"]
 
         await api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": "k", "Value": [104, None, 105]}}])
         assert await api.said("GET /v1/kv/k?raw") == (200, "h\0i")

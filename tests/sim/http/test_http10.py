@@ -30,8 +30,8 @@ def test_snapshot_is_unchunked_and_closes_connection(header):
         head, _, body = (await line.reader.read()).partition(b"\r\n\r\n")
         assert b"Transfer-Encoding" not in head and b"Connection: close" in head
         archive = gzip.decompress(body) if b"Content-Encoding: gzip" in head else body
-        with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as opened:
-            assert opened.getnames() == ["meta.json", "state.bin", "SHA256SUMS"]
+        with tarfile.open(fileobj=io.BytesIO(gzip.decompress(archive))) as tar:
+            assert tar.getnames() == ["meta.json", "state.bin", "SHA256SUMS"]
 
     example(scenario)
 

@@ -21,7 +21,7 @@ from tests.sim.single import send
 WATCHERS = 12
 SECRET = "00000000-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": SECRET, "default": SECRET}}
-EVERYTHING = " ".join(f'{kind}_prefix "" {{ policy = "read" }}' for kind in ("key", "node", "service"))
+READ_ALL_RULES = " ".join(f'{kind}_prefix "" {{ policy = "read" }}' for kind in ("key", "node", "service"))
 
 
 @pytest.fixture
@@ -33,17 +33,17 @@ def work(monkeypatch):
         real = getattr(owner, name)
 
         def counted(*arguments, **options):
-            made = real(*arguments, **options)
-            counts[kind] += is_large(made, *arguments)
-            return made
+            result = real(*arguments, **options)
+            counts[kind] += is_large(result, *arguments)
+            return result
 
         monkeypatch.setattr(owner, name, counted)
 
     count(compression.gzip, "compress", "gzip", lambda *_: True)
     count(compression.zlib, "compressobj", "deflate", lambda *_: True)
-    count(gojson, "encode", "json", lambda made, *_: len(made) > 5000)
+    count(gojson, "encode", "json", lambda result, *_: len(result) > 5000)
     count(gojson, "encode_chunks", "json", lambda *_: True)
-    count(decoded_replies, "decode_in_steps", "decode", lambda made, form, data, known: len(data) > 5000)
+    count(decoded_replies, "decode_in_steps", "decode", lambda result, form, data, known: len(data) > 5000)
     return counts
 
 
@@ -83,7 +83,7 @@ async def put(run, key, size):
 @pytest.mark.parametrize("tokens", [1, 4])
 def test_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     async def scenario(run):
-        secrets = [await token(run, EVERYTHING) for _ in range(tokens)] * (WATCHERS // tokens)
+        secrets = [await token(run, READ_ALL_RULES) for _ in range(tokens)] * (WATCHERS // tokens)
         values = [await put(run, "ring", 100_000)]
 
         async def change():
@@ -146,8 +146,8 @@ def test_shared_change_is_filtered_per_token(node, monkeypatch, rows_max):
         keys = {half: [f"tree/{half}{number}" for number in range(10)] for half in halves}
         operations = [{"KV": {"Verb": "set", "Key": key, "Value": value}} for half in keys for key in keys[half]]
         await send(run, "/v1/txn", operations)
-        for each in operations:
-            each["KV"]["Flags"] = 1
+        for operation in operations:
+            operation["KV"]["Flags"] = 1
         answers = await woken(run, node, "/v1/kv/tree/?recurse", secrets, lambda: send(run, "/v1/txn", operations))
         assert [[row["Key"] for row in answer] for answer in answers] == [keys[half] for half in halves]
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.acl_cluster import ROOT, simulate
 
-FAR = {
+REMOTE_REGISTRATION = {
     "Node": "far",
     "Address": "192.0.2.7",
     "TaggedAddresses": {"wan": "198.51.100.7"},
@@ -34,7 +34,7 @@ ROUTES = {
 
 
 async def fill(api):
-    await api.ok("PUT /v1/catalog/register", FAR)
+    await api.ok("PUT /v1/catalog/register", REMOTE_REGISTRATION)
     await api.ok("POST /v1/query", {"Name": "q", "Service": {"Service": "web"}})
 
 
@@ -46,16 +46,21 @@ def test_wan_addresses_are_translated_only_for_remote_datacenters():
         client = await site.client(server, translate_wan_addrs=True)
         await fill(server)
         await fill(other)
-        for api, datacenter, wanted in (
+        for api, datacenter, expected in (
             (server, "dc2", WAN),
             (client, "dc2", WAN),
             (client, "dc1", LAN),
             (other, "dc1", LAN),
         ):
             for option in ("", "&stale", "&cached", "&index=1"):
-                for route, found in ROUTES.items():
-                    assert found(await api.ok(f"GET /v1/{route}?dc={datacenter}{option}")) == wanted, (route, option)
-            assert (await api.ok(f"GET /v1/catalog/nodes?dc={datacenter}&filter=Node==far"))[0]["Address"] == wanted[0]
+                for route, extract in ROUTES.items():
+                    assert extract(await api.ok(f"GET /v1/{route}?dc={datacenter}{option}")) == expected, (
+                        route,
+                        option,
+                    )
+            assert (await api.ok(f"GET /v1/catalog/nodes?dc={datacenter}&filter=Node==far"))[0]["Address"] == expected[
+                0
+            ]
 
     simulate(scenario)
 
@@ -73,7 +78,9 @@ def blocking_reads(api):
     """A request for every route that can block, ready for a parameter."""
     routes = api.node.agent._pipeline._table.routes
     paths = [
-        each.pattern + NAMES.get(each.pattern, "web" * each.pattern.endswith("/")) for each in routes if each.blocking
+        route.pattern + NAMES.get(route.pattern, "web" * route.pattern.endswith("/"))
+        for route in routes
+        if route.blocking
     ]
     assert len(paths) > 35
     return [f"GET {path}{'&' if '?' in path else '?'}" for path in paths]
@@ -85,10 +92,10 @@ def test_blocking_routes_honor_agent_wait_limits(place):
     limits = {"default_query_time": "4s", "max_query_time": "8s"}
 
     async def waited(api, line, first, wait):
-        known = first.headers.get("x-consul-contenthash") or first.headers["x-consul-index"]
-        began = asyncio.get_running_loop().time()
-        await api.ask(f"{line}{'hash' if 'x-consul-contenthash' in first.headers else 'index'}={known}{wait}")
-        return asyncio.get_running_loop().time() - began
+        version = first.headers.get("x-consul-contenthash") or first.headers["x-consul-index"]
+        started_at = asyncio.get_running_loop().time()
+        await api.ask(f"{line}{'hash' if 'x-consul-contenthash' in first.headers else 'index'}={version}{wait}")
+        return asyncio.get_running_loop().time() - started_at
 
     async def scenario(site):
         api = await site.server(
@@ -109,9 +116,15 @@ def test_blocking_routes_honor_agent_wait_limits(place):
             ("&wait=1h&stale", 8),
             ("&wait=1h&cached", 8),
         ):
-            took = await asyncio.gather(*(waited(api, line, firsts[line], wait) for line in lines for _ in range(2)))
-            wrong = {lines[at // 2]: each for at, each in enumerate(took) if not wanted_s <= each < wanted_s * 1.15}
-            assert wrong == {}, wait
+            durations = await asyncio.gather(
+                *(waited(api, line, firsts[line], wait) for line in lines for _ in range(2))
+            )
+            out_of_range = {
+                lines[position // 2]: elapsed_s
+                for position, elapsed_s in enumerate(durations)
+                if not wanted_s <= elapsed_s < wanted_s * 1.15
+            }
+            assert out_of_range == {}, wait
 
     simulate(scenario)
 
@@ -134,9 +147,13 @@ def test_leaderless_routes_serve_only_stale_reads_within_max_stale(place):
             assert {line: (await api.ask(line + option)).status for line in lines} == before, option
         lines = [line for line in [*lines, "GET /v1/query/q/execute?"] if before.get(line, 200) in (200, 404)]
         for option in ("", "consistent", "max_stale=1s"):
-            asked = [line for line in lines if option or "/internal/ui/" not in line]  # the UI prefers old to nothing
-            said = dict(zip(asked, await asyncio.gather(*(api.said(line + option) for line in asked)), strict=True))
-            assert [line for line, (_, text) in said.items() if "No cluster leader" not in text] == [], option
+            requests = [
+                line for line in lines if option or "/internal/ui/" not in line
+            ]  # the UI prefers old to nothing
+            replies = dict(
+                zip(requests, await asyncio.gather(*(api.said(line + option) for line in requests)), strict=True)
+            )
+            assert [line for line, (_, text) in replies.items() if "No cluster leader" not in text] == [], option
 
     simulate(scenario)
 
@@ -146,9 +163,9 @@ def test_long_wait_is_not_cut_by_rpc_timeout():
     limits = {"max_query_time": "20m"}
 
     async def waited(api, line):
-        index, began = (await api.ask(line)).headers["x-consul-index"], asyncio.get_running_loop().time()
+        index, started_at = (await api.ask(line)).headers["x-consul-index"], asyncio.get_running_loop().time()
         answer = await api.ask(f"{line}index={index}&wait=12m", timeout_s=1000)
-        return answer.status, asyncio.get_running_loop().time() - began >= 720
+        return answer.status, asyncio.get_running_loop().time() - started_at >= 720
 
     async def scenario(site):
         client = await site.client(await site.server(**limits), **limits)

@@ -23,7 +23,7 @@ def test_login_code_yields_one_expiring_token():
         await site.serving(await site.found())
         code = await new_code(site)
         assert (await site.said("GET /v1/acl/tokens", token=code))[0] == 403
-        assert [(await login(site, wrong))[0] for wrong in ("", code[:-1], site.admin)] == [403] * 3
+        assert [(await login(site, wrong_code))[0] for wrong_code in ("", code[:-1], site.admin)] == [403] * 3
         answers = sorted(await asyncio.gather(login(site, code), login(site, code)))
         assert [status for status, _ in answers] == [200, 403]
         site.secrets.add(secret := json.loads(answers[0][1])["SecretID"])
@@ -43,11 +43,11 @@ def test_login_code_needs_acl_write_and_expires_with_creator():
             assert (await site.said(f"POST {PREFIX}login-code", token=token))[0] == 403
             assert (await site.said(f"GET {PREFIX}certificates", token=token))[0] == 403
         maker = await site.ok("PUT /v1/acl/token", {"Policies": [{"Name": "global-management"}]})
-        orphan, late = await new_code(site, maker["SecretID"]), await new_code(site)
+        orphan, expiring_code = await new_code(site, maker["SecretID"]), await new_code(site)
         await site.ok(f"DELETE /v1/acl/token/{maker['AccessorID']}")
         assert (await login(site, orphan))[0] == 403
         await asyncio.sleep(CODE_TTL_S)
-        assert (await login(site, late))[0] == 403
+        assert (await login(site, expiring_code))[0] == 403
 
     simulate(scenario)
 
@@ -57,12 +57,12 @@ def test_certificate_list_matches_live_machines():
         server = await site.found()
         await site.serving(server)
         client = await site.join(await site.token())
-        held = {node.name: site.grant(node)["Ends"] for node in (server, client)}
+        expiries = {node.name: site.grant(node)["Ends"] for node in (server, client)}
         for node in (server, client):
-            assert await site.ok(f"GET {PREFIX}certificates", at=node) == held
+            assert await site.ok(f"GET {PREFIX}certificates", at=node) == expiries
         client.kill()
         await asyncio.sleep(30)
-        assert await site.ok(f"GET {PREFIX}certificates") == {"n1": held["n1"]}
+        assert await site.ok(f"GET {PREFIX}certificates") == {"n1": expiries["n1"]}
 
     simulate(scenario)
 

@@ -13,12 +13,12 @@ ROUTES = Path(__file__).parents[3] / "docs" / "reference" / "http.md"
 
 def test_every_blocking_route_is_watched():
     patterns = re.findall(r"^\| `GET (\S+)` .*\| yes \|$", ROUTES.read_text(), re.MULTILINE)
-    watched = [path.partition("?")[0] for path in paths.EVERY]
+    watched_paths = [path.partition("?")[0] for path in paths.ALL_PATHS]
 
     def is_watched(pattern):
         if not pattern.endswith("…"):
-            return pattern in watched
-        return any(path.startswith(pattern[:-1]) and path not in patterns for path in watched)
+            return pattern in watched_paths
+        return any(path.startswith(pattern[:-1]) and path not in patterns for path in watched_paths)
 
     assert len(patterns) > 50
     assert [pattern for pattern in patterns if not is_watched(pattern)] == []

@@ -18,7 +18,7 @@ from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, in_office
 from tests.support.acl_cluster import API
-from tests.support.tiers import seeds
+from tests.support.tiers import seed_params
 
 OUTAGE_S = 120
 FAULT_S = 170
@@ -56,7 +56,7 @@ class Oracle:
             probes = [*map(self._write_through, self._office.machines), *map(self._resolve, SERVICES)]
             await run_all([asyncio.sleep(PROBE_S), *probes])
 
-    async def _ask(self, node, line):
+    async def _try_request(self, node, line):
         try:
             response = await API(self._office.site.env.net, node).ask(line, token=self._office.token, timeout_s=4)
         except NoAnswer:
@@ -64,11 +64,11 @@ class Oracle:
         return json.loads(response.body) if response.status == 200 else None
 
     async def _write_through(self, node):
-        self._judge(node.name, is_up=await self._ask(node, f"PUT /v1/kv/oracle/{node.name}"))
+        self._judge(node.name, is_up=await self._try_request(node, f"PUT /v1/kv/oracle/{node.name}"))
 
     async def _resolve(self, name):
         for node in self._office.servers:
-            if (instances := await self._ask(node, f"GET /v1/health/service/{name}?passing")) is not None:
+            if (instances := await self._try_request(node, f"GET /v1/health/service/{name}?passing")) is not None:
                 break
         self._judge(name, is_up=instances)
 
@@ -254,19 +254,19 @@ def run_routine_work(seed, tasks=None):
     in_office(scenario, seed)
 
 
-@pytest.mark.parametrize("seed", seeds([2], pytest.mark.heavy, long=140))
+@pytest.mark.parametrize("seed", seed_params([2], pytest.mark.heavy, long=140))
 def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
 
 
-@pytest.mark.parametrize("seed", seeds([1], pytest.mark.heavy, long=60))
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
 def test_routine_work_causes_no_critical_message(seed):
     run_routine_work(seed)
 
 
 @pytest.mark.long
 def test_oracle_detects_a_forgotten_service(monkeypatch):
-    monkeypatch.setattr(ExpectationTracker, "committed", lambda self, index, replaced: None)
+    monkeypatch.setattr(ExpectationTracker, "committed", lambda self, index, replaced_rows: None)
     with pytest.raises(Unreported, match="db has been down"):
         run_outage(1, shut_down_machine)
 

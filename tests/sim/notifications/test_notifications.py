@@ -46,14 +46,18 @@ class Receiver:
     def about(self, kind, name):
         """Return the distinct messages about a subject, in the order of their first arrival."""
         return list(
-            {each["ID"]: each for each in self.accepted if (each["Kind"], each["Name"]) == (kind, name)}.values()
+            {
+                message["ID"]: message
+                for message in self.accepted
+                if (message["Kind"], message["Name"]) == (kind, name)
+            }.values()
         )
 
     def statuses(self, kind, name):
-        return [each["Status"] for each in self.about(kind, name)]
+        return [message["Status"] for message in self.about(kind, name)]
 
 
-class Watched:
+class MonitoredCluster:
     """An enrolled cluster whose client agent has the service `web`."""
 
     def __init__(self, site, receiver, client):
@@ -80,10 +84,10 @@ def run(scenario, seed=1, **settings):
         block = {"url": f"http://10.0.9.9{SECRET_PATH}", "after": f"{AFTER_S}s", "severity": "critical", **settings}
         site.secrets.add(SECRET_PATH)
         *_, client = await site.whole(**SETTINGS, disable_coordinates=True, notifications=[block])
-        watched = Watched(site, receiver, client)
-        watched.token = site.admin
-        await watched.register("web")
-        await scenario(watched)
+        monitored = MonitoredCluster(site, receiver, client)
+        monitored.token = site.admin
+        await monitored.register("web")
+        await scenario(monitored)
         await listener.close()
 
     simulate(whole, seed=seed)
@@ -91,48 +95,48 @@ def run(scenario, seed=1, **settings):
 
 @pytest.mark.heavy
 def test_outage_is_reported_only_after_delay():
-    async def scenario(watched):
-        await watched.set("fail")
+    async def scenario(monitored):
+        await monitored.set("fail")
         await asyncio.sleep(AFTER_S - 2)
-        await watched.set("pass")
+        await monitored.set("pass")
         await asyncio.sleep(35)
-        await watched.set("fail")
+        await monitored.set("fail")
         await asyncio.sleep(AFTER_S - 1)
-        assert watched.receiver.accepted == []
-        await watched.until("service", "web", ["firing"], within_s=4)
+        assert monitored.receiver.accepted == []
+        await monitored.until("service", "web", ["firing"], within_s=4)
         await asyncio.sleep(20)  # an interval of the metrics
-        gauges = (await watched.site.ok("GET /v1/agent/metrics"))["Gauges"]
+        gauges = (await monitored.site.ok("GET /v1/agent/metrics"))["Gauges"]
         gauges = [gauge for gauge in gauges if gauge["Name"].endswith("health.instances")]
-        counted = {each["Labels"]["status"]: each["Value"] for each in gauges if each["Labels"].get("service") == "web"}
-        assert counted == {"healthy": 0, "failing": 1, "maintenance": 0}
-        await watched.set("pass")
-        await watched.until("service", "web", ["firing", "resolved"], within_s=AFTER_S + 4)
-        firing, resolved = watched.receiver.accepted
+        counts = {each["Labels"]["status"]: each["Value"] for each in gauges if each["Labels"].get("service") == "web"}
+        assert counts == {"healthy": 0, "failing": 1, "maintenance": 0}
+        await monitored.set("pass")
+        await monitored.until("service", "web", ["firing", "resolved"], within_s=AFTER_S + 4)
+        firing, resolution = monitored.receiver.accepted
         assert firing["Details"] == ["web on n4 is critical: disk full"]
-        assert resolved["Summary"] == "Service web has recovered: 1 of 1 instances pass."
-        assert firing["Incident"] == resolved["Incident"]
+        assert resolution["Summary"] == "Service web has recovered: 1 of 1 instances pass."
+        assert firing["Incident"] == resolution["Incident"]
 
-        tested = await watched.site.ok("POST /v1/operator/notifications/test", at=watched.client)
-        assert tested["Results"] == [{"Receiver": "notifications[0] (10.0.9.9)", "Error": ""}]
-        assert SECRET_PATH not in json.dumps(await watched.site.ok("GET /v1/agent/self"))
+        test_reply = await monitored.site.ok("POST /v1/operator/notifications/test", at=monitored.client)
+        assert test_reply["Results"] == [{"Receiver": "notifications[0] (10.0.9.9)", "Error": ""}]
+        assert SECRET_PATH not in json.dumps(await monitored.site.ok("GET /v1/agent/self"))
 
-        await watched.register("db")
-        watched.client.kill()
-        await watched.until("node", "n4", ["firing"])
+        await monitored.register("db")
+        monitored.client.kill()
+        await monitored.until("node", "n4", ["firing"])
         await asyncio.sleep(AFTER_S)
-        assert [each["Services"] for each in watched.receiver.accepted[3:]] == [["db", "web"]]
+        assert [each["Services"] for each in monitored.receiver.accepted[3:]] == [["db", "web"]]
 
     run(scenario)
 
 
 @pytest.mark.heavy
 def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
-    async def scenario(watched):
-        site, receiver = watched.site, watched.receiver
+    async def scenario(monitored):
+        site, receiver = monitored.site, monitored.receiver
         receiver.status = 500
-        await watched.set("fail")
+        await monitored.set("fail")
         await asyncio.sleep(AFTER_S + 15)
-        findings = (await site.ok("GET /v1/status/diagnosis", at=watched.client))["Findings"]
+        findings = (await site.ok("GET /v1/status/diagnosis", at=monitored.client))["Findings"]
         assert [each["Summary"] for each in findings] == [
             "Notifications to notifications[0] (10.0.9.9) are failing (status 500)."
         ]
@@ -141,11 +145,11 @@ def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
         *stopped, survivor = sorted(site.cluster.servers, key=lambda node: not node.is_leader)
         for node in stopped:
             node.kill()
-        await watched.until("finding", "no-leader", ["firing"])
+        await monitored.until("finding", "no-leader", ["firing"])
         for node in stopped:
             node.start()
-        await watched.until("finding", "no-leader", ["firing", "resolved"])
-        await watched.until("service", "web", ["firing"])
+        await monitored.until("finding", "no-leader", ["firing", "resolved"])
+        await monitored.until("service", "web", ["firing"])
         assert {each["Sender"] for each in receiver.about("finding", "no-leader")} == {survivor.name}
 
     run(scenario)
@@ -153,86 +157,86 @@ def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
 
 @pytest.mark.heavy
 def test_stalled_leader_is_reported_without_stored_incident():
-    async def scenario(watched):
-        disks = [node.host.disk for node in watched.site.cluster.servers]
+    async def scenario(monitored):
+        disks = [node.host.disk for node in monitored.site.cluster.servers]
         for disk in disks:
             disk.sync_delay_s = math.inf
-        await watched.set("fail")
-        await watched.until("finding", "commits-stalled", ["firing"])
+        await monitored.set("fail")
+        await monitored.until("finding", "commits-stalled", ["firing"])
         for disk in disks:
             disk.sync_delay_s = 0.0
-        await watched.until("finding", "commits-stalled", ["firing", "resolved"])
-        await watched.until("service", "web", ["firing"])
+        await monitored.until("finding", "commits-stalled", ["firing", "resolved"])
+        await monitored.until("service", "web", ["firing"])
 
     run(scenario)
 
 
 @pytest.mark.heavy
 def test_resolution_message_says_when_service_is_still_warning():
-    async def scenario(watched):
-        await watched.set("fail")
-        await watched.until("service", "web", ["firing"])
-        await watched.set("warn")
-        await watched.until("service", "web", ["firing", "resolved"])
-        assert "still warning: Service web is failing on 1 of 1" in watched.receiver.accepted[-1]["Summary"]
+    async def scenario(monitored):
+        await monitored.set("fail")
+        await monitored.until("service", "web", ["firing"])
+        await monitored.set("warn")
+        await monitored.until("service", "web", ["firing", "resolved"])
+        assert "still warning: Service web is failing on 1 of 1" in monitored.receiver.accepted[-1]["Summary"]
 
     run(scenario)
 
 
 @pytest.mark.heavy
 def test_node_failure_does_not_resolve_service_incident():
-    async def scenario(watched):
-        await watched.set("fail")
-        await watched.until("service", "web", ["firing"])
-        watched.client.kill()
-        await watched.until("node", "n4", ["firing"])
+    async def scenario(monitored):
+        await monitored.set("fail")
+        await monitored.until("service", "web", ["firing"])
+        monitored.client.kill()
+        await monitored.until("node", "n4", ["firing"])
         await asyncio.sleep(AFTER_S)
-        assert watched.receiver.statuses("service", "web") == ["firing"]
-        await watched.site.ok("PUT /v1/operator/node/deregister?node=n4&service=web")
+        assert monitored.receiver.statuses("service", "web") == ["firing"]
+        await monitored.site.ok("PUT /v1/operator/node/deregister?node=n4&service=web")
         await asyncio.sleep(2 * AFTER_S)
-        assert watched.receiver.statuses("service", "web") == ["firing"]
-        await watched.site.ok("PUT /v1/operator/notifications/dismiss?service=web")
-        await watched.until("service", "web", ["firing", "resolved"])
+        assert monitored.receiver.statuses("service", "web") == ["firing"]
+        await monitored.site.ok("PUT /v1/operator/notifications/dismiss?service=web")
+        await monitored.until("service", "web", ["firing", "resolved"])
 
     run(scenario)
 
 
 @pytest.mark.heavy
 def test_incident_newer_than_restored_snapshot_is_resolved():
-    async def scenario(watched):
-        site = watched.site
+    async def scenario(monitored):
+        site = monitored.site
         await asyncio.sleep(2)
         archive = await site.snapshot()
-        await watched.set("fail")
-        await watched.until("service", "web", ["firing"])
+        await monitored.set("fail")
+        await monitored.until("service", "web", ["firing"])
         await asyncio.sleep(2)
         await site.ok("PUT /v1/snapshot", archive)
-        await watched.set("pass")
-        await watched.until("service", "web", ["firing", "resolved"])
+        await monitored.set("pass")
+        await monitored.until("service", "web", ["firing", "resolved"])
 
     run(scenario)
 
 
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 7))])
 def test_long_outages_are_reported_and_resolved_under_faults(seed):
-    async def scenario(watched):
-        site, receiver, draw = watched.site, watched.receiver, watched.site.world.draw("outages")
+    async def scenario(monitored):
+        site, receiver, draw = monitored.site, monitored.receiver, monitored.site.world.draw("outages")
         names = [f"service{number}" for number in range(4)]
         for name in names:
-            await watched.register(name)
+            await monitored.register(name)
         for name in names:
             receiver.status = draw.choice([200, 500, None])
-            await watched.set("fail", name)
+            await monitored.set("fail", name)
             await asyncio.sleep(draw.uniform(1, AFTER_S + 3))
             leader = site.cluster.leader
             leader.kill()
             await site.cluster.ready()
             leader.start()
             await asyncio.sleep(AFTER_S + 3)
-            await watched.set("pass", name)
+            await monitored.set("pass", name)
         receiver.status = 200
         for name in names:
-            await watched.until("service", name, ["firing", "resolved"])
+            await monitored.until("service", name, ["firing", "resolved"])
         await asyncio.sleep(AFTER_S)
         assert site.cluster.leader.server.machine.store.tables.system_metadata.scan(b"pyconsul-notifications/") == []
 

@@ -27,18 +27,18 @@ def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
         assert office.messages[0]["Services"] == ["db", "web"]
         assert "`pyconsul notify dismiss db`" in office.messages[0]["Details"][-1]
         recovery_token = site.read(office.n5, "recovery.token").strip()
-        listed = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=recovery_token)
-        assert [problem["Summary"] for problem in listed["Problems"]] == [LEFT_WITH_DB[1]]
+        full_reply = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=recovery_token)
+        assert [problem["Summary"] for problem in full_reply["Problems"]] == [LEFT_WITH_DB[1]]
         policy = await site.ok("PUT /v1/acl/policy", {"Name": "agent", "Rules": 'agent "n5" { policy = "read" }'})
-        limited = (await site.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
-        assert (await API(site.env.net, office.n5).ask("GET /v1/status/problems", token=limited)).status == 403
+        limited_token = (await site.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+        assert (await API(site.env.net, office.n5).ask("GET /v1/status/problems", token=limited_token)).status == 403
         rules = policy["Rules"] + '\nnode "n5" { policy = "read" }'
         await site.ok(f"PUT /v1/acl/policy/{policy['ID']}", {"Name": "agent", "Rules": rules})
         await asyncio.sleep(1)
-        hidden = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=limited)
-        assert hidden == {"Problems": [], "Hidden": 1}
+        filtered_reply = await API(site.env.net, office.n5).ok("GET /v1/status/problems", token=limited_token)
+        assert filtered_reply == {"Problems": [], "Hidden": 1}
         dismissal = "PUT /v1/operator/notifications/dismiss?service=db"
-        assert (await site.said(dismissal, token=limited))[0] == 403
+        assert (await site.said(dismissal, token=limited_token))[0] == 403
 
         for node in office.servers:
             node.kill(power_loss=True)
@@ -89,10 +89,15 @@ def test_incident_keeps_its_id_after_receiver_is_edited():
         await office.until_sent(1)
         assert office.heads[1][0] - office.heads[0][0] >= 20
 
-        edited = {"name": "pager", "url": f"{URL}/new", "after": "5s", "headers": {"Authorization": "Bearer s3cr3t"}}
+        edited_receiver = {
+            "name": "pager",
+            "url": f"{URL}/new",
+            "after": "5s",
+            "headers": {"Authorization": "Bearer s3cr3t"},
+        }
         office.site.secrets.add("s3cr3t")
         for node in office.servers:
-            node.flags["notifications"] = [{**edited, "services": ["web"]}]
+            node.flags["notifications"] = [{**edited_receiver, "services": ["web"]}]
             await office.ok(node, "PUT /v1/agent/reload")
         await office.set(office.n5, "web", "fail")
         await office.until_sent(2)
@@ -140,9 +145,9 @@ def test_crash_looping_server_notifies_once_and_resolves_when_stable():
             follower.start()
             await asyncio.sleep(3)
         await asyncio.sleep(RESOLVE_AFTER_S + 5)
-        firing, resolved = (message for message in office.messages if message["Name"] == "fatal-error")
+        firing, resolution = (message for message in office.messages if message["Name"] == "fatal-error")
         assert firing["Summary"].endswith(f"{follower.name} has stopped because of a fatal error: input/output error")
-        assert (resolved["Incident"], resolved["Status"]) == (firing["Incident"], "resolved")
+        assert (resolution["Incident"], resolution["Status"]) == (firing["Incident"], "resolved")
         office.site.cluster.bug_log_lines.clear()
 
     in_office(scenario)
@@ -167,9 +172,9 @@ def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
         archive = await office.site.snapshot()
         office.n4.kill()
         await office.until_sent(1)
-        failed = await office.problems()
+        problems_before = await office.problems()
         await office.site.ok("PUT /v1/snapshot", archive)
-        assert await office.problems(office.site.cluster.leader) == failed
+        assert await office.problems(office.site.cluster.leader) == problems_before
         await asyncio.sleep(15)
         assert office.sent() == [("firing", "node", "n4")]
 
@@ -179,9 +184,9 @@ def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
 @pytest.mark.heavy
 def test_problem_list_reports_missing_leader():
     async def scenario(office):
-        survivor, *others = office.servers
+        survivor, *other_servers = office.servers
         assert await office.problems(survivor) == []
-        for node in others:
+        for node in other_servers:
             node.kill()
         await asyncio.sleep(10)
         [(severity, summary)] = await office.problems(survivor)
@@ -258,11 +263,11 @@ def test_single_remaining_server_is_reported_until_dismissed():
 @pytest.mark.long
 def test_check_change_during_leave_does_not_reregister_node():
     async def scenario(office):
-        leaving = asyncio.create_task(office.n4.leave())
+        leave_task = asyncio.create_task(office.n4.leave())
         while await office.site.ok("GET /v1/catalog/node/n4"):
             await asyncio.sleep(0.05)
         await office.register(office.n4, "late", "critical")
-        await leaving
+        await leave_task
         assert await office.site.ok("GET /v1/catalog/node/n4") is None
 
     in_office(scenario)
@@ -336,7 +341,7 @@ def test_restore_into_new_cluster_keeps_missing_service_problems():
 @pytest.mark.heavy
 def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
     async def scenario(office):
-        survivor, *others = office.servers
+        survivor, *other_servers = office.servers
         office.site.files(survivor).write_atomic(
             f"{DATA_DIR}/{FILE_NAME}", b'{"Incid\xff'
         )  # a damaged file is replaced
@@ -350,7 +355,7 @@ def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
         await asyncio.sleep(25)
         assert office.sent() == [("firing", "finding", "no-leader")]
         survivor.kill()
-        for node in (survivor, *others):
+        for node in (survivor, *other_servers):
             node.start()
         await office.until_sent(2, within_s=30)
         assert office.open_incidents() == []

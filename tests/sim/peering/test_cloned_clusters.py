@@ -22,11 +22,11 @@ async def snapshot_of_dialer(east, west):
     return (await west.api().ask("GET /v1/snapshot", token="")).body
 
 
-async def restored(lab, snapshot):
+async def restore_clone(lab, snapshot):
     """Return a new cluster with the snapshot's state, whose `db` has the port 2."""
     copy = PeerSite(lab, "copy", 3)
     copy.add(server=True, bootstrap_expect=1)
-    await copy.led()
+    await copy.wait_for_leader()
     await copy.ok("PUT /v1/snapshot", snapshot)
     await copy.register("db", port=2)
     return copy
@@ -42,7 +42,7 @@ async def imported_ports(site, seconds):
 
 def test_clone_cannot_take_over_or_end_live_peering():
     async def scenario(east, west):
-        copy = await restored(east.lab, await snapshot_of_dialer(east, west))
+        copy = await restore_clone(east.lab, await snapshot_of_dialer(east, west))
         assert await imported_ports(east, 60) == {1}
         assert DUPLICATE_DIALER_ERROR in (await copy.state("east"))[1]
         await copy.ok("DELETE /v1/peering/east")
@@ -57,14 +57,14 @@ def test_clone_cannot_take_over_or_end_live_peering():
 @pytest.mark.parametrize("restarted", ["east", "west"])
 def test_clone_does_not_take_over_during_reconnect(restarted):
     async def scenario(east, west):
-        await restored(east.lab, await snapshot_of_dialer(east, west))
+        await restore_clone(east.lab, await snapshot_of_dialer(east, west))
         await asyncio.sleep(20)
         site = east if restarted == "east" else west
         server = site.leader
         server.kill()
         await asyncio.sleep(8)
         server.start()
-        await site.led()
+        await site.wait_for_leader()
         assert await imported_ports(east, 60) == {1}
         assert await west.state("east") == ("ACTIVE", "")
 
@@ -77,7 +77,7 @@ def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, wit
         snapshot = await snapshot_of_dialer(east, west)
         if not is_refused_first:
             west.leader.kill()
-        copy = await restored(east.lab, snapshot)
+        copy = await restore_clone(east.lab, snapshot)
         if is_refused_first:
             await asyncio.sleep(20)
             west.leader.kill()
@@ -90,7 +90,7 @@ def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, wit
 
 def test_new_token_moves_peering_to_clone():
     async def scenario(east, west):
-        copy = await restored(east.lab, await snapshot_of_dialer(east, west))
+        copy = await restore_clone(east.lab, await snapshot_of_dialer(east, west))
         await asyncio.sleep(20)
         await copy.ok("POST /v1/peering/establish", {"PeerName": "east", "PeeringToken": await east.token_for("west")})
         await asyncio.sleep(5)

@@ -22,7 +22,7 @@ def few_heartbeats(monkeypatch):
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
 
 
-async def exporting(east, west):
+async def export_and_peer(east, west):
     await east.register("db")
     await east.export("west", "db")
     await peer(east, west)
@@ -31,7 +31,7 @@ async def exporting(east, west):
 
 def test_peering_is_not_active_when_updates_cannot_be_stored():
     async def scenario(east, west):
-        await exporting(east, west)
+        await export_and_peer(east, west)
         server = west.leader
         server.host.disk.sync_delay_s = 50
         await east.register("db", port=81)
@@ -47,15 +47,15 @@ def test_peering_is_not_active_when_updates_cannot_be_stored():
 
 def test_restarted_leader_lists_stored_imports_while_peer_is_down():
     async def scenario(east, west):
-        await exporting(east, west)
+        await export_and_peer(east, west)
         east.leader.kill()
         server = west.leader
         server.kill()
         server.start()
-        await west.led()
+        await west.wait_for_leader()
         await asyncio.sleep(10)
-        shown = await west.ok("GET /v1/peering/east")
-        assert (shown["State"], shown["StreamStatus"]["ImportedServices"]) == ("FAILING", ["db"])
+        peering = await west.ok("GET /v1/peering/east")
+        assert (peering["State"], peering["StreamStatus"]["ImportedServices"]) == ("FAILING", ["db"])
 
     simulate(scenario)
 
@@ -66,7 +66,7 @@ def test_dialer_state_is_failing_when_peer_has_no_leader():
         for _ in range(2):
             east.add(server=True)
         await asyncio.sleep(30)
-        await exporting(east, west)
+        await export_and_peer(east, west)
         leader = east.leader
         follower, last = (node for node in east.nodes if node is not leader)
         assert (await east.ok("GET /v1/peering/west?stale", at=last))["State"] == "ACTIVE"
@@ -115,7 +115,7 @@ def test_closed_port_finding_reports_ca_signing_failure(monkeypatch):
         server.start()
         await asyncio.sleep(90)
         findings = (await east.ok("GET /v1/status/diagnosis"))["Findings"]
-        [finding] = [found for found in findings if found["Kind"] == "peering-port-closed"]
+        [finding] = [candidate for candidate in findings if candidate["Kind"] == "peering-port-closed"]
         assert "Vault is sealed" in finding["Summary"]
         assert "that port" not in finding["Summary"] + finding["Action"]
 
@@ -128,10 +128,10 @@ def test_future_dated_certificate_is_replaced_after_clock_correction():
         port: PeeringPort = server.server.peering._service.port
         server.host.wall_offset_s += DAY_S
         await east.token_for("west")
-        early = port._leaf.valid_from_s
+        old_valid_from_s = port._leaf.valid_from_s
         server.host.wall_offset_s -= DAY_S
         await asyncio.sleep(60)
-        assert port._leaf.valid_from_s < early - DAY_S / 2
+        assert port._leaf.valid_from_s < old_valid_from_s - DAY_S / 2
 
     simulate(scenario, connect={"enabled": True})
 
@@ -159,7 +159,7 @@ def test_peers_sharing_trust_domain_do_not_trust_services():
         west.nodes.clear()
         west.name, west.number = "twin", 3
         west.add(server=True, bootstrap_expect=1, datacenter="dc2", connect=connect)
-        await west.led()
+        await west.wait_for_leader()
         await east.register("db")
         await east.export("twin", "db")
         await peer(east, west)
@@ -188,7 +188,7 @@ def test_only_server_removal_lists_exposed_peerings():
 
 def test_oversized_instance_is_skipped_and_others_updated():
     async def scenario(east, west):
-        await exporting(east, west)
+        await export_and_peer(east, west)
         large = registration("db", service_id="large")
         large["Service"]["Tags"] = ["x" * 70_000]
         await east.ok("PUT /v1/catalog/register", large)
@@ -204,7 +204,7 @@ def test_oversized_instance_is_skipped_and_others_updated():
 
 def test_tokens_and_updates_have_the_wan_addresses_of_the_servers():
     async def scenario(east, west):
-        await exporting(east, west)
+        await export_and_peer(east, west)
         east.add(server=True, advertise_addr_wan="192.0.2.9")
         await asyncio.sleep(40)
         addresses = ["10.1.0.1:8503", "192.0.2.9:8503", "10.1.0.2:8503"]

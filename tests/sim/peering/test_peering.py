@@ -20,17 +20,17 @@ def few_heartbeats(monkeypatch):
     monkeypatch.setattr(replication, "HEARTBEAT_S", HEARTBEAT_S)
 
 
-async def resolved(site, node, name, kind="A"):
+async def resolve_name(site, node, name, kind="A"):
     """Return the rcode, and the addresses or the targets."""
     reply = await site.api(node).resolve(DNSRecord.question(name, kind).pack())
     return reply.flags & 15, [
-        each.data[-1] if kind == "SRV" else socket.inet_ntoa(each.data[0]) for each in reply.answers
+        record.data[-1] if kind == "SRV" else socket.inet_ntoa(record.data[0]) for record in reply.answers
     ]
 
 
-async def gauges(site):
-    found = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
-    return {each["Name"].rpartition(".")[2]: each["Value"] for each in found if ".peering." in each["Name"]}
+async def peering_gauges(site):
+    all_gauges = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
+    return {gauge["Name"].rpartition(".")[2]: gauge["Value"] for gauge in all_gauges if ".peering." in gauge["Name"]}
 
 
 async def establish(site, token, name="east"):
@@ -47,25 +47,25 @@ def test_imported_rows_are_separate_from_local_rows():
         await peer(east, west)
         await asyncio.sleep(5)
         for _ in range(3):  # the later rounds meet the caches and shortcuts
-            for at in (client, west.leader):
+            for agent in (client, west.leader):
                 for query, address in (("", "192.0.2.2"), ("peer=east", "192.0.2.1")):
                     for path in ("health/service/db?", "health/service/db?cached&"):
-                        [row] = await west.ok(f"GET /v1/{path}{query}", at=at)
+                        [row] = await west.ok(f"GET /v1/{path}{query}", at=agent)
                         assert row["Node"]["Address"] == address
-                    [row] = await west.ok(f"GET /v1/catalog/service/db?{query}", at=at)
+                    [row] = await west.ok(f"GET /v1/catalog/service/db?{query}", at=agent)
                     assert (
                         row["Address"]
-                        == (await west.ok(f"GET /v1/catalog/node/host?{query}", at=at))["Node"]["Address"]
+                        == (await west.ok(f"GET /v1/catalog/node/host?{query}", at=agent))["Node"]["Address"]
                     )
                 for site, address in (("", "192.0.2.2"), ("east.peer.", "192.0.2.1"), ("east.", "192.0.2.1")):
-                    assert await resolved(west, at, f"db.service.{site}consul") == (0, [address])
-                    assert await resolved(west, at, f"host.node.{site}consul") == (0, [address])
-        assert await resolved(west, client, "_db._tcp.service.east.peer.consul", "SRV") == (
+                    assert await resolve_name(west, agent, f"db.service.{site}consul") == (0, [address])
+                    assert await resolve_name(west, agent, f"host.node.{site}consul") == (0, [address])
+        assert await resolve_name(west, client, "_db._tcp.service.east.peer.consul", "SRV") == (
             0,
             ["host.node.east.peer.consul."],
         )
-        assert await resolved(west, client, "service.east.peer.consul") == (0, [])
-        assert await resolved(west, client, "payroll.service.east.peer.consul") == (3, [])
+        assert await resolve_name(west, client, "service.east.peer.consul") == (0, [])
+        assert await resolve_name(west, client, "payroll.service.east.peer.consul") == (3, [])
         assert await west.ok("GET /v1/catalog/services?peer=east") == {"db": []}
         assert [row["Node"] for row in await west.ok("GET /v1/catalog/nodes?peer=east")] == ["host"]
         [check] = await west.ok("GET /v1/health/state/any?peer=east")
@@ -75,11 +75,11 @@ def test_imported_rows_are_separate_from_local_rows():
 
         failover = {"Targets": [{"Peer": "nowhere"}, {"Peer": "east"}]}
         await west.ok("POST /v1/query", {"Name": "any-db", "Service": {"Service": "db", "Failover": failover}})
-        assert await resolved(west, client, "any-db.query.consul") == (0, ["192.0.2.2"])
+        assert await resolve_name(west, client, "any-db.query.consul") == (0, ["192.0.2.2"])
         await west.ok("PUT /v1/catalog/deregister", {"Node": "host"})
-        assert await resolved(west, client, "any-db.query.consul") == (0, ["192.0.2.1"])
-        found = await west.ok("GET /v1/query/any-db/execute")
-        assert (found["PeerName"], found["Datacenter"], found["Failovers"]) == ("east", "", 2)
+        assert await resolve_name(west, client, "any-db.query.consul") == (0, ["192.0.2.1"])
+        result = await west.ok("GET /v1/query/any-db/execute")
+        assert (result["PeerName"], result["Datacenter"], result["Failovers"]) == ("east", "", 2)
 
     simulate(scenario, ports={"dns": DNS_PORT, "serf_wan": -1})
 
@@ -136,14 +136,14 @@ def test_invalid_peering_token_is_rejected_and_not_stored(monkeypatch):
             return text
 
         assert east.listening() == []
-        replaced, token = await east.token_for("west"), await east.token_for("west")
+        stale_token, token = await east.token_for("west"), await east.token_for("west")
         assert east.listening() == ["east1"]
         assert await east.state("west") == ("PENDING", "the token has not been used")
         assert "not base64" in await refusal("PYC1-client-0123")
         assert "not the output of `peering generate-token`" in await refusal(token[:400])
         assert "within the same cluster" in await refusal(token, east)
         assert "within the same cluster" in (await establish(east, token, "west"))[1]
-        assert "10.1.0.1:8503: invalid peering establishment secret" in await refusal(replaced)
+        assert "10.1.0.1:8503: invalid peering establishment secret" in await refusal(stale_token)
         foreign = json.loads(base64.b64decode(token)) | {"PeerID": "00000000-0000-0000-0000-000000000001"}
         assert "from another cluster" in await refusal(base64.b64encode(json.dumps(foreign).encode()).decode())
         east.lab.world.network.cut(east.leader.host, west.leader.host)
@@ -174,10 +174,10 @@ def test_disconnected_leader_lists_stored_imports():
         east.leader.kill()
         server.kill()
         server.start()
-        await west.led()
-        shown = await west.ok("GET /v1/peering/east")
-        assert shown["State"] != "ACTIVE"
-        assert shown["StreamStatus"]["ImportedServices"] == ["db"]
+        await west.wait_for_leader()
+        peering = await west.ok("GET /v1/peering/east")
+        assert peering["State"] != "ACTIVE"
+        assert peering["StreamStatus"]["ImportedServices"] == ["db"]
 
     simulate(scenario)
 
@@ -197,23 +197,23 @@ def test_peering_fails_during_partition_and_deletion_reaches_peer_afterwards(del
         assert await west.state("east") == ("FAILING", "10.1.0.1:8503: no response")
         assert "10.1.0.1:8503: no response" in (await west.findings())["peering-failing"]
         assert west.imports() == east.exports() != ({}, {})
-        shown = await gauges(west)
-        assert shown.pop("silent_seconds") > 40 and shown == {
+        metrics = await peering_gauges(west)
+        assert metrics.pop("silent_seconds") > 40 and metrics == {
             "healthy": 0,
             "exported_services": 1,
             "imported_services": 1,
         }
 
-        ending, other = (east, west) if deleter == "acceptor" else (west, east)
-        await ending.ok(f"DELETE /v1/peering/{other.name}")
-        await until(ending, "the state", lambda: ending.state(other.name), ("none", ""))
+        deleting_site, other = (east, west) if deleter == "acceptor" else (west, east)
+        await deleting_site.ok(f"DELETE /v1/peering/{other.name}")
+        await until(deleting_site, "the state", lambda: deleting_site.state(other.name), ("none", ""))
         network.heal()
         await asyncio.sleep(70)
-        assert await other.state(ending.name) == ("TERMINATED", "the peer has deleted the peering")
+        assert await other.state(deleting_site.name) == ("TERMINATED", "the peer has deleted the peering")
         assert (east.imports(), west.imports(), east.listening()) == (({}, {}), ({}, {}), [])
-        assert ending.leader.server.peering._service.rows.pending_terminations() == []
+        assert deleting_site.leader.server.peering._service.rows.pending_terminations() == []
         assert "peering-terminated" in await other.findings()
-        assert (await ending.findings())["peer-unknown"].startswith(
+        assert (await deleting_site.findings())["peer-unknown"].startswith(
             f"The export of db refers to the peer {other.name},"
         )
 

@@ -53,11 +53,11 @@ class Faults:
 
     async def begin(self):
         site = self.draw.choice(self.sites)
-        leader = await site.led()
+        leader = await site.wait_for_leader()
         match self.draw.choice(["line", "isolate", "kill", "transfer", "restore", "rotate"]):
             case "line":  # the test's writers and watchers must still reach both sites
-                for one, other in itertools.product(*(each.nodes for each in self.sites)):
-                    self.network.cut(one.host, other.host)
+                for source, other in itertools.product(*(peer_site.nodes for peer_site in self.sites)):
+                    self.network.cut(source.host, other.host)
             case "isolate":  # the old leader still reaches the peer
                 for node in site.nodes:
                     if node is not leader:
@@ -103,13 +103,13 @@ async def watch(site, other, service, seen):
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 21))])
 def test_imports_equal_exports_once_the_faults_end(seed):
     async def scenario(east, west):
-        draw, pairs, seen = east.lab.world.draw("faults"), ((east, west), (west, east)), {}
+        draw, pairs, observed = east.lab.world.draw("faults"), ((east, west), (west, east)), {}
         for site, other in pairs:
             await site.export(other.name, "*")
             site.add()
         await peer(east, west)
         await asyncio.sleep(15)
-        watchers = [asyncio.create_task(watch(*pair, service, seen)) for pair in pairs for service in SERVICES]
+        watchers = [asyncio.create_task(watch(*pair, service, observed)) for pair in pairs for service in SERVICES]
         faults = Faults(east, west, draw)
         await faults.save()
 
@@ -128,11 +128,11 @@ def test_imports_equal_exports_once_the_faults_end(seed):
         for _ in range(3):  # first what the faults have left, then changes on a stream that stays open
             for site, other in pairs:
                 assert await site.state(other.name) == ("ACTIVE", "")
-                exported = other.exports()
-                assert [site.imports(node) for node in site.nodes[:3]] == [exported] * 3
+                exports = other.exports()
+                assert [site.imports(node) for node in site.nodes[:3]] == [exports] * 3
                 for service in SERVICES:
-                    checked = {key: row for key, row in exported[1].items() if row[0] == service}
-                    assert seen[site, service] == checked
+                    expected = {key: row for key, row in exports[1].items() if row[0] == service}
+                    assert observed[site, service] == expected
             await changes()
             await asyncio.sleep(3)
         for task in watchers:

@@ -28,7 +28,7 @@ def with_service(**fields):
 
 
 def bad_messages():
-    many = [with_service(id=f"db{number}") for number in range(11)]
+    instances = [with_service(id=f"db{number}") for number in range(11)]
     return {
         "malformed message": encode_message(b"\xff\xff"),
         "larger than max": b"\0" + (wire.MESSAGE_BYTES_MAX + 1).to_bytes(4),
@@ -37,7 +37,7 @@ def bad_messages():
         "service name is missing or invalid": service_response("web", DB),
         "the node name, service ID": service_response("db", replace(DB, node=Node(node="a\0b"))),
         "a gateway cannot be imported": service_response("db", with_service(kind="mesh-gateway")),
-        "exports more than": service_response("db", *many),
+        "exports more than": service_response("db", *instances),
         "invalid trust bundle": response(wire.BUNDLE_TYPE_URL, wire.TRUST_BUNDLE.encode(TrustBundle(root_pems=("x",)))),
     }
 
@@ -56,8 +56,8 @@ def test_invalid_message_closes_only_its_stream(monkeypatch):
                     await call.send(message)
                     while await call.receive() is not None:
                         pass
-            state, shown = await east.state("stranger")
-            assert state == "FAILING" and cause in shown
+            state, actual_cause = await east.state("stranger")
+            assert state == "FAILING" and cause in actual_cause
             assert (east.imports(), await east.state("west")) == (west.exports(), ("ACTIVE", ""))
 
     simulate(scenario)
@@ -87,10 +87,10 @@ def test_peer_is_confined_to_own_rows_and_limits(monkeypatch):
         foreign = HealthCheck(node="n1", check_id="serfHealth", status="maintenance", output="x", peer_name="west")
         for number in range(4):
             name = "db" if number == 0 else f"more{number}"
-            sent = replace(with_service(id=name, service=name, peer_name="west"), checks=(foreign,))
+            instance = replace(with_service(id=name, service=name, peer_name="west"), checks=(foreign,))
             with suppress(GRPCError):
                 async with stranger.stream() as call:
-                    await call.send(service_response(name, replace(sent, node=replace(DB.node, id="no UUID"))))
+                    await call.send(service_response(name, replace(instance, node=replace(DB.node, id="no UUID"))))
                     await asyncio.sleep(1)
         assert await east.ok("GET /v1/catalog/services?peer=stranger") == {"db": [], "more1": []}
         [check] = await east.ok("GET /v1/health/checks/db?peer=stranger")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.sim.address_changes_support import IMAGE, one_cluster
+from tests.sim.address_changes_support import IMAGE, wait_for_one_cluster
 from tests.sim.cluster_support import run_example
 
 
@@ -29,10 +29,10 @@ def test_rejoining_server_forces_election_only_without_prevote(disabled):
 def test_third_server_leads_when_two_leave_together(which):
     async def scenario(run):
         stays = [node for node in run.cluster.servers if not node.is_leader][which]
-        elected = []
-        run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+        leaders = []
+        run.cluster.probes.elected.append(lambda node, term: leaders.append(node.name))
         await asyncio.gather(*(node.leave() for node in run.cluster.servers if node is not stays))
-        assert elected == [stays.name]
+        assert leaders == [stays.name]
         await run.put(stays.name, "key", "value")
         run.cluster.bug_log_lines.clear()
 
@@ -43,14 +43,14 @@ def test_third_server_leads_when_two_leave_together(which):
 def test_servers_leaving_together_restart_as_one_cluster():
     async def scenario(run):
         await run.put("client1", "key", "value")
-        elected = []
-        run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
+        leaders = []
+        run.cluster.probes.elected.append(lambda node, term: leaders.append(node.name))
         async with asyncio.timeout(10):
             await asyncio.gather(*(node.leave() for node in run.cluster.servers))
-        assert elected == []
+        assert leaders == []
         for node in run.cluster.servers:
             node.start()
-        await one_cluster(run)
+        await wait_for_one_cluster(run)
         assert await run.get("server1", "key", "&consistent") == "value"
         run.cluster.bug_log_lines.clear()
 

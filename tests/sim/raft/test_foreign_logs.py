@@ -13,12 +13,14 @@ def raft_disk(node):
     return node.host.disk.store["raft"]
 
 
-def voters(node):
+def voter_ids(node):
     return {server.id for server in node.raft.configuration()[0].servers if server.suffrage == Suffrage.VOTER}
 
 
 async def findings_at(run, name):
-    return {(each["Kind"], each["Node"]) for each in (await run.json(name, "/v1/status/diagnosis"))["Findings"]}
+    return {
+        (finding["Kind"], finding["Node"]) for finding in (await run.json(name, "/v1/status/diagnosis"))["Findings"]
+    }
 
 
 async def found_another_cluster(run, *, restarts=0, **flags):
@@ -43,11 +45,11 @@ def test_stray_founder_stays_isolated_across_restart(restarts):
         await run.ask("stray", "PUT", "/v1/agent/join/10.0.0.11")
         await run.cluster.until("it gives way", lambda: stray.raft.is_stray, 3)
         await asyncio.sleep(25)
-        assert (leader.is_leader, leader.raft.term, len(voters(leader))) == (True, term, 3)
+        assert (leader.is_leader, leader.raft.term, len(voter_ids(leader))) == (True, term, 3)
         assert leader.raft.foreign_servers() == [stray.agent.node_id]
-        found = await findings_at(run, "client1")
-        assert {("stray-server", "stray"), ("foreign-log", "stray")} <= found
-        assert {node for _, node in found} <= {"stray", ""}
+        findings = await findings_at(run, "client1")
+        assert {("stray-server", "stray"), ("foreign-log", "stray")} <= findings
+        assert {node for _, node in findings} <= {"stray", ""}
 
         await stray.stop()
         run.cluster.isolate(stray)
@@ -79,7 +81,7 @@ def test_stray_founder_joins_after_raft_directory_is_deleted():
         del stray.host.disk.store["raft"]
         stray.flags |= {"bootstrap": False, "retry_join": ["10.0.0.11"]}
         stray.start()
-        await run.cluster.until("its vote", lambda: len(voters(run.cluster.leader)) == 4, 20)
+        await run.cluster.until("its vote", lambda: len(voter_ids(run.cluster.leader)) == 4, 20)
         await run.equal()
         assert run.cluster.leader.raft.foreign_servers() == []
 
@@ -101,7 +103,7 @@ def test_foreign_disk_is_rejected_without_log_id():
         await asyncio.sleep(25)
         assert leader.raft.foreign_servers() == [stray.agent.node_id]
         assert {node for kind, node in await findings_at(run, "client1") if kind == "foreign-log"} == {"stray"}
-        assert (len(voters(leader)), disk.log, disk.hard_state.log_id) == (3, entries, b"")
+        assert (len(voter_ids(leader)), disk.log, disk.hard_state.log_id) == (3, entries, b"")
 
     run_example(scenario)
 
@@ -144,18 +146,18 @@ def wipe(node):
 def test_server_with_lost_log_cannot_elect_outdated_candidate(lose):
     async def scenario(run):
         leader = run.cluster.leader
-        behind, forgetful = (node for node in run.cluster.servers if node is not leader)
+        lagging, forgetful = (node for node in run.cluster.servers if node is not leader)
         await run.equal()
-        behind.kill()
+        lagging.kill()
         await run.put(leader.name, "key", "on two servers")
         leader.kill()
         forgetful.kill()
         lose(forgetful)
-        behind.start()
+        lagging.start()
         forgetful.start()
         await asyncio.sleep(20)
         assert run.cluster.leader is None
-        assert "has lost its log" in (await run.json(behind.name, "/v1/status/diagnosis"))["Reason"]
+        assert "has lost its log" in (await run.json(lagging.name, "/v1/status/diagnosis"))["Reason"]
 
         leader.start()
         await run.cluster.ready()

@@ -14,7 +14,7 @@ def test_restarted_follower_applies_log_in_idle_cluster(away_s):
         await cluster.write(b"x")
         await cluster.level()
         await asyncio.sleep(1)
-        follower = next(each for each in cluster.alive() if each is not leader)
+        follower = next(member for member in cluster.alive() if member is not leader)
         follower.kill()
         await asyncio.sleep(away_s)
         follower.process.start()

@@ -14,22 +14,22 @@ RPC_PORT = 8300
 
 async def first_write_s(run, node):
     """Return how long it takes until a write through this agent succeeds."""
-    began = run.world.loop.time()
-    while run.world.loop.time() < began + 60:
+    started_at = run.world.loop.time()
+    while run.world.loop.time() < started_at + 60:
         try:
             if (await run.ask(node.name, "PUT", "/v1/kv/key", b"1", timeout_s=1.0)).status == 200:
                 break
         except NoAnswer:
             continue
         await asyncio.sleep(0.1)
-    return run.world.loop.time() - began
+    return run.world.loop.time() - started_at
 
 
-def elections_of(run):
+def record_elections(run):
     """Return a list that collects the names of those who are elected from now on."""
-    elected = []
-    run.cluster.probes.elected.append(lambda node, term: elected.append(node.name))
-    return elected
+    leaders = []
+    run.cluster.probes.elected.append(lambda node, term: leaders.append(node.name))
+    return leaders
 
 
 async def write_for(run, duration_s, writers):
@@ -46,16 +46,16 @@ async def write_for(run, duration_s, writers):
 @pytest.mark.heavy
 def test_writes_resume_within_10s_of_leader_disk_hang():
     async def scenario(run):
-        leader, elected = run.cluster.leader, elections_of(run)
+        leader, elections = run.cluster.leader, record_elections(run)
         leader.host.disk.sync_delay_s = math.inf
-        waits = await asyncio.gather(*(first_write_s(run, node) for node in run.nodes.values()))
-        assert max(waits) < 10
+        delays = await asyncio.gather(*(first_write_s(run, node) for node in run.nodes.values()))
+        assert max(delays) < 10
         await asyncio.sleep(40)
         await run.put(leader.name, "later", "through the hung server")
         assert await run.get(leader.name, "later", "&stale") == "through the hung server"
         leader.host.disk.sync_delay_s = 0.0
         await run.equal()
-        assert len(elected) == 1
+        assert len(elections) == 1
 
     run_example(scenario, **DEFAULT_TIMING)
 
@@ -73,11 +73,11 @@ def test_write_blocked_on_hung_disk_ends_on_handover():
 
 def test_leader_with_slow_disk_hands_over_once():
     async def scenario(run):
-        leader, elected = run.cluster.leader, elections_of(run)
+        leader, elections = run.cluster.leader, record_elections(run)
         leader.host.disk.sync_delay_s = 2.0
         for _ in range(10):
             await run.ask("client1", "PUT", "/v1/kv/key", b"1")
-        assert len(elected) == 1
+        assert len(elections) == 1
         assert await first_write_s(run, run.nodes["client1"]) < 0.5
         leader.host.disk.sync_delay_s = 0.0
 
@@ -91,12 +91,12 @@ def test_leader_with_slow_disk_hands_over_once():
 def test_slow_disks_cause_election_only_with_faster_quorum(leader_s, followers_s):
     async def scenario(run):
         await asyncio.sleep(3)
-        leader, elected = run.cluster.leader, elections_of(run)
+        leader, elections = run.cluster.leader, record_elections(run)
         followers = [node for node in run.cluster.servers if node is not leader]
         for node, delay_s in zip((leader, *followers), (leader_s, *followers_s), strict=True):
             node.host.disk.sync_delay_s = delay_s
         await write_for(run, 25, writers=3)
-        assert elected == []
+        assert elections == []
         for node in run.cluster.servers:
             node.host.disk.sync_delay_s = 0.0
 
@@ -105,13 +105,13 @@ def test_slow_disks_cause_election_only_with_faster_quorum(leader_s, followers_s
 
 def test_three_second_pause_is_not_stall():
     async def scenario(run):
-        disk, elected = run.cluster.leader.host.disk, elections_of(run)
+        disk, elections = run.cluster.leader.host.disk, record_elections(run)
         for _ in range(3):
             disk.sync_delay_s = math.inf
             run.world.loop.call_later(3.0, disk.clear_faults)
             await run.put("client1", "key", "paused")
             await run.put("client1", "key", "quick")
-        assert elected == []
+        assert elections == []
 
     run_example(scenario)
 
@@ -139,13 +139,13 @@ def test_watcher_on_follower_with_hung_disk_sees_changes():
 @pytest.mark.heavy
 def test_unreachable_leader_hands_over():
     async def scenario(run):
-        leader, elected = run.cluster.leader, elections_of(run)
-        others = [node for node in run.nodes.values() if node is not leader]
-        for node in others:
+        leader, elections = run.cluster.leader, record_elections(run)
+        other_nodes = [node for node in run.nodes.values() if node is not leader]
+        for node in other_nodes:
             run.world.network.block_port(node.host, leader.host, RPC_PORT)
-        assert max(await asyncio.gather(*(first_write_s(run, node) for node in others))) < 15
+        assert max(await asyncio.gather(*(first_write_s(run, node) for node in other_nodes))) < 15
         await asyncio.sleep(30)
-        assert len(elected) == 1
+        assert len(elections) == 1
         run.world.network.heal()
 
     run_example(scenario, **DEFAULT_TIMING)
@@ -154,10 +154,10 @@ def test_unreachable_leader_hands_over():
 @pytest.mark.heavy
 def test_one_disconnected_follower_does_not_depose_leader():
     async def scenario(run):
-        elected = elections_of(run)
+        elections = record_elections(run)
         run.world.network.block_port(run.follower().host, run.cluster.leader.host, RPC_PORT)
         await asyncio.sleep(30)
-        assert elected == []
+        assert elections == []
         run.world.network.heal()
 
     run_example(scenario)

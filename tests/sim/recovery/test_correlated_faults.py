@@ -21,8 +21,8 @@ from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.containers import IMAGE_SETTINGS
 from pyconsul_agent.sim.env import make_env
 from tests.sim.enrollment_support import simulate
-from tests.sim.takeover_support import QUIET, authority, leading, restore
-from tests.support.tiers import seeds
+from tests.sim.takeover_support import QUIET, authority, restore, wait_until_leader
+from tests.support.tiers import seed_params
 
 FAULTS = ("damage", "damage_everything", "revert", "lose", "power_cut", "fill_disk")
 DRAWS = list(itertools.product(FAULTS, (1, 2, 3)))
@@ -144,7 +144,7 @@ class Outage:
     async def restore(self):
         """Restore the archive on a new server, and run `cluster recover` there."""
         server = restore(self.site, self.site.add(), self.archive)
-        await leading(self.site, server)
+        await wait_until_leader(self.site, server)
         operation = operation_on(self.site, server)
         plan = await operation.survey()
         assert plan.state is ClusterState.UNCONFIRMED, plan
@@ -184,13 +184,15 @@ def run(fault, count, seed):
         if site.cluster.leader is None:
             assert count > 1, "one faulty server stopped the cluster"
             assert fault not in ("power_cut", "fill_disk"), "servers with intact logs elected no leader"
-            kept = await outage.recover()
-            assert kept >= readable, "the plan discards the best copy"
-            assert all(index > kept for index in (await outage.missing_keys()).values()), "more is lost than planned"
+            recovered_index = await outage.recover()
+            assert recovered_index >= readable, "the plan discards the best copy"
+            assert all(index > recovered_index for index in (await outage.missing_keys()).values()), (
+                "more is lost than planned"
+            )
         elif (missing := await outage.missing_keys()) and (fault, count) != ("revert", 3):
             assert (fault, count) == ("revert", 2), f"writes are lost: {missing}"
-            copies = [aside for server in outage.servers for aside in outage.disk(server).set_aside.values()]
-            assert any(max(missing.values()) in aside.log for aside in copies), "the only copy was erased"
+            copies = [saved_copy for server in outage.servers for saved_copy in outage.disk(server).set_aside.values()]
+            assert any(max(missing.values()) in saved_copy.log for saved_copy in copies), "the only copy was erased"
         await site.cluster.until("all surviving servers have caught up", outage.has_healed, HEAL_S)
         site.cluster.bug_log_lines.clear()  # damage is logged as an error
 
@@ -198,7 +200,7 @@ def run(fault, count, seed):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", seeds([1, 2, 5], long=200))
+@pytest.mark.parametrize("seed", seed_params([1, 2, 5], long=200))
 def test_cluster_heals_or_recovers_as_planned(seed):
     run(*DRAWS[seed % len(DRAWS)], seed)
 
@@ -247,7 +249,7 @@ def test_recovery_confirms_restore_when_client_cannot_reach_old_server():
         old.kill()
         await asyncio.sleep(20)
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await asyncio.sleep(30)
         assert authority(site, client) != authority(site, new)
         operation = operation_on(site, new)
@@ -262,8 +264,8 @@ def test_recovery_confirms_restore_when_client_cannot_reach_old_server():
 @pytest.mark.heavy
 def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
     async def scenario(site):
-        server, *others = await start_cluster(site)
-        for node in others:
+        server, *other_nodes = await start_cluster(site)
+        for node in other_nodes:
             node.kill()
         await asyncio.sleep(20)
         operation = operation_on(site, server)
@@ -311,8 +313,8 @@ def test_returned_client_reports_no_outage_when_recovery_completes(loses_power):
 @pytest.mark.heavy
 def test_departed_servers_are_reported_and_rejoin_without_data_loss():
     async def scenario(site):
-        last, *others = servers = (await start_cluster(site, **IMAGE_SETTINGS))[:3]
-        for server in others:
+        last, *other_servers = servers = (await start_cluster(site, **IMAGE_SETTINGS))[:3]
+        for server in other_servers:
             assert await server.leave()
         await asyncio.sleep(15)
         assert await site.voters() == [last.name]
@@ -321,7 +323,7 @@ def test_departed_servers_are_reported_and_rejoin_without_data_loss():
         await site.ok("PUT /v1/kv/written-alone", "1")
         await last.leave()
 
-        for server in others:
+        for server in other_servers:
             server.start()
         await asyncio.sleep(15)
         assert site.cluster.leader is None

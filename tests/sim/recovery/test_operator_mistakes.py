@@ -15,7 +15,7 @@ from pyconsul_agent.server.enrollment import stages
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim.enrollment_support import ROUTES, simulate
 from tests.sim.takeover_support import QUIET, attempt, authority, cut_off, recover, restore
-from tests.support.tiers import seeds
+from tests.support.tiers import seed_params
 
 STEPS = 8
 PLANTED_SEEDS_MAX = 30
@@ -145,7 +145,7 @@ class Operator:
         if self.site.files(node).exists(f"{DATA_DIR}/raft/peers.info"):
             await self.quorum()
             node.kill()
-            if not all(self.site.world.network.reaches(node.host, each.host) for each in self.core):
+            if not all(self.site.world.network.reaches(node.host, peer.host) for peer in self.core):
                 self.spent.add(node)  # it cannot know better than the operator
             recover(self.site, node)
             node.start()
@@ -184,8 +184,8 @@ class Operator:
     async def command(self, line, subject):
         """Run a command on a drawn machine. Return that machine and the status."""
         running = [node for node in self.cluster.nodes.values() if node.running]
-        strangers = [node for node in running if not self.is_in_production(node)]
-        node = self.draw.choice(strangers if strangers and self.draw.random() < 0.6 else running)
+        outsiders = [node for node in running if not self.is_in_production(node)]
+        node = self.draw.choice(outsiders if outsiders and self.draw.random() < 0.6 else running)
         subject = subject(node)
         status = await attempt(self.site, node, line, {"Subject": subject}, self.token(node))
         self.note(f"  {subject} at {node}: {status}")
@@ -225,23 +225,23 @@ class Operator:
     # --- the checker ---
 
     async def check(self):
-        site, kept = self.site, [node for node in self.members if node not in self.spent]
+        site, expected_members = self.site, [node for node in self.members if node not in self.spent]
         for _ in range(RETURN_S // 3):
             await self.write()
-            if self.served == set(kept) and not site.grant(self.core[0])["Trust"]["Stage"]:
+            if self.served == set(expected_members) and not site.grant(self.core[0])["Trust"]["Stage"]:
                 break
             await asyncio.sleep(3)
-        assert self.served == set(kept), f"production has lost a machine\n{self.cluster.describe()}"
+        assert self.served == set(expected_members), f"production has lost a machine\n{self.cluster.describe()}"
         await asyncio.sleep(2)
-        assert len({authority(site, node) for node in kept}) == 1, "a machine is in another cluster"
+        assert len({authority(site, node) for node in expected_members}) == 1, "a machine is in another cluster"
         admin = self.token(self.core[0])
         keys = (await site.said("GET /v1/kv/w/?keys&consistent", at=self.core[0], token=admin))[1]
         assert [key for key in self.acknowledged if f'"{key}"' not in keys] == [], "writes are lost"
         for node, token in self.removed.items():
             assert await attempt(site, self.core[0], "GET /v1/acl/token/self", None, token) == 403, "a removed token"
             if site.files(node).exists(f"{DATA_DIR}/enrollment.json"):
-                held = set(site.grant(node)["Trust"]["GossipKeys"])
-                assert not held & set(site.grant(self.core[0])["Trust"]["GossipKeys"]), "a removed key works"
+                gossip_keys = set(site.grant(node)["Trust"]["GossipKeys"])
+                assert not gossip_keys & set(site.grant(self.core[0])["Trust"]["GossipKeys"]), "a removed key works"
 
 
 def run(seed):
@@ -255,7 +255,7 @@ def run(seed):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", seeds([1, 5], long=200))
+@pytest.mark.parametrize("seed", seed_params([1, 5], long=200))
 def test_operator_mistakes_lose_nothing_and_revive_no_removed_key(seed):
     run(seed)
 

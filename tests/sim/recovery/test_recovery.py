@@ -13,7 +13,7 @@ from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Suffrage
-from tests.support.raft_cluster import Cluster, ListMachine, Recorder, configuration, server, small, until
+from tests.support.raft_cluster import Cluster, ListMachine, Recorder, configuration, raft_config, server, until
 
 NUMBERS = (1, 2, 3, 4, 5)
 SUBSETS = [subset for size in NUMBERS for subset in itertools.combinations(NUMBERS, size)]
@@ -21,7 +21,7 @@ ELECTION_S = 3.0
 """More than a majority needs to elect one of its own."""
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
@@ -31,7 +31,7 @@ def in_world(scenario, seed=1):
 
 
 @functools.cache
-def ruins():
+def divergent_disks():
     """The disks of five stopped servers, and the acknowledged writes that each holds.
 
     A former leader has the longest log, of entries that were never committed. One server is far behind, one has only a
@@ -39,32 +39,32 @@ def ruins():
     """
 
     async def scenario(world):
-        cluster = Cluster(world, 5, config=small(trailing_logs=0))
+        cluster = Cluster(world, 5, config=raft_config(trailing_logs=0))
         former = await cluster.boot()
-        acknowledged, held = [], {}
+        acknowledged, writes_by_server = [], {}
 
         async def write(word):
             await cluster.write(word)
             acknowledged.append(b"\x07" + word)
             await cluster.level()
-            held.update({member.number: list(acknowledged) for member in cluster.alive()})
+            writes_by_server.update({member.number: list(acknowledged) for member in cluster.alive()})
 
         await write(b"first")
         world.network.partition([[former.process.host]])
         never = [former.do(lambda node: node.apply(7, b"never")) for _ in range(20)]
-        assert all(isinstance(each, RaftError) for each in await asyncio.gather(*never, return_exceptions=True))
+        assert all(isinstance(outcome, RaftError) for outcome in await asyncio.gather(*never, return_exceptions=True))
         former.kill()
         world.network.heal()
         await write(b"second")
         leader = await cluster.leader()
-        behind, compacted, _ = (member for member in cluster.alive() if member is not leader)
-        behind.kill()
+        lagging, compacted, _ = (member for member in cluster.alive() if member is not leader)
+        lagging.kill()
         await write(b"third")
         await compacted.do(lambda node: node.take_snapshot())
         await until(lambda: not compacted.disk.log)
         for member in cluster.alive():
             member.kill()
-        return {number: cluster[number].disk for number in NUMBERS}, held
+        return {number: cluster[number].disk for number in NUMBERS}, writes_by_server
 
     return in_world(scenario)
 
@@ -72,18 +72,18 @@ def ruins():
 @pytest.fixture(autouse=True)
 def ruins_are_made():
     """They have a world of their own, which cannot run inside a test's."""
-    ruins()
+    divergent_disks()
 
 
 async def request(member, wanted):
     await recover(
-        SimRaftStorage(member.disk, blocking=at_once), ListMachine(), wanted, blocking=at_once, log=Recorder()
+        SimRaftStorage(member.disk, blocking=run_inline), ListMachine(), wanted, blocking=run_inline, log=Recorder()
     )
 
 
 def stopped_cluster(world):
     cluster = Cluster(world, 5)
-    for number, disk in copy.deepcopy(ruins()[0]).items():
+    for number, disk in copy.deepcopy(divergent_disks()[0]).items():
         cluster[number].kill()
         cluster[number].disk = disk
     return cluster
@@ -93,23 +93,23 @@ async def start_without_a_leader(cluster, numbers):
     for number in numbers:
         cluster[number].process.start()
         await asyncio.sleep(ELECTION_S)
-        assert not any(leading for member in cluster.members.values() for leading, _ in member.events)
+        assert not any(is_leader for member in cluster.members.values() for is_leader, _ in member.events)
 
 
 async def assert_nothing_is_lost(cluster, survivors):
     await cluster.write(b"after")
     await until(lambda: len(cluster.alive()) == len(survivors))
     await cluster.level()
-    kept = [item for item in cluster[survivors[0]].machine.items if item != b"\x07never"]
-    assert kept == [*max((ruins()[1][number] for number in survivors), key=len), b"\x07after"]
+    items = [item for item in cluster[survivors[0]].machine.items if item != b"\x07never"]
+    assert items == [*max((divergent_disks()[1][number] for number in survivors), key=len), b"\x07after"]
     for member in cluster.alive():
         assert member.node.configuration()[0] == configuration(*survivors)
 
 
 def test_recovery_fixture_has_divergent_logs():
-    disks, held = ruins()
-    assert sorted(map(len, held.values())) == [1, 2, 3, 3, 3]
-    assert len(held[max(disks, key=lambda number: len(disks[number].log))]) == 1
+    disks, writes_by_server = divergent_disks()
+    assert sorted(map(len, writes_by_server.values())) == [1, 2, 3, 3, 3]
+    assert len(writes_by_server[max(disks, key=lambda number: len(disks[number].log))]) == 1
     assert any(not disk.log for disk in disks.values())
 
 
@@ -131,25 +131,25 @@ def test_survivors_keep_every_acknowledged_write_in_any_order_of_starts(survivor
         in_world(functools.partial(scenario, order), seed)
 
 
-def by_progress():
+def servers_by_progress():
     """The former leader, the one that is behind, and one with every write."""
-    held = ruins()[1]
-    return tuple(sorted(NUMBERS, key=lambda number: len(held[number]))[:3])
+    writes_by_server = divergent_disks()[1]
+    return tuple(sorted(NUMBERS, key=lambda number: len(writes_by_server[number]))[:3])
 
 
 def test_survivors_keep_their_terms_and_wait_through_restarts():
-    survivors = former, behind, best = by_progress()
+    survivors = former, lagging, best = servers_by_progress()
 
     async def scenario(world):
         cluster = stopped_cluster(world)
         for number in survivors:
             await request(cluster[number], configuration(*survivors))
         for _ in range(2):
-            await start_without_a_leader(cluster, (former, behind))
+            await start_without_a_leader(cluster, (former, lagging))
             await asyncio.sleep(30)
-            for number in (former, behind):
+            for number in (former, lagging):
                 assert cluster[number].node.recovering
-                assert cluster[number].disk.hard_state.term <= ruins()[0][behind].hard_state.term
+                assert cluster[number].disk.hard_state.term <= divergent_disks()[0][lagging].hard_state.term
                 cluster[number].kill()
         for number in survivors:
             cluster[number].process.start()
@@ -162,50 +162,50 @@ def test_survivors_keep_their_terms_and_wait_through_restarts():
 
 def test_repeated_recovery_proceeds_without_absent_survivor():
     """The former leader must still give up its longer log, although it has recovered from it twice."""
-    former, behind, best = by_progress()
+    former, lagging, best = servers_by_progress()
 
     async def scenario(world):
         cluster = stopped_cluster(world)
-        for number in (former, behind):
-            await request(cluster[number], configuration(former, behind, best))
-        await start_without_a_leader(cluster, (former, behind))
-        for number in (former, behind):
+        for number in (former, lagging):
+            await request(cluster[number], configuration(former, lagging, best))
+        await start_without_a_leader(cluster, (former, lagging))
+        for number in (former, lagging):
             cluster[number].kill()
-            await request(cluster[number], configuration(former, behind))
+            await request(cluster[number], configuration(former, lagging))
             cluster[number].process.start()
-        await assert_nothing_is_lost(cluster, (former, behind))
+        await assert_nothing_is_lost(cluster, (former, lagging))
         assert b"\x07never" not in cluster[former].machine.items
 
     in_world(scenario)
 
 
 def test_nonvoter_takes_part_in_recovery():
-    former, behind, best = by_progress()
-    wanted = Configuration(servers=(server(former), server(behind), server(best, Suffrage.NONVOTER)))
+    former, lagging, best = servers_by_progress()
+    new_configuration = Configuration(servers=(server(former), server(lagging), server(best, Suffrage.NONVOTER)))
 
     async def scenario(world):
         cluster = stopped_cluster(world)
-        for number in (former, behind, best):
-            await request(cluster[number], wanted)
-        await start_without_a_leader(cluster, (former, behind, best))
-        assert cluster[best].id in cluster[behind].node.refusals
+        for number in (former, lagging, best):
+            await request(cluster[number], new_configuration)
+        await start_without_a_leader(cluster, (former, lagging, best))
+        assert cluster[best].id in cluster[lagging].node.refusals
 
     in_world(scenario)
 
 
 @pytest.mark.parametrize("operations", [1, 2])
 def test_interrupted_recovery_is_repeatable(operations):
-    former, behind, _ = by_progress()
+    former, lagging, _ = servers_by_progress()
 
     async def scenario(world):
         cluster = stopped_cluster(world)
         cluster[former].disk = replace(cluster[former].disk, fail_in=operations)
         with pytest.raises(StorageError):
-            await request(cluster[former], configuration(former, behind))
+            await request(cluster[former], configuration(former, lagging))
         cluster[former].disk.repair()
-        for number in (former, behind):
-            await request(cluster[number], configuration(former, behind))
+        for number in (former, lagging):
+            await request(cluster[number], configuration(former, lagging))
             cluster[number].process.start()
-        await assert_nothing_is_lost(cluster, (former, behind))
+        await assert_nothing_is_lost(cluster, (former, lagging))
 
     in_world(scenario)

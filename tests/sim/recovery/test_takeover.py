@@ -9,12 +9,12 @@ from pyconsul_agent.app.leader_polls import POLL_S
 from pyconsul_agent.recovery.leader_record import RECORD_FILE
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
-from tests.sim.backup_support import findings
+from tests.sim.backup_support import node_findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
-from tests.sim.takeover_support import QUIET, attempt, authority, cut_off, leading, recover, restore
+from tests.sim.takeover_support import QUIET, attempt, authority, cut_off, recover, restore, wait_until_leader
 
 
-async def small(site):
+async def start_small_cluster(site):
     """Return a server, its client, and a snapshot from before the key `later`."""
     site.flags = QUIET
     server = await site.found()
@@ -32,12 +32,12 @@ async def has_later(site, node):
 @pytest.mark.parametrize("clock_s", [300, -300])
 def test_drill_cluster_captures_no_clients_after_power_loss(clock_s):
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         for node in (server, client):
             node.kill()
         drill = site.add()
         drill.host.wall_offset_s += clock_s
-        await leading(site, restore(site, drill, archive))
+        await wait_until_leader(site, restore(site, drill, archive))
         drill.kill()
         for node in (server, client):
             node.start()
@@ -60,10 +60,10 @@ def test_drill_cluster_captures_no_clients_after_power_loss(clock_s):
 @pytest.mark.heavy
 def test_client_joins_restored_server_only_after_takeover_is_confirmed():
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         server.kill(power_loss=True)
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await asyncio.sleep(40)
         assert authority(site, client) == authority(site, server)
         assert any("run `cluster recover`" in line for line in site.log)
@@ -76,10 +76,10 @@ def test_client_joins_restored_server_only_after_takeover_is_confirmed():
 
 def test_client_partitioned_with_drill_stays_in_production():
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         drill = site.add()
         cut_off(site, server)
-        await leading(site, restore(site, drill, archive))
+        await wait_until_leader(site, restore(site, drill, archive))
         await asyncio.sleep(30)
         site.world.network.heal()
         await site.cluster.until("the drill stops", lambda: not drill.process.running, 30)
@@ -91,10 +91,10 @@ def test_client_partitioned_with_drill_stays_in_production():
 
 def test_removal_in_drill_does_not_stop_production_servers():
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         drill, admin = site.add(), site.admin
         site.cluster.isolate(drill)
-        await leading(site, restore(site, drill, archive))
+        await wait_until_leader(site, restore(site, drill, archive))
         assert await attempt(site, drill, f"DELETE {ROUTES}machines", {"Subject": "n1"}, admin) == 200
         await asyncio.sleep(10)
         site.world.network.heal()
@@ -108,11 +108,11 @@ def test_removal_in_drill_does_not_stop_production_servers():
 @pytest.mark.heavy
 def test_offline_client_rejoins_but_removed_server_cannot():
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         for node in (server, client):
             node.kill(power_loss=True)
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await remove(site, "n1")
         await site.settled()
         await asyncio.sleep(60)
@@ -128,18 +128,18 @@ def test_offline_client_rejoins_but_removed_server_cannot():
 @pytest.mark.heavy
 def test_trial_restore_stays_isolated_across_restart(monkeypatch):
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         checks = [{"name": "web", "tcp": f"{server.ip}:8500", "interval": "1s"}]
-        trial, admin, reached = site.add(retry_join=[server.ip], checks=checks), site.admin, set()
-        reaches = site.world.network.reaches
+        trial, admin, reached_hosts = site.add(retry_join=[server.ip], checks=checks), site.admin, set()
+        original_reaches = site.world.network.reaches
 
         def noting(source, target):
             if source is trial.host is not target:
-                reached.add(target.name)
-            return reaches(source, target)
+                reached_hosts.add(target.name)
+            return original_reaches(source, target)
 
         monkeypatch.setattr(site.world.network, "reaches", noting)
-        await leading(site, restore(site, trial, archive, trial=True))
+        await wait_until_leader(site, restore(site, trial, archive, trial=True))
         trial.kill()
         trial.init, trial.init_flags = False, {}
         server.kill()
@@ -150,7 +150,7 @@ def test_trial_restore_stays_isolated_across_restart(monkeypatch):
         assert b'"trial"' in (await trial.agent.ask("GET", "/v1/status/diagnosis", token=admin)).body
         assert trial.agent.options.resolved.http == ("127.0.0.1",)
         assert sum("This is a trial" in line for line in site.log) == 2
-        assert reached == set() and authority(site, client) == authority(site, server)
+        assert reached_hosts == set() and authority(site, client) == authority(site, server)
 
     simulate(scenario)
 
@@ -158,9 +158,9 @@ def test_trial_restore_stays_isolated_across_restart(monkeypatch):
 def test_init_is_rejected_if_retry_join_finds_live_server():
     async def scenario(site):
         server = await site.found()
-        again = site.add(name="n1", retry_join=[server.ip])
-        assert "a cluster already exists, with a server at 10.0.0.1:8300" in await site.refusal(again)
-        assert not site.files(again).exists(f"{DATA_DIR}/enrollment.json")
+        second_founder = site.add(name="n1", retry_join=[server.ip])
+        assert "a cluster already exists, with a server at 10.0.0.1:8300" in await site.refusal(second_founder)
+        assert not site.files(second_founder).exists(f"{DATA_DIR}/enrollment.json")
 
     simulate(scenario)
 
@@ -168,13 +168,13 @@ def test_init_is_rejected_if_retry_join_finds_live_server():
 @pytest.mark.heavy
 def test_drill_snapshot_restores_data_but_not_ca():
     async def scenario(site):
-        server, client, archive = await small(site)
+        server, client, archive = await start_small_cluster(site)
         drill, before = site.add(), authority(site, server)
         site.cluster.isolate(drill)
-        await leading(site, restore(site, drill, archive))
-        saved = (await drill.agent.ask("GET", "/v1/snapshot", token=site.admin)).body
+        await wait_until_leader(site, restore(site, drill, archive))
+        drill_archive = (await drill.agent.ask("GET", "/v1/snapshot", token=site.admin)).body
         drill.kill()
-        await site.ok("PUT /v1/snapshot", saved)
+        await site.ok("PUT /v1/snapshot", drill_archive)
         await asyncio.sleep(10)
         await site.serving(server, client)
         assert authority(site, server) == authority(site, client) == before
@@ -191,7 +191,7 @@ def test_offline_machine_newer_than_snapshot_can_be_removed(role):
         await young.leave()
         first.kill(power_loss=True)
         first.start()
-        await leading(site, first)
+        await wait_until_leader(site, first)
         await site.ok("PUT /v1/snapshot", archive)
         await remove(site, young.name)
         await site.settled()
@@ -204,12 +204,12 @@ def test_offline_machine_newer_than_snapshot_can_be_removed(role):
 @pytest.mark.heavy
 def test_removed_name_unknown_to_snapshot_cannot_rejoin():
     async def scenario(site):
-        server, _, archive = await small(site)
+        server, _, archive = await start_small_cluster(site)
         young = await site.join(await site.token())
         for node in (server, young):
             node.kill()
         server.host.disk.wipe()
-        await leading(site, restore(site, server, archive))
+        await wait_until_leader(site, restore(site, server, archive))
         assert "can no longer return" in (await site.said(f"DELETE {ROUTES}machines", {"Subject": young.name}))[1]
         young.start()
         await site.cluster.until("it stops", lambda: young.exit_codes == [EXIT_REMOVED], 30)
@@ -220,24 +220,26 @@ def test_removed_name_unknown_to_snapshot_cannot_rejoin():
 @pytest.mark.heavy
 def test_removed_servers_stop_even_after_forming_own_quorum():
     async def scenario(site):
-        left, *lost, client = await site.whole(**QUIET)
-        for node in (left, *lost):
+        left, *lost_servers, client = await site.whole(**QUIET)
+        for node in (left, *lost_servers):
             node.kill(power_loss=True)
         recover(site, left)
         left.start()
-        await leading(site, left)
-        for node in lost:
+        await wait_until_leader(site, left)
+        for node in lost_servers:
             await remove(site, node.name)
             await site.settled()
         await site.serving(client)
-        cut_off(site, *lost)
-        for node in lost:
+        cut_off(site, *lost_servers)
+        for node in lost_servers:
             node.start()
-        await site.cluster.until("they elect one", lambda: any(node.is_leader for node in lost), 20)
+        await site.cluster.until("they elect one", lambda: any(node.is_leader for node in lost_servers), 20)
         site.world.network.heal()
-        await site.cluster.until("both stop", lambda: all(node.exit_codes == [EXIT_REMOVED] for node in lost), 20)
+        await site.cluster.until(
+            "both stop", lambda: all(node.exit_codes == [EXIT_REMOVED] for node in lost_servers), 20
+        )
         left.kill()
-        for node in lost:
+        for node in lost_servers:
             assert "was removed from the cluster" in await site.refusal(node)
 
     simulate(scenario)
@@ -261,20 +263,20 @@ def test_new_server_records_first_leader_within_one_poll():
 @pytest.mark.heavy
 def test_recovered_server_regains_clients_after_missed_rotations():
     async def scenario(site):
-        *lost, left, client = await site.whole(**QUIET)
+        *lost_servers, left, client = await site.whole(**QUIET)
         left.kill()
         for subject in ("ca", "gossip"):
             await rotate(site, subject)
             await site.settled(200)
-        for node in lost:
+        for node in lost_servers:
             node.kill()
         await asyncio.sleep(3)
         recover(site, left)
         left.start()
         await site.serving(left, client, within_s=30)
-        lost[0].start()
-        await site.serving(lost[0])
-        assert "data-set-aside" in await findings(site, lost[0])
+        lost_servers[0].start()
+        await site.serving(lost_servers[0])
+        assert "data-set-aside" in await node_findings(site, lost_servers[0])
 
     simulate(scenario)
 
@@ -306,22 +308,22 @@ def test_survivors_converge_on_trust_and_keep_data():
 @pytest.mark.heavy
 def test_recovery_aborts_when_quorum_exists():
     async def scenario(site):
-        *others, wrong, client = await site.whole(**QUIET)
-        wrong.kill()
-        recover(site, wrong)
-        wrong.start()
-        await site.serving(wrong)
+        *other_servers, victim, client = await site.whole(**QUIET)
+        victim.kill()
+        recover(site, victim)
+        victim.start()
+        await site.serving(victim)
         assert any("The recovery was cancelled" in line for line in site.log)
 
-        wrong.kill()
-        cut_off(site, wrong, client)
-        recover(site, wrong)
-        wrong.start()
-        await leading(site, wrong)
-        await site.ok("PUT /v1/kv/later", "1", at=others[0])
+        victim.kill()
+        cut_off(site, victim, client)
+        recover(site, victim)
+        victim.start()
+        await wait_until_leader(site, victim)
+        await site.ok("PUT /v1/kv/later", "1", at=other_servers[0])
         site.world.network.heal()
-        await site.cluster.until("it stops", lambda: wrong.exit_codes == [EXIT_REMOVED], 30)
-        await site.serving(*others, client)
+        await site.cluster.until("it stops", lambda: victim.exit_codes == [EXIT_REMOVED], 30)
+        await site.serving(*other_servers, client)
         assert await has_later(site, client)
 
     simulate(scenario)

@@ -7,15 +7,15 @@ import pytest
 
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.sim.cluster import DATA_DIR
-from tests.sim.backup_support import findings
+from tests.sim.backup_support import node_findings
 from tests.sim.enrollment_support import ROUTES, remove, rotate, simulate
-from tests.sim.takeover_support import QUIET, authority, cut_off, leading, recover, restore
+from tests.sim.takeover_support import QUIET, authority, cut_off, recover, restore, wait_until_leader
 
 
-async def reported(site, node):
+async def finding_severities(site, node):
     """Return the severity of each finding at a machine, by kind and node, the gravest first."""
-    found = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
-    return {(each["Kind"], each["Node"]): each["Severity"] for each in found}
+    all_findings = (await site.ok("GET /v1/status/diagnosis", at=node))["Findings"] or ()
+    return {(finding["Kind"], finding["Node"]): finding["Severity"] for finding in all_findings}
 
 
 @pytest.mark.heavy
@@ -28,19 +28,19 @@ def test_restore_is_unhealthy_until_confirmed_and_clients_rejoin():
         for node in (server, off):
             node.kill(power_loss=True)
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await asyncio.sleep(40)
-        assert (await reported(site, new))["takeover-unconfirmed", "n4"] == "warning"
+        assert (await finding_severities(site, new))["takeover-unconfirmed", "n4"] == "warning"
         await site.ok(f"POST {ROUTES}takeover")
         await site.serving(running, within_s=60)
         await remove(site, "n1")
         await site.settled()
         await asyncio.sleep(6)
-        assert await reported(site, new) == {("client-not-returned", "n3"): "warning"}
+        assert await finding_severities(site, new) == {("client-not-returned", "n3"): "warning"}
         off.start()
         await site.serving(off, within_s=60)
         await asyncio.sleep(12)
-        assert await reported(site, new) == {}
+        assert await finding_severities(site, new) == {}
 
     simulate(scenario)
 
@@ -48,21 +48,23 @@ def test_restore_is_unhealthy_until_confirmed_and_clients_rejoin():
 @pytest.mark.heavy
 def test_recovery_lists_waiting_client_first_and_stops_retired_servers():
     async def scenario(site):
-        first, *lost = await site.whole(**QUIET)
+        first, *lost_nodes = await site.whole(**QUIET)
         client = await site.join(await site.token())
-        for node in (first, *lost):
-            node.kill(power_loss=node in lost)
+        for node in (first, *lost_nodes):
+            node.kill(power_loss=node in lost_nodes)
         recover(site, first)
         first.start()
-        await leading(site, first)
+        await wait_until_leader(site, first)
         await asyncio.sleep(30)
-        assert next(iter(await reported(site, first))) == ("takeover-unconfirmed", client.name)
-        for node in lost:
+        assert next(iter(await finding_severities(site, first))) == ("takeover-unconfirmed", client.name)
+        for node in lost_nodes:
             await site.ok(f"POST {ROUTES}retirement", {"Subject": node.name}, at=first)
         await site.serving(client, within_s=60)
-        for node in lost:
+        for node in lost_nodes:
             node.start()
-        await site.cluster.until("both stop", lambda: all(node.exit_codes[-1:] == [EXIT_REMOVED] for node in lost), 60)
+        await site.cluster.until(
+            "both stop", lambda: all(node.exit_codes[-1:] == [EXIT_REMOVED] for node in lost_nodes), 60
+        )
 
     simulate(scenario)
 
@@ -76,19 +78,19 @@ def test_restored_server_reports_running_original_cluster():
         archive = await site.snapshot()
         server.kill()
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await site.serving(client, within_s=30)
         cut_off(site, server)
         server.start()
-        await leading(site, server)
+        await wait_until_leader(site, server)
         site.world.network.heal()
         await asyncio.sleep(25)
-        assert (await reported(site, new))["takeover-contested", "n3"] == "critical"
-        summary = (await findings(site, new))["takeover-contested"]
+        assert (await finding_severities(site, new))["takeover-contested", "n3"] == "critical"
+        summary = (await node_findings(site, new))["takeover-contested"]
         assert "has split in two" in summary and f"(at {server.ip}:8300)" in summary
         server.kill()
         await asyncio.sleep(60)
-        assert ("takeover-contested", "n3") not in await reported(site, new)
+        assert ("takeover-contested", "n3") not in await finding_severities(site, new)
 
     simulate(scenario)
 
@@ -102,7 +104,7 @@ def test_rejoined_client_does_not_wait_for_lost_servers_again():
         archive = await site.snapshot()
         server.kill(power_loss=True)
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await asyncio.sleep(30)
         await site.ok(f"POST {ROUTES}takeover")
         await site.cluster.until("it joins", lambda: authority(site, client) == authority(site, new), 60)
@@ -123,7 +125,7 @@ def test_wiped_founder_is_advised_to_enroll():
         server.host.disk.wipe()
         server.init = True
         server.start()
-        await leading(site, server)
+        await wait_until_leader(site, server)
         await asyncio.sleep(40)
         token = site.read(server, "admin.token").strip()
         assert "reinstalled with -init" in (await site.said("GET /v1/status/diagnosis", at=server, token=token))[1]
@@ -140,7 +142,7 @@ def test_restoring_future_dated_backup_warns_it_may_not_be_newest():
         for behind_s, warnings in ((0, 0), (1800, 1)):
             trial = site.add()
             trial.host.wall_offset_s -= behind_s
-            await leading(site, restore(site, trial, archive, trial=True))
+            await wait_until_leader(site, restore(site, trial, archive, trial=True))
             assert sum("may not be the newest" in line for line in site.log) == warnings
 
     simulate(scenario)
@@ -153,10 +155,10 @@ def test_trial_restore_ignores_missing_servers_and_rejects_removal():
         await site.join(await site.token())
         archive, admin = await site.snapshot(), site.admin
         trial = restore(site, site.add(), archive, trial=True)
-        await leading(site, trial)
+        await wait_until_leader(site, trial)
         await asyncio.sleep(10)
-        found = (await trial.agent.ask("GET", "/v1/status/diagnosis", token=admin)).body
-        assert b'"trial"' in found and b"server-missing" not in found
+        diagnosis = (await trial.agent.ask("GET", "/v1/status/diagnosis", token=admin)).body
+        assert b'"trial"' in diagnosis and b"server-missing" not in diagnosis
         for method, route, subject in (
             ("DELETE", "machines", "n1"),
             ("POST", "retirement", "n2"),
@@ -172,7 +174,7 @@ def test_trial_restore_ignores_missing_servers_and_rejects_removal():
 async def take_over(site, archive):
     """Restore the archive on a new machine, run `cluster takeover`, and wait as long as that command does."""
     new = restore(site, site.add(), archive)
-    await leading(site, new)
+    await wait_until_leader(site, new)
     await site.ok(f"POST {ROUTES}takeover")
     await asyncio.sleep(60)
     return new
@@ -181,7 +183,7 @@ async def take_over(site, archive):
 async def is_current(site, node):
     """Return whether `cluster takeover` counts the machine as returned."""
     machines = (await site.ok(f"GET {ROUTES}machines"))["Machines"]
-    return next(each["Current"] for each in machines if each["Name"] == node.name)
+    return next(machine["Current"] for machine in machines if machine["Name"] == node.name)
 
 
 @pytest.mark.heavy
@@ -196,14 +198,14 @@ def test_client_of_other_restore_is_reported_until_fixed(first, remedy):
         archive = await site.snapshot()
         await rotate(site, "admin")
         await site.settled()
-        later = await site.snapshot()
+        later_archive = await site.snapshot()
         server.kill()
         if first == "a recovery":
             await asyncio.sleep(5)
             recover(site, server)
             server.start()
         else:
-            server = await take_over(site, archive if first == "the same backup" else later)
+            server = await take_over(site, archive if first == "the same backup" else later_archive)
         await site.serving(client)
         await asyncio.sleep(12)
         assert await is_current(site, client)
@@ -215,7 +217,7 @@ def test_client_of_other_restore_is_reported_until_fixed(first, remedy):
         assert stale.statuses()[client.name] == "alive"
         assert authority(site, client) == authority(site, server), "a replaced CA must not be trusted again"
         assert not await is_current(site, client)
-        assert ("client-not-returned", client.name) in await reported(site, stale)
+        assert ("client-not-returned", client.name) in await finding_severities(site, stale)
 
         if remedy == "restore":
             stale.kill()
@@ -229,7 +231,7 @@ def test_client_of_other_restore_is_reported_until_fixed(first, remedy):
         await site.serving(client)
         await asyncio.sleep(12)
         assert await is_current(site, client)
-        assert ("client-not-returned", client.name) not in await reported(site, site.cluster.leader)
+        assert ("client-not-returned", client.name) not in await finding_severities(site, site.cluster.leader)
 
     simulate(scenario)
 
@@ -242,7 +244,7 @@ def test_removed_sole_server_that_returns_with_a_leader_is_reported():
         archive = await site.snapshot()
         server.kill()
         new = restore(site, site.add(), archive)
-        await leading(site, new)
+        await wait_until_leader(site, new)
         await remove(site, "n1")
         await site.settled()
         server.flags["retry_join"] = [new.ip]
@@ -275,11 +277,11 @@ def test_client_ahead_of_reverted_server_is_reported_until_takeover():
         files.remove_tree(f"{DATA_DIR}/serf")
         server.start()
         await asyncio.sleep(40)
-        assert (await reported(site, server))["servers-reverted", "n1"] == "critical"
+        assert (await finding_severities(site, server))["servers-reverted", "n1"] == "critical"
         await site.ok(f"POST {ROUTES}takeover")
         await site.serving(client, within_s=90)
         await asyncio.sleep(10)
-        assert ("servers-reverted", "n1") not in await reported(site, server)
+        assert ("servers-reverted", "n1") not in await finding_severities(site, server)
 
     simulate(scenario)
 

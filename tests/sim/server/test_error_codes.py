@@ -26,10 +26,10 @@ def test_reworded_error_keeps_its_code_through_a_client_agent(monkeypatch):
 
 def test_both_response_encoders_include_error_code():
     header = netrpc.RequestHeader(7, "A.B")
-    sent = netrpc.encode_error(header, "text", LivenessUnknown.error_code)
-    assert netrpc.echo_response(netrpc.encode_request(7, "A.B", b"")[1:], LivenessUnknown("text")) == sent
-    received = decode(netrpc.ResponseHeader, sent.removesuffix(netrpc.EMPTY_BODY))
-    assert type(received_error(received.error, received.code)) is LivenessUnknown
+    encoded = netrpc.encode_error(header, "text", LivenessUnknown.error_code)
+    assert netrpc.echo_response(netrpc.encode_request(7, "A.B", b"")[1:], LivenessUnknown("text")) == encoded
+    decoded = decode(netrpc.ResponseHeader, encoded.removesuffix(netrpc.EMPTY_BODY))
+    assert type(received_error(decoded.error, decoded.code)) is LivenessUnknown
 
 
 def test_errors_that_consul_defines_are_sent_without_a_code():

@@ -13,7 +13,7 @@ from pyconsul_agent.wire.msgpack import build
 from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import another_leader, run_example
 from tests.support.acl_cluster import rule, simulate
-from tests.support.journal_api import changes, restart
+from tests.support.journal_api import get_changes, restart
 
 YEAR_S = 365 * 86400
 
@@ -22,15 +22,15 @@ def now():
     return asyncio.get_running_loop().time()
 
 
-async def exists(api, key):
+async def key_exists(api, key):
     return (await api.ask(f"GET /v1/kv/{key}")).status == 200
 
 
-async def lasts(api, key, at_least_s, at_most_s):
+async def assert_expires_between(api, key, at_least_s, at_most_s):
     await asyncio.sleep(at_least_s)
-    assert await exists(api, key)
+    assert await key_exists(api, key)
     await asyncio.sleep(at_most_s - at_least_s)
-    assert not await exists(api, key)
+    assert not await key_exists(api, key)
 
 
 def test_key_expires_and_renewal_resets_timer():
@@ -44,11 +44,11 @@ def test_key_expires_and_renewal_resets_timer():
         assert await api.ok("PUT /v1/kv/a?expire-after=1s&cas=0", "2") is False
         assert await api.ok("PUT /v1/kv/a?cas=0", "2") is False
         assert await api.ok("GET /v1/kv/a") == [before]
-        (shown,) = await api.ok("GET /v1/kv-expiry/?recurse")
-        assert (shown["Key"], shown["ExpireAfter"]) == ("a", "10s")
-        await lasts(api, "a", 9.8, 10.5)
-        assert (await changes(api, "key=a"))[-1]["Actor"] == "leader:key-expiry"
-        assert await exists(api, "ignored")
+        (expiry,) = await api.ok("GET /v1/kv-expiry/?recurse")
+        assert (expiry["Key"], expiry["ExpireAfter"]) == ("a", "10s")
+        await assert_expires_between(api, "a", 9.8, 10.5)
+        assert (await get_changes(api, "key=a"))[-1]["Actor"] == "leader:key-expiry"
+        assert await key_exists(api, "ignored")
 
     simulate(scenario)
 
@@ -68,7 +68,7 @@ def test_plain_write_clears_expiry():
         await api.ok("DELETE /v1/kv/tree?recurse")
         failing = [{"KV": {"Verb": "set", "Key": "failed"}}, {"KV": {"Verb": "get", "Key": "absent"}}]
         assert (await api.ask("PUT /v1/txn", failing)).status == 409
-        assert [each["Key"] for each in await api.ok("GET /v1/kv-expiry/?recurse")] == ["failed"]
+        assert [row["Key"] for row in await api.ok("GET /v1/kv-expiry/?recurse")] == ["failed"]
         await api.ok("PUT /v1/kv/deleted", "v")
         await api.ok("PUT /v1/kv/tree/a", "v")
         await api.ok(f"PUT /v1/kv/released?acquire={session}&expire-after=5s", "v")
@@ -83,15 +83,15 @@ def test_expiry_api_rejects_invalid_durations_and_enforces_acls():
     async def scenario(site):
         api = await site.server()
         for text in ("", "30", "0s", "-1s", "10ms", "1d", "99999h", "1s&expire-after=2s"):
-            status, said = await api.said(f"PUT /v1/kv/a?expire-after={text}", "v")
-            assert status == 400 and "expire-after" in said, text
+            status, message = await api.said(f"PUT /v1/kv/a?expire-after={text}", "v")
+            assert status == 400 and "expire-after" in message, text
         assert (await api.ask("PUT /v1/kv-expiry/a", "v")).status == 400
         reader = await api.token(rule("key_prefix", "open/", "read"))
         assert (await api.ask("PUT /v1/kv/open/a?expire-after=1h", "v", token=reader)).status == 403
         assert await api.ok("GET /v1/kv/?keys") == []
         for key in ("open/a", "secret"):
             await api.ok(f"PUT /v1/kv/{key}?expire-after=1h", "v")
-        assert [each["Key"] for each in await api.ok("GET /v1/kv-expiry/?recurse", token=reader)] == ["open/a"]
+        assert [row["Key"] for row in await api.ok("GET /v1/kv-expiry/?recurse", token=reader)] == ["open/a"]
 
     simulate(scenario)
 
@@ -102,8 +102,8 @@ def test_expiring_write_fails_with_older_server(monkeypatch):
         await api.ok("PUT /v1/kv/before?expire-after=30s", "v")
         monkeypatch.setattr(tags, "ANNOUNCED", ())
         await site.agent("old", server=True, retry_join=[api.node.ip])
-        status, said = await api.said("PUT /v1/kv/a?expire-after=5s", "v")
-        assert status == 501 and said.endswith("older pyconsul: old")
+        status, message = await api.said("PUT /v1/kv/a?expire-after=5s", "v")
+        assert status == 501 and message.endswith("older pyconsul: old")
         await asyncio.sleep(30)
         assert await api.ok("GET /v1/kv/?keys") == []
 
@@ -116,17 +116,17 @@ def test_restart_and_restore_keep_elapsed_time(monkeypatch):
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/a?expire-after=100s", "v")
-        written = now()
+        written_at = now()
         await asyncio.sleep(70)
-        saved = (await api.ask("GET /v1/snapshot")).body
+        archive = (await api.ask("GET /v1/snapshot")).body
         records = iter_records(api.node.server.machine.snapshot()())
-        plain = [build(DirEntry, value) for kind, value, _ in records if kind == CommandType.KVS]
-        assert [(type(entry), entry.key) for entry in plain] == [(DirEntry, b"a")]
+        entries = [build(DirEntry, value) for kind, value, _ in records if kind == CommandType.KVS]
+        assert [(type(entry), entry.key) for entry in entries] == [(DirEntry, b"a")]
         api.node.host.wall_offset_s = YEAR_S
         await restart(site, api, power_loss=True)
-        await lasts(api, "a", written + 100 - now(), written + 130 - now())
-        assert (await api.ask("PUT /v1/snapshot", saved)).status == 200
-        await lasts(api, "a", 29, 52)
+        await assert_expires_between(api, "a", written_at + 100 - now(), written_at + 130 - now())
+        assert (await api.ask("PUT /v1/snapshot", archive)).status == 200
+        await assert_expires_between(api, "a", 29, 52)
 
     simulate(scenario)
 
@@ -135,11 +135,11 @@ def test_stale_timer_does_not_delete_restored_permanent_key():
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/a", "v")
-        saved = (await api.ask("GET /v1/snapshot")).body
+        archive = (await api.ask("GET /v1/snapshot")).body
         await api.ok("PUT /v1/kv/a?expire-after=5s", "v")
-        assert (await api.ask("PUT /v1/snapshot", saved)).status == 200
+        assert (await api.ask("PUT /v1/snapshot", archive)).status == 200
         await asyncio.sleep(20)
-        assert await exists(api, "a")
+        assert await key_exists(api, "a")
 
     simulate(scenario)
 
@@ -169,25 +169,25 @@ def test_no_key_expires_early_under_faults(seed, monkeypatch):
     monkeypatch.setattr(key_expiry, "AGE_INTERVAL_S", 7.0)
 
     async def scenario(run):
-        draw, due = run.world.draw("expiries"), {}
+        draw, deadlines = run.world.draw("expiries"), {}
 
         async def check():
             present = await run.json(run.cluster.leader.name, "/v1/kv/?keys")
-            assert [key for key, at in due.items() if at > now() and key not in present] == []
+            assert [key for key, deadline in deadlines.items() if deadline > now() and key not in present] == []
 
         for turn in range(6):
             leader = await run.cluster.ready()
             for number in range(10):
                 key, after_s = f"k{turn}-{number}", draw.randint(1, 60)
-                due[key] = now() + after_s
+                deadlines[key] = now() + after_s
                 await run.put(leader.name, f"{key}?expire-after={after_s}s", "v")
-            saved = (await run.ask(leader.name, "GET", "/v1/snapshot")).body
+            archive = (await run.ask(leader.name, "GET", "/v1/snapshot")).body
             draw.choice(run.cluster.servers).host.wall_offset_s = draw.choice((-YEAR_S, YEAR_S))
             for _ in range(draw.randint(1, 10)):
                 await asyncio.sleep(1)
                 await check()
             if turn % 3 == 2:
-                assert (await run.ask(leader.name, "PUT", "/v1/snapshot", saved)).status == 200
+                assert (await run.ask(leader.name, "PUT", "/v1/snapshot", archive)).status == 200
             else:
                 leader.kill(power_loss=True)
                 await another_leader(run, leader)
@@ -208,11 +208,11 @@ def test_key_expires_on_schedule_after_leader_failover():
     async def scenario(run):
         old = run.cluster.leader
         await run.put(old.name, "a?expire-after=60s", "v")
-        written = now()
+        written_at = now()
         await asyncio.sleep(30)
         old.kill()
         new = await another_leader(run, old)
-        await asyncio.sleep(written + 59.5 - now())
+        await asyncio.sleep(written_at + 59.5 - now())
         assert await run.get(new.name, "a") == "v"
         await asyncio.sleep(2)
         assert json.loads((await run.ask(new.name, "GET", "/v1/kv/?keys")).body) == []

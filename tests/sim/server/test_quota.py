@@ -18,11 +18,11 @@ async def set_free_space(api, free_bytes):
     await asyncio.sleep(8)
 
 
-async def status_of(api, line, body=None, **options):
+async def request_status(api, line, body=None, **options):
     return (await api.ask(line, body, **options)).status
 
 
-async def findings(api):
+async def findings_by_kind(api):
     return {finding["Kind"]: finding for finding in (await api.ok("GET /v1/status/diagnosis"))["Findings"]}
 
 
@@ -38,9 +38,9 @@ def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypa
         await api.ok("PUT /v1/agent/service/register", {"Name": "web", "Check": {"TTL": "10m"}})
         await set_free_space(server, 20 * MIB)
 
-        refused = await api.ask("PUT /v1/kv/new", "1")
-        assert (refused.status, refused.headers[CODE_HEADER.lower()]) == (507, "quota-exceeded")
-        assert b"server server is running out of disk space (20 MiB free)" in refused.body
+        reply = await api.ask("PUT /v1/kv/new", "1")
+        assert (reply.status, reply.headers[CODE_HEADER.lower()]) == (507, "quota-exceeded")
+        assert b"server server is running out of disk space (20 MiB free)" in reply.body
         for line, body in (
             ("PUT /v1/kv/state", LARGE * 2),
             ("PUT /v1/kv/new?expire-after=1m", "1"),
@@ -49,7 +49,7 @@ def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypa
             ("PUT /v1/acl/token", {}),
             ("PUT /v1/catalog/register", {"Node": "new", "Address": "10.1.1.1"}),
         ):
-            assert (line, await status_of(api, line, body)) == (line, 507)
+            assert (line, await request_status(api, line, body)) == (line, 507)
 
         for number in range(20):
             await api.ok("PUT /v1/agent/service/register", {"Name": f"leak{number}"})
@@ -67,7 +67,7 @@ def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypa
         assert await api.ok("PUT /v1/kv/new", "1") is True
         await asyncio.sleep(60)
         assert "leak19" in await api.ok("GET /v1/catalog/services")
-        assert "quota-exceeded" not in await findings(server)
+        assert "quota-exceeded" not in await findings_by_kind(server)
 
     simulate(scenario)
 
@@ -76,11 +76,11 @@ def test_small_tables_still_grow_while_keys_are_refused():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 20 * MIB)
-        assert await status_of(api, "PUT /v1/kv/new", "1") == 507
+        assert await request_status(api, "PUT /v1/kv/new", "1") == 507
         session = (await api.ok("PUT /v1/session/create", {}))["ID"]
         assert await api.ok(f"PUT /v1/kv/lock?acquire={session}") is True
-        assert await status_of(api, "PUT /v1/acl/token", {}) == 200
-        assert await status_of(api, "PUT /v1/acl/token", {"Description": LARGE}) == 507
+        assert await request_status(api, "PUT /v1/acl/token", {}) == 200
+        assert await request_status(api, "PUT /v1/acl/token", {"Description": LARGE}) == 507
 
     simulate(scenario)
 
@@ -93,15 +93,15 @@ def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
         await api.ok("PUT /v1/kv/vault/core/lock")
         await set_free_space(api, 20 * MIB)
         advertisement = [{"KV": {"Verb": "set", "Key": "vault/core/leader/1", "Value": "eHh4" * 500}}]
-        assert await status_of(api, "PUT /v1/txn", advertisement) == 507, "nobody holds the lock yet"
+        assert await request_status(api, "PUT /v1/txn", advertisement) == 507, "nobody holds the lock yet"
 
         session = (await api.ok("PUT /v1/session/create", {}))["ID"]
         assert await api.ok(f"PUT /v1/kv/vault/core/lock?acquire={session}") is True
-        assert await status_of(api, "PUT /v1/txn", advertisement) == 200
-        assert await status_of(api, "PUT /v1/kv/vault/core/large", LARGE) == 507
-        assert await status_of(api, "PUT /v1/kv/vault/logical/mount/secret", "1") == 507
-        assert await status_of(api, "PUT /v1/kv/top-level", "1") == 507
-        statuses = [await status_of(api, f"PUT /v1/kv/vault/core/leak{number}", "1") for number in range(3)]
+        assert await request_status(api, "PUT /v1/txn", advertisement) == 200
+        assert await request_status(api, "PUT /v1/kv/vault/core/large", LARGE) == 507
+        assert await request_status(api, "PUT /v1/kv/vault/logical/mount/secret", "1") == 507
+        assert await request_status(api, "PUT /v1/kv/top-level", "1") == 507
+        statuses = [await request_status(api, f"PUT /v1/kv/vault/core/leak{number}", "1") for number in range(3)]
         assert statuses == [200, 200, 507]
 
     simulate(scenario)
@@ -121,7 +121,7 @@ def test_deleted_lock_fails_over_while_other_program_leaks_lock_keys(monkeypatch
         await set_free_space(api, 20 * MIB)
 
         async def lock(key, value=None):
-            return await status_of(api, f"PUT /v1/kv/{key}?acquire={second}", value)
+            return await request_status(api, f"PUT /v1/kv/{key}?acquire={second}", value)
 
         assert await lock("large", LARGE) == 507
         assert [await lock(f"jobs/{number}/run/lock") for number in range(3)] == [200, 200, 507]
@@ -139,7 +139,7 @@ def test_acl_denial_takes_precedence_over_quota_error():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 20 * MIB)
-        assert await status_of(api, "PUT /v1/kv/new", "1", token="") == 403
+        assert await request_status(api, "PUT /v1/kv/new", "1", token="") == 403
 
     simulate(scenario)
 
@@ -156,10 +156,10 @@ def test_restore_beyond_the_quota_succeeds_and_is_reported():
     async def smaller(site):
         api = await site.server()
         await set_free_space(api, 42 * MIB)
-        assert "quota-exceeded" not in await findings(api)
+        assert "quota-exceeded" not in await findings_by_kind(api)
         await api.ok("PUT /v1/snapshot", archives[0])
         await asyncio.sleep(5)
-        assert "quota-exceeded" in await findings(api)
+        assert "quota-exceeded" in await findings_by_kind(api)
 
     simulate(original)
     simulate(smaller)
@@ -175,7 +175,7 @@ def test_early_quota_finding_names_largest_prefix_and_writer():
         for number in range(10):
             await api.ok(f"PUT /v1/kv/jobs/results/{number}/log", LARGE, token=token)
         await asyncio.sleep(20)
-        summary = (await findings(api))["quota-low"]["Summary"]
+        summary = (await findings_by_kind(api))["quota-low"]["Summary"]
         assert f"The largest data: jobs/results/ (1.0 MiB, last written by {accessor}), web/" in summary
 
     simulate(scenario)
@@ -185,7 +185,7 @@ def test_burst_between_two_measurements_cannot_exceed_the_headroom():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 34 * MIB)  # 2 MiB above the reserve, which is room for 0.5 MiB of state
-        statuses = await asyncio.gather(*(status_of(api, f"PUT /v1/kv/{number}", LARGE) for number in range(10)))
+        statuses = await asyncio.gather(*(request_status(api, f"PUT /v1/kv/{number}", LARGE) for number in range(10)))
         assert sorted(statuses) == [200] * 5 + [507] * 5
 
     simulate(scenario)
@@ -214,7 +214,7 @@ def test_new_leader_of_full_servers_refuses_its_first_write(restarted):
         for api in servers[:restarted]:
             api.node.start()
         await site.cluster.until("the servers run", lambda: all(api.node.running for api in servers), 10)
-        statuses = await asyncio.gather(*(status_of(api, "PUT /v1/kv/new", LARGE) for api in servers))
+        statuses = await asyncio.gather(*(request_status(api, "PUT /v1/kv/new", LARGE) for api in servers))
         assert statuses == [507] * 3
 
     simulate(scenario)
@@ -225,14 +225,14 @@ def test_only_a_quorum_of_full_servers_causes_a_refusal():
     async def scenario(site):
         leader, first, second = await start_three_servers(site)
         await set_free_space(first, 20 * MIB)
-        assert await status_of(leader, "PUT /v1/kv/a", "1") == 200
+        assert await request_status(leader, "PUT /v1/kv/a", "1") == 200
         await set_free_space(second, 20 * MIB)
-        assert await status_of(first, "PUT /v1/kv/b", "1") == 507
+        assert await request_status(first, "PUT /v1/kv/b", "1") == 507
         await set_free_space(second, 1024 * MIB)
-        assert await status_of(leader, "PUT /v1/kv/c", "1") == 200
+        assert await request_status(leader, "PUT /v1/kv/c", "1") == 200
         second.node.kill()
         await asyncio.sleep(8)
-        assert await status_of(leader, "PUT /v1/kv/d", "1") == 507
+        assert await request_status(leader, "PUT /v1/kv/d", "1") == 507
 
     simulate(scenario)
 
@@ -247,7 +247,7 @@ def test_rewriting_one_key_keeps_the_log_small(monkeypatch, free_bytes, log_byte
         await set_free_space(api, free_bytes)
         for number in range(50):
             await api.ok("PUT /v1/kv/state", f"{number:05}" * 50_000)
-        stored = sum(len(entry.data or b"") for entry in api.node.host.disk.store["raft"].log.values())
-        assert log_bytes <= stored <= 2 * (log_bytes + MIB)
+        stored_bytes = sum(len(entry.data or b"") for entry in api.node.host.disk.store["raft"].log.values())
+        assert log_bytes <= stored_bytes <= 2 * (log_bytes + MIB)
 
     simulate(scenario)

@@ -28,7 +28,7 @@ from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.wire import dns, encoded_list, sliced
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
-from tests.support.tiers import seeds
+from tests.support.tiers import seed_params
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 READ_ALL = "".join(rule(f"{kind}_prefix", "", "read") for kind in ("node", "service", "key"))
@@ -70,10 +70,10 @@ class ConstantRandom(random.Random):
 @contextmanager
 def without_caches(node):
     """Bypass the caches of all agents, without changing their contents."""
-    bypassed = [(ReadCache, name, None) for name in ("get", "put", "admits", "is_repeated")]
-    bypassed += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "try_handle", False)]
+    stubs = [(ReadCache, name, None) for name in ("get", "put", "admits", "is_repeated")]
+    stubs += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "try_handle", False)]
     with ExitStack() as patches:
-        for owner, name, result in bypassed:
+        for owner, name, result in stubs:
             patches.enter_context(patch.object(owner, name, lambda *_, result=result: result))
         patches.enter_context(patch.object(node.agent._dns, "_prepared", None))
         yield
@@ -159,21 +159,21 @@ async def get(line, path, headers):
 
 
 async def resolve(node, packet):
-    server, sent = node.agent._dns, asyncio.get_running_loop().create_future()
+    server, reply_future = node.agent._dns, asyncio.get_running_loop().create_future()
     reply = None if server._prepared is None else server._prepared.get(packet)
     if reply is None:
-        server._on_datagram(packet, ("192.0.2.7", 53), sent.set_result)
-        reply = await sent
+        server._on_datagram(packet, ("192.0.2.7", 53), reply_future.set_result)
+        reply = await reply_future
     for soa in dns.parse_message(reply).authority:
         reply = reply.replace(soa.data[-1], b"")  # the serial is the time
     return reply
 
 
 def compare_responses(seed, monkeypatch):
-    draw, order, seen = random.Random(seed), ConstantRandom(), Counter()
+    draw, order, counts = random.Random(seed), ConstantRandom(), Counter()
     create = dns_server.DNSServer.__init__
     monkeypatch.setattr(
-        dns_server.DNSServer, "__init__", lambda *given, **named: create(*given[:5], order, *given[6:], **named)
+        dns_server.DNSServer, "__init__", lambda *args, **kwargs: create(*args[:5], order, *args[6:], **kwargs)
     )
     if seed % 2:  # treat this small catalog like a large one
         for module in (sliced, decoded_replies):
@@ -188,12 +188,12 @@ def compare_responses(seed, monkeypatch):
         monkeypatch.setattr(forwarded, "REPLY_BYTES_MAX", 4000)
 
     async def compare(node, request, *arguments):
-        cached = await request(*arguments)
+        actual = await request(*arguments)
         with without_caches(node):
             expected = await request(*arguments)
-        if cached != expected:
-            raise ResponsesDiffer(f"{node.name} {arguments[1:]}:\n{cached}\n{expected}")
-        return cached
+        if actual != expected:
+            raise ResponsesDiffer(f"{node.name} {arguments[1:]}:\n{actual}\n{expected}")
+        return actual
 
     async def scenario(site):
         changes = Changes(site, draw, [await site.api.token(rules) for rules in (*POLICIES, READ_ALL)])
@@ -213,7 +213,7 @@ def compare_responses(seed, monkeypatch):
                     token = draw.choice([*changes.tokens, ROOT, ""])
                     headers = f"traceparent: {draw.random()}\r\nX-Consul-Token: {token}\r\n"
                     status, _, body = await compare(node, get, line, path, headers + encoding * ("peer" not in path))
-                    seen.update({status: 1, "translated": f'"Address":"{PEER_WAN_ADDRESS}"'.encode() in body})
+                    counts.update({status: 1, "translated": f'"Address":"{PEER_WAN_ADDRESS}"'.encode() in body})
                 for name, type_ in QUESTIONS * 2:
                     order.value = draw.random()
                     await compare(
@@ -222,11 +222,11 @@ def compare_responses(seed, monkeypatch):
 
     acls = ACLS | {"enable_key_list_policy": seed % 3 == 2}
     example(scenario, acl=acls, present_version="1.16.4", translate_wan_addrs=True, log_level="warn")
-    assert seen[200] > 500 and seen[403] and seen["translated"]
+    assert counts[200] > 500 and counts[403] and counts["translated"]
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("seed", seeds([1, 2], long=30))
+@pytest.mark.parametrize("seed", seed_params([1, 2], long=30))
 def test_caches_do_not_change_responses(seed, monkeypatch):
     compare_responses(seed, monkeypatch)
 
@@ -283,8 +283,8 @@ def test_large_reply_needs_only_one_rpc():
             for _ in range(2 * WARM):
                 line.send("/v1/kv/k/?keys")
                 assert json.loads(parse(await line.reader.readuntil(b"\r\n0\r\n\r\n")).body) == expected
-        sent = [call.args[1] for call in calls.mock_calls if call.args[0] in pool._sessions.values()]
-        assert sent.count("KVS.ListKeys") == 2 * WARM
+        sent_methods = [call.args[1] for call in calls.mock_calls if call.args[0] in pool._sessions.values()]
+        assert sent_methods.count("KVS.ListKeys") == 2 * WARM
 
     example(scenario)
 

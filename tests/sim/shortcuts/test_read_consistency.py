@@ -12,7 +12,7 @@ from tests.support.checkers import register
 from tests.support.example_cluster import PLACES, example
 
 EVERYWHERE = pytest.mark.parametrize("place", PLACES)
-READS = pytest.mark.parametrize("path", ["/v1/kv/r", "/v1/kv/r?recurse"])
+READ_PATHS = pytest.mark.parametrize("path", ["/v1/kv/r", "/v1/kv/r?recurse"])
 
 
 class Register:
@@ -44,7 +44,7 @@ class Register:
 
 @pytest.mark.heavy_variants
 @EVERYWHERE
-@READS
+@READ_PATHS
 def test_restore_invalidates_cached_replies(place, path):
     async def scenario(site):
         history, line = Register(site), await site.line(site.place(place))
@@ -61,7 +61,7 @@ def test_restore_invalidates_cached_replies(place, path):
     example(scenario)
 
 
-@READS
+@READ_PATHS
 def test_read_does_not_join_already_sent_rpc(path):
     async def scenario(site):
         history, node = Register(site), site.place("client before leader")
@@ -70,35 +70,35 @@ def test_read_does_not_join_already_sent_rpc(path):
         await first.warm(path)
         slow = {"latency_s": 0.2, "latency_s_max": 0.2, "latency_sigma": 0}
         site.site.world.network.set_link(site.leader.ip, node.ip, one_way=True, **slow)
-        early = asyncio.create_task(history.read(first, path))
+        early_read = asyncio.create_task(history.read(first, path))
         await asyncio.sleep(0.02)
         await history.write(site.leader, 2)
-        assert not early.done()
-        await asyncio.gather(early, history.read(second, path))
+        assert not early_read.done()
+        await asyncio.gather(early_read, history.read(second, path))
         register.check(history.operations)
-        assert [each.read for each in history.operations if each.f == "get"] == ["1", "2"]
+        assert [operation.read for operation in history.operations if operation.f == "get"] == ["1", "2"]
 
     example(scenario)
 
 
-@READS
+@READ_PATHS
 def test_leader_serves_no_reads_after_lease_expires(path):
     async def scenario(site):
         history, line, old = Register(site), await site.line(site.leader), site.leader
-        others = [node for node in site.site.cluster.servers if node is not old]
+        followers = [node for node in site.site.cluster.servers if node is not old]
         await history.write(old, 1)
         await line.warm(path)
         core = old.raft._raft._s
         with patch.object(core, "config", replace(core.config, leader_lease_timeout_s=60)):  # slow to step down
-            for other in others:
+            for other in followers:
                 site.site.world.network.cut(old.ip, other.ip)
-            await site.site.cluster.until("a new leader", lambda: any(node.is_leader for node in others), 10)
-            await history.write(next(node for node in others if node.is_leader), 2)
-            late = asyncio.create_task(history.read(line, path))
+            await site.site.cluster.until("a new leader", lambda: any(node.is_leader for node in followers), 10)
+            await history.write(next(node for node in followers if node.is_leader), 2)
+            late_read = asyncio.create_task(history.read(line, path))
             await asyncio.sleep(0.1)
             assert old.is_leader
         site.site.cluster.heal()
-        await late
+        await late_read
         register.check(history.operations)
 
     example(scenario)

@@ -20,7 +20,7 @@ from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import PLACES, WARM, example
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
-SOME = rule("key_prefix", "a", "read") + rule("node", "n1", "read") + rule("service", "web", "read")
+PARTIAL_READ_RULES = rule("key_prefix", "a", "read") + rule("node", "n1", "read") + rule("service", "web", "read")
 LONG_KEY = "a/" + "k" * 300
 VALUES = {"a": b"1", "a/empty": b"", "a/b/": b"\xff<>", "a/big": b"x" * 2000, "a/%3Cb%3E": b"2", LONG_KEY: b"3"}
 VALUES |= {"b": b"\xabLastContact\x01", "a/huge": random.Random(1).randbytes(300_000)}
@@ -40,13 +40,13 @@ UNUSUAL = [
 @pytest.fixture(autouse=True)
 def counts(monkeypatch):
     """How many jobs answered HTTP and DNS, and how many reads came over RPC: in all, and to the dispatcher."""
-    found = Counter()
+    counter = Counter()
 
     def spy(owner, name, label, only=lambda arguments: True):
         real = getattr(owner, name)
 
         def counted(self, *arguments):
-            found[label] += only(arguments)
+            counter[label] += only(arguments)
             return real(self, *arguments)
 
         monkeypatch.setattr(owner, name, counted)
@@ -58,13 +58,13 @@ def counts(monkeypatch):
     spy(DNSServer, "_reply_before_deadline", "tasks")
     spy(Dispatcher, "serve", "tasks", is_ours)
     spy(read_shortcuts.ServerReads, "serve", "calls", is_ours)
-    return found
+    return counter
 
 
-def shown(answer):
+def normalize_answer(answer):
     """All of an answer but what the time decides."""
-    timed = ("date", "x-consul-lastcontact")
-    headers = [(name, name in timed or text) for name, text in answer.headers.items() if name != "connection"]
+    time_headers = ("date", "x-consul-lastcontact")
+    headers = [(name, name in time_headers or text) for name, text in answer.headers.items() if name != "connection"]
     return answer.status, headers, answer.body
 
 
@@ -83,28 +83,32 @@ def test_shortcut_responses_match_general_path(place, secured, counts):
             await site.api.ok(f"PUT /v1/kv/{key}?flags=18446744073709551615", value)
         session = await site.api.ok("PUT /v1/session/create", {})
         await site.api.ok(f"PUT /v1/kv/a/locked?acquire={session['ID']}", "held")
-        tokens = [ROOT, *[await site.api.token(SOME)] * 2] if secured else []
+        tokens = [ROOT, *[await site.api.token(PARTIAL_READ_RULES)] * 2] if secured else []
         await site.restart(shortcuts=False)
         node = site.place(place)
-        routes = [each.pattern for each in node.agent._pipeline._table.routes if each.plain_read]
-        usual = [each + NAMES.get(each, "web") * each.endswith("/") + how for each in routes for how in ("", "?stale")]
-        assert len(usual) >= 26
-        usual.append("/v1/health/service/web?stale=&wait=60000ms")
+        routes = [route.pattern for route in node.agent._pipeline._table.routes if route.plain_read]
+        usual_paths = [
+            route + NAMES.get(route, "web") * route.endswith("/") + query
+            for route in routes
+            for query in ("", "?stale")
+        ]
+        assert len(usual_paths) >= 26
+        usual_paths.append("/v1/health/service/web?stale=&wait=60000ms")
         if place != "leader":
-            usual.append("/v1/kv/a?consistent")
+            usual_paths.append("/v1/kv/a?consistent")
         with_tokens = [f"{name} {token}\r\n" for name, token in zip(TOKEN_HEADERS, tokens, strict=False)]
-        asked = list(itertools.product(with_tokens or ["", "Accept-Encoding: gzip\r\n"], (*usual, *UNUSUAL)))
+        requests = list(itertools.product(with_tokens or ["", "Accept-Encoding: gzip\r\n"], (*usual_paths, *UNUSUAL)))
         line = await site.line(node)
-        wanted = {(headers, path): shown(await line.get(path, headers)) for headers, path in asked}
+        expected = {(headers, path): normalize_answer(await line.get(path, headers)) for headers, path in requests}
         await site.restart(shortcuts=True)
         line = await site.line(site.place(place))
-        for headers, path in asked:
+        for headers, path in requests:
             tasks = []
             for _ in range(WARM):
                 counts.clear()
-                assert shown(await line.get(path, headers)) == wanted[headers, path], (path, headers)
+                assert normalize_answer(await line.get(path, headers)) == expected[headers, path], (path, headers)
                 tasks.append(counts["tasks"])
-            assert path not in usual or 0 in tasks, path
+            assert path not in usual_paths or 0 in tasks, path
 
     flags = {"acl": ACLS, "tls": True, "present_version": "1.16.4"} if secured else {}
     example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
@@ -116,12 +120,12 @@ def test_shortcut_responses_match_general_path(place, secured, counts):
 def test_tracing_headers_do_not_affect_shortcut(place, path, counts, monkeypatch):
     async def scenario(site):
         line = await site.line(site.place(place))
-        wanted = shown(await line.warm(path))
+        expected = normalize_answer(await line.warm(path))
         counts.clear()
         with monkeypatch.context() as patch:
             patch.setattr(RequestReader, "feed", None)
             for number in range(3):
-                assert shown(await line.get(path, f"traceparent: 00-{number}-01\r\n")) == wanted
+                assert normalize_answer(await line.get(path, f"traceparent: 00-{number}-01\r\n")) == expected
         assert counts["tasks"] == 0
 
     example(scenario)
@@ -135,9 +139,9 @@ def test_cached_instance_json_tracks_health_and_parameters(place):
             await site.register(2, status)
             await asyncio.sleep(2)
             for form in ("", "&passing", "&passing&pretty", "&passing=false", ""):
-                wanted = (await line.get(f"/v1/health/service/web?consistent{form}")).body
-                assert (await line.warm(f"/v1/health/service/web?cached{form}")).body == wanted, (status, form)
-                bodies.add(wanted)
+                expected = (await line.get(f"/v1/health/service/web?consistent{form}")).body
+                assert (await line.warm(f"/v1/health/service/web?cached{form}")).body == expected, (status, form)
+                bodies.add(expected)
         assert len(bodies) == 5
 
     example(scenario)
@@ -158,18 +162,18 @@ def test_dns_shortcut_matches_general_path_and_tracks_catalog(place, stale, coun
         await site.register(2, status)
         await asyncio.sleep(1)
         names = ("WEB.service", "n1.node", "none.service", "alias.service", "web.service.dc9")
-        asked = [question(f"{name}.consul.", kind) for name in names for kind in (dns.A, dns.SRV, dns.AAAA)]
-        return [[records(await api.resolve(each)) for _ in range(3)] for each in asked]
+        questions = [question(f"{name}.consul.", kind) for name in names for kind in (dns.A, dns.SRV, dns.AAAA)]
+        return [[records(await api.resolve(each)) for _ in range(3)] for each in questions]
 
     async def scenario(site):
         await site.register(1, name="alias", address="n2.node.consul")
         await site.restart(shortcuts=False)
         api = site.at(site.place(place))
-        wanted = {status: await answers(site, api, status) for status in ("passing", "critical")}
+        expected = {status: await answers(site, api, status) for status in ("passing", "critical")}
         await site.restart(shortcuts=True)
         api = site.at(site.place(place))
         for status, healthy in (("passing", 2), ("critical", 1)):
-            assert await answers(site, api, status) == wanted[status]
+            assert await answers(site, api, status) == expected[status]
             counts.clear()
             orders = {tuple((await api.resolve(question("web.service.consul."))).answers) for _ in range(20)}
             assert len(orders) == healthy and counts["tasks"] < 10
@@ -199,7 +203,7 @@ def test_stale_response_reports_current_age_and_leader_loss(place, path):
 @EVERYWHERE
 def test_responses_track_token_permissions_and_default_token(place):
     async def scenario(site):
-        secret, node = await site.api.token(SOME), site.place(place)
+        secret, node = await site.api.token(PARTIAL_READ_RULES), site.place(place)
         await asyncio.sleep(1)
         line = await site.line(node)
 
@@ -252,16 +256,16 @@ def test_connection_close_read_gets_same_response_and_closes(place, path, counts
             line.send(path, "Connection: close\r\n")
             answer = await line.answer()
             assert await line.reader.read() == b""
-            return shown(answer), answer.headers["connection"]
+            return normalize_answer(answer), answer.headers["connection"]
 
         await site.restart(shortcuts=False)
         node = site.place(place)
-        wanted = await closing()
+        expected = await closing()
         await site.restart(shortcuts=True)
         node = site.place(place)
         for _ in range(2 * WARM):
             counts.clear()
-            assert await closing() == wanted
+            assert await closing() == expected
         assert counts["tasks"] == 0 or "dc9" in path
 
     example(scenario)
@@ -276,12 +280,12 @@ def test_consistent_read_does_not_use_lease(place):
         for other in site.site.cluster.servers:
             if other is not site.leader:
                 site.site.world.network.set_link(site.leader.ip, other.ip, latency_s=0.02, latency_sigma=0)
-        now, took = site.site.env.clock.monotonic, []
+        now, durations = site.site.env.clock.monotonic, []
         for line, path in zip(lines, ("/v1/kv/a?raw", "/v1/kv/a?raw&consistent"), strict=True):
-            began = now()
+            started_at = now()
             assert (await line.get(path)).body == b"1"
-            took.append(now() - began)
-        assert took[0] < 0.02 <= took[1]
+            durations.append(now() - started_at)
+        assert durations[0] < 0.02 <= durations[1]
 
     example(scenario)
 
@@ -333,10 +337,10 @@ def test_unresponsive_server_delays_read_only_once():
         await line.warm("/v1/kv/a")
         await asyncio.sleep(0.5)
         site.follower.process.stall(3)
-        began = site.site.env.clock.monotonic()
+        started_at = site.site.env.clock.monotonic()
         answer = await line.get("/v1/kv/a")
         assert (answer.status, answer.body) == (500, b"rpc error making call: i/o timeout")
-        assert 1 <= site.site.env.clock.monotonic() - began < 1.1
+        assert 1 <= site.site.env.clock.monotonic() - started_at < 1.1
         await asyncio.sleep(3)
 
     example(scenario, limits={"rpc_client_timeout": "1s"})
@@ -393,8 +397,8 @@ def test_batched_response_keeps_order():
         line = await site.line(site.leader)
         await line.warm("/v1/kv/none?raw")
         *_, connection = site.leader.agent._http._connections
-        for each in ("/v1/kv/a?raw", "/v1/kv/none?raw"):  # two reads of the socket in one turn, as uvloop makes them
-            connection.data_received(f"GET {each} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        for target in ("/v1/kv/a?raw", "/v1/kv/none?raw"):  # two reads of the socket in one turn, as uvloop makes them
+            connection.data_received(f"GET {target} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
         assert (await line.answer()).body == b"1"
         assert (await line.answer()).status == 404
 

@@ -68,10 +68,10 @@ def test_relayed_writes_match_general_path(behind):
             with ExitStack() as general:
                 for owner in (ClientWrites, ServerWrites):
                     general.enter_context(patch.object(owner, "is_open", return_value=False))
-                wanted = await effects(*case)
-            with spy(ClientWrites, "write") as relayed:
-                assert [await effects(*case) for _ in range(WARM)] == [wanted] * WARM, case
-            assert relayed.called, case
+                expected = await effects(*case)
+            with spy(ClientWrites, "write") as write_spy:
+                assert [await effects(*case) for _ in range(WARM)] == [expected] * WARM, case
+            assert write_spy.called, case
 
     example(scenario, acl=ACLS)
 
@@ -79,13 +79,13 @@ def test_relayed_writes_match_general_path(behind):
 def test_lock_delay_is_enforced():
     async def scenario(site):
         site.place("client before leader")
-        ended, waiting = [(await site.api.ok("PUT /v1/session/create", {"LockDelay": "5s"}))["ID"] for _ in range(2)]
+        holder, contender = [(await site.api.ok("PUT /v1/session/create", {"LockDelay": "5s"}))["ID"] for _ in range(2)]
         line = await site.line(site.client)
-        assert (await put(line, f"a?acquire={ended}")).body == b"true"
-        await site.api.ok(f"PUT /v1/session/destroy/{ended}")
-        assert [(await put(line, f"a?acquire={waiting}")).body for _ in range(WARM)] == [b"false"] * WARM
+        assert (await put(line, f"a?acquire={holder}")).body == b"true"
+        await site.api.ok(f"PUT /v1/session/destroy/{holder}")
+        assert [(await put(line, f"a?acquire={contender}")).body for _ in range(WARM)] == [b"false"] * WARM
         await asyncio.sleep(5)
-        assert (await put(line, f"a?acquire={waiting}")).body == b"true"
+        assert (await put(line, f"a?acquire={contender}")).body == b"true"
 
     example(scenario)
 
@@ -108,14 +108,14 @@ def test_write_is_not_resent_after_connection_loss():
         site.place("client before leader")
         line = await warm_line(site)
         slow_followers(site)
-        with applied(site) as commands, spy(ClientWrites, "write") as relayed:
+        with applied(site) as commands, spy(ClientWrites, "write") as write_spy:
             line.writer.write(request("a", b"1"))
             await asyncio.sleep(0.02)
             await site.leader.process.call(lambda: cut_callers(site.leader))
             response = await line.answer()
             await asyncio.sleep(2)
         assert (response.status, response.body) == (500, b"rpc error making call: EOF")
-        assert (relayed.call_count, len(commands)) == (1, 1)
+        assert (write_spy.call_count, len(commands)) == (1, 1)
 
     async def cut_callers(node):
         node.server._rpc.abort_callers()
@@ -128,9 +128,9 @@ def test_unsent_write_falls_back_to_general_path():
         line = await warm_line(site)
         site.leader.kill()
         await asyncio.sleep(0.1)
-        with spy(ClientWrites, "write") as relayed:
+        with spy(ClientWrites, "write") as write_spy:
             assert (await put(line, "b", b"7")).body == b"true"
-        assert relayed.call_count == 1
+        assert write_spy.call_count == 1
         assert (await line.get("/v1/kv/b?raw")).body == b"7"
 
     example(scenario)

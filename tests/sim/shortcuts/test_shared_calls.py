@@ -11,7 +11,7 @@ from tests.support.example_cluster import example
 AGENTS = pytest.mark.parametrize("place", ["follower", "client before leader", "client before follower"])
 
 
-async def watchers(site, node, path, count):
+async def start_watchers(site, node, path, count):
     lines = [await site.line(node) for _ in range(count)]
     for line in lines:
         line.send(path)
@@ -19,8 +19,8 @@ async def watchers(site, node, path, count):
     return lines
 
 
-async def path_that_blocks(site, more=""):
-    return f"/v1/kv/a?index={(await site.api.ask('GET /v1/kv/a')).headers['x-consul-index']}{more}"
+async def path_that_blocks(site, extra_query=""):
+    return f"/v1/kv/a?index={(await site.api.ask('GET /v1/kv/a')).headers['x-consul-index']}{extra_query}"
 
 
 def asleep(site):
@@ -32,7 +32,7 @@ def asleep(site):
 def test_identical_watchers_share_rpc_even_after_first_leaves(place):
     async def scenario(site):
         before = asleep(site)
-        first, *lines = await watchers(site, site.place(place), await path_that_blocks(site, "&raw"), 100)
+        first, *lines = await start_watchers(site, site.place(place), await path_that_blocks(site, "&raw"), 100)
         assert asleep(site) == before + 1
         first.writer.close()
         await asyncio.sleep(2)
@@ -53,9 +53,9 @@ def test_each_watcher_keeps_own_timeout(place):
 
         async def waited(after_s):
             await asyncio.sleep(after_s)
-            line, began = await site.line(node), loop.time()
+            line, started_at = await site.line(node), loop.time()
             assert (await line.get(path)).status == 200
-            return loop.time() - began
+            return loop.time() - started_at
 
         for took_s in await asyncio.gather(*map(waited, (0, 0.1, 5, 15, 20))):
             assert 16 <= took_s < 17.2
@@ -66,18 +66,22 @@ def test_each_watcher_keeps_own_timeout(place):
 def test_late_watcher_gets_no_outdated_reply():
     async def scenario(site):
         client, path = site.place("client before leader"), await path_that_blocks(site, "&raw")
-        first, late = await site.line(client), await site.line(client)
+        first, second = await site.line(client), await site.line(client)
         first.send(path)
         await asyncio.sleep(1)
-        (session,) = (each for to, each in client.agent.delegate._pool._sessions.items() if to.name == site.leader.name)
-        held = []
-        with patch.object(session.connection._reader, "tap", held.append):
+        (session,) = (
+            candidate
+            for server, candidate in client.agent.delegate._pool._sessions.items()
+            if server.name == site.leader.name
+        )
+        held_bytes = []
+        with patch.object(session.connection._reader, "tap", held_bytes.append):
             await site.api.ok("PUT /v1/kv/a", "2")
             await site.api.ok("PUT /v1/kv/a", "3")
-            late.send(path)
+            second.send(path)
             await asyncio.sleep(0.1)
-        session.connection._on_bytes(b"".join(held))
-        assert [(await line.answer()).body for line in (first, late)] == [b"2", b"3"]
+        session.connection._on_bytes(b"".join(held_bytes))
+        assert [(await line.answer()).body for line in (first, second)] == [b"2", b"3"]
 
     example(scenario)
 
@@ -93,8 +97,8 @@ def test_concurrent_consistent_reads_share_verification():
 
 def test_killing_agent_ends_pending_requests():
     async def scenario(site):
-        (line,) = await watchers(site, site.client, await path_that_blocks(site), 1)
-        (job,) = (each._job for each in site.client.agent._http._connections)
+        (line,) = await start_watchers(site, site.client, await path_that_blocks(site), 1)
+        (job,) = (connection._job for connection in site.client.agent._http._connections)
         assert job.get_coro().cr_frame is not None
         site.client.kill()
         assert job.get_coro().cr_frame is None

@@ -17,8 +17,17 @@ from tests.sim.writes_support import ACLS, put, request, slow_followers
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
 
-PLAIN = ["a", "a/b.c/", "a" * 31, "a" * 32, "a" * 300, "a+@:,=~", "a?flags=18446744073709551615", "a?dc=dc1&flags=1"]
-PLAIN += ["a?cas=0", "a?cas=1&flags=2"]
+PLAIN_TARGETS = [
+    "a",
+    "a/b.c/",
+    "a" * 31,
+    "a" * 32,
+    "a" * 300,
+    "a+@:,=~",
+    "a?flags=18446744073709551615",
+    "a?dc=dc1&flags=1",
+]
+PLAIN_TARGETS += ["a?cas=0", "a?cas=1&flags=2"]
 UNUSUAL = [
     "", "a//b", "a/../b", "a/..", "a%20", "a/%252e%252e/b", "a%2Fb", "a%00", "ä", "a" * 1100, "a?cas=x",
     "a?cas=0&release=x", "a?flags=x", "a?flags=-1", "a?flags=18446744073709551616", "a?dc=dc9", "a?ns=x", "a?pretty",
@@ -31,10 +40,10 @@ def fast(monkeypatch):
     """The keys that the fast path has proposed."""
     keys, real = [], ServerWrites._propose
 
-    def propose(self, request, *more):
-        taken = real(self, request, *more)
-        keys.extend([request.dir_ent.key] * taken)
-        return taken
+    def propose(self, request, *args):
+        is_handled = real(self, request, *args)
+        keys.extend([request.dir_ent.key] * is_handled)
+        return is_handled
 
     monkeypatch.setattr(ServerWrites, "_propose", propose)
     return keys
@@ -56,11 +65,11 @@ async def warm_line(site, fast):
     return line
 
 
-def stored(node):
+def stored_value(node):
     return node.server.machine.store.tables.kvs.rows[b"a"].value
 
 
-async def effects(site, *parts):
+async def put_effects(site, *parts):
     """The answer to a PUT but for its date, and the commands that the leader applied."""
     commands, real, line = [], StateMachine._apply_command, await site.line(site.leader)
 
@@ -75,14 +84,14 @@ async def effects(site, *parts):
     return answer.status, list({**answer.headers, "date": "date" in answer.headers}.items()), answer.body, commands
 
 
-async def compared(site, fast, *parts):
+async def compare_paths(site, fast, *parts):
     """The status on both paths, and whether the fast one was taken."""
     with path(site, general=True):
-        wanted = await effects(site, *parts)
+        expected = await put_effects(site, *parts)
     fast.clear()
     for _ in range(WARM):
-        assert await effects(site, *parts) == wanted, parts
-    return wanted[0], bool(fast)
+        assert await put_effects(site, *parts) == expected, parts
+    return expected[0], bool(fast)
 
 
 @pytest.mark.heavy_variants
@@ -90,16 +99,16 @@ async def compared(site, fast, *parts):
 def test_shortcut_writes_match_general_path(secured, fast):
     async def scenario(site):
         token = f"X-Consul-Token: {ROOT}\r\n" if secured else "Accept-Encoding: gzip\r\n"
-        for key, value in [*((key, b"1") for key in PLAIN), *(("a", value) for value in VALUES)]:
-            assert await compared(site, fast, key, value, token) == (200, True)
+        for key, value in [*((key, b"1") for key in PLAIN_TARGETS), *(("a", value) for value in VALUES)]:
+            assert await compare_paths(site, fast, key, value, token) == (200, True)
         for key in UNUSUAL:
-            assert not (await compared(site, fast, key, b"1", token))[1], key
-        assert await compared(site, fast, f"a?token={ROOT}") == (200, True)
-        assert await compared(site, fast, "a", b"x" * 601, token) == (413, False)
-        assert await compared(site, fast, "a", b"1", token + "X-Consul-Namespace: x\r\n") == (400, False)
-        assert await compared(site, fast, "a", b"1", token + "Connection: close\r\n") == (200, False)
+            assert not (await compare_paths(site, fast, key, b"1", token))[1], key
+        assert await compare_paths(site, fast, f"a?token={ROOT}") == (200, True)
+        assert await compare_paths(site, fast, "a", b"x" * 601, token) == (413, False)
+        assert await compare_paths(site, fast, "a", b"1", token + "X-Consul-Namespace: x\r\n") == (400, False)
+        assert await compare_paths(site, fast, "a", b"1", token + "Connection: close\r\n") == (200, False)
         site.leader.agent._pipeline.set_response_headers({"X-Share": "100%d"})
-        assert await compared(site, fast, "a", b"1", token) == (200, True)
+        assert await compare_paths(site, fast, "a", b"1", token) == (200, True)
 
     flags = {"acl": ACLS, "tls": True, "disable_kv_key_validation": False} if secured else {}
     example(scenario, limits={"kv_max_value_size": 600}, **flags)
@@ -109,27 +118,27 @@ def test_each_write_is_authorized_with_current_permissions(fast):
     async def scenario(site):
         secret = await site.api.token(rule("key", "a", "write") + rule("key", "b", "read"))
         await site.api.ok("PUT /v1/agent/token/default", {"Token": ROOT})
-        assert await compared(site, fast, "b") == (200, True)
+        assert await compare_paths(site, fast, "b") == (200, True)
         await site.api.ok("PUT /v1/agent/token/default", {"Token": secret})
-        assert [await compared(site, fast, key) for key in "ab"] == [(200, True), (403, False)]
+        assert [await compare_paths(site, fast, key) for key in "ab"] == [(200, True), (403, False)]
         await site.api.change(secret, rule("key", "b", "write"))
-        assert [await compared(site, fast, key) for key in "ab"] == [(403, False), (200, True)]
+        assert [await compare_paths(site, fast, key) for key in "ab"] == [(403, False), (200, True)]
         await site.api.revoke(secret)
-        assert await compared(site, fast, "b") == (403, False)
+        assert await compare_paths(site, fast, "b") == (403, False)
 
     example(scenario, acl=ACLS)
 
 
 def test_cached_request_form_cannot_bypass_blocked_key(fast):
     async def scenario(site):
-        assert [await compared(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
+        assert [await compare_paths(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
 
     example(scenario, http_config={"block_endpoints": ["/v1/kv/b"]})
 
 
 def test_write_address_allowlist_disables_shortcut(fast):
     async def scenario(site):
-        assert await compared(site, fast) == (200, False)
+        assert await compare_paths(site, fast) == (200, False)
 
     example(scenario, http_config={"allow_write_http_from": ["10.0.0.200/32"]})
 
@@ -145,7 +154,7 @@ def test_rate_limit_applies_to_shortcut(fast):
 
 
 @contextlib.contextmanager
-def measured():
+def count_series_updates():
     """How often each series of any agent is added to, but for those that gossip and heartbeats move."""
     counts, real = Counter(), Series.add
 
@@ -161,14 +170,18 @@ def measured():
 @pytest.mark.parametrize("fails", [False, True])
 def test_metrics_match_general_path(fails, fast):
     async def scenario(site):
-        line, seen = await warm_line(site, fast), {}
+        line, counts_by_path = await warm_line(site, fast), {}
         for general in (False, True) * 3:  # the least of three is without what agents do meanwhile
             await asyncio.sleep(0.37)
-            with path(site, general), patch.object(site.leader.raft._raft._s, "restoring", fails), measured() as counts:
+            with (
+                path(site, general),
+                patch.object(site.leader.raft._raft._s, "restoring", fails),
+                count_series_updates() as counts,
+            ):
                 assert (await put(line)).status == (500 if fails else 200)
-            seen[general] = seen.get(general, counts) & counts
-        assert len(fast) == 3 and seen[False] == seen[True]
-        assert seen[False]["kvs.apply", ()] == 1 and seen[False]["client.rpc.failed", ()] == fails
+            counts_by_path[general] = counts_by_path.get(general, counts) & counts
+        assert len(fast) == 3 and counts_by_path[False] == counts_by_path[True]
+        assert counts_by_path[False]["kvs.apply", ()] == 1 and counts_by_path[False]["client.rpc.failed", ()] == fails
 
     example(scenario)
 
@@ -186,7 +199,7 @@ def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, 
         await cluster.until("a new leader", lambda: any(node.is_leader for node in cluster.servers), 20)
         cluster.heal()
         await asyncio.sleep(15)
-        assert {stored(node) for node in cluster.servers} == {b"0"}
+        assert {stored_value(node) for node in cluster.servers} == {b"0"}
         assert len(fast) == (not general)
         assert (await put(line, "a", b"2")).status == 200
 
@@ -211,15 +224,15 @@ def test_in_flight_write_fails_when_raft_stops(general, fast):
 @BOTH_PATHS
 def test_write_commits_after_client_disconnect_and_next_write_succeeds(general, fast):
     async def scenario(site):
-        gone, other = await warm_line(site, fast), await site.line(site.leader)
+        aborted, other = await warm_line(site, fast), await site.line(site.leader)
         slow_followers(site)
         with path(site, general), patch.object(proposals, "PROPOSALS_MAX", 1):
-            for line, key in ((gone, "a"), (other, "b")):
+            for line, key in ((aborted, "a"), (other, "b")):
                 line.writer.write(request(key, b"1"))
                 await asyncio.sleep(0.01)
-            gone.writer.transport.abort()
+            aborted.writer.transport.abort()
             assert (await other.answer()).body == b"true"
-        assert stored(site.leader) == b"1" and b"b" not in fast
+        assert stored_value(site.leader) == b"1" and b"b" not in fast
 
     example(scenario)
 
@@ -231,14 +244,14 @@ def test_pipelined_and_split_requests_stay_ordered(general, fast):
         await line.warm("/v1/kv/a?raw")
         slow_followers(site)
         with path(site, general):
-            for pieces, bodies in (
+            for chunks, bodies in (
                 ([request("a", b"1"), read, request("a", b"2"), read], [b"true", b"1", b"true", b"2"]),
                 ([request("a", b"3") + read], [b"true", b"3"]),
                 ([request()[:-1], b"4", read], [b"true", b"4"]),
                 ([request("a", request())[: -len(request())], request(), read], [b"true", request()]),
             ):
-                for piece in pieces:
-                    line.writer.write(piece)
+                for chunk in chunks:
+                    line.writer.write(chunk)
                     await asyncio.sleep(0.01)
                 assert [(await line.answer()).body for _ in bodies] == bodies
             line.writer.write(request())

@@ -25,12 +25,12 @@ def test_connection_limit_is_logged_once_with_config_key():
 
 
 def test_connection_limit_is_logged_again_after_quiet_period():
-    now, named = [0.0], []
-    log = LimitLog(lambda: now[0], lambda _, client, key: named.append(client), "limit")
+    now, logged_clients = [0.0], []
+    log = LimitLog(lambda: now[0], lambda _, client, key: logged_clients.append(client), "limit")
     for pause_s, client in ((0, "a"), (FORGET_S - 1, "a"), (0, "b"), (FORGET_S - 1, "a"), (FORGET_S, "a")):
         now[0] += pause_s
         log.record_hit(client, "key")
-    assert named == ["a", "b", "a"]
+    assert logged_clients == ["a", "b", "a"]
 
 
 def test_sync_denied_by_deleted_service_token_warns_only_after_delay():
@@ -74,10 +74,10 @@ def test_failing_proxy_read_is_logged_once_across_servers():
             hops.append(1 + len(hops) % 2)
             raise RPCError("rpc error making call: " * hops[-1] + "Vault is sealed")
 
-        reads = ProxyReads(Mock(), "dc1", "web", lambda: None, log)
-        reads.follow("leaf", "leaf", fail)
+        proxy_reads = ProxyReads(Mock(), "dc1", "web", lambda: None, log)
+        proxy_reads.follow("leaf", "leaf", fail)
         await asyncio.sleep(60)
-        await reads.close()
+        await proxy_reads.close()
         assert len(hops) > 2
         assert [call.kwargs["error"] for call in log.warn.call_args_list] == ["Vault is sealed"]
 

@@ -16,9 +16,9 @@ from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.structs.system import TombstoneRequest
 from pyconsul_agent.telemetry.names import DECLARED, VARIABLE_NAME_METRICS
 from pyconsul_agent.wire.msgpack import encode
-from tests.sim.acl_logins_support import binding, claims, jwt_method
+from tests.sim.acl_logins_support import jwt_method, make_binding_rule, make_claims
 from tests.sim.cluster_support import Example
-from tests.sim.dns_support import DNS_PORT, ask
+from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.support.acl_cluster import simulate
 from tests.support.certificates import p256_key
 from tests.support.identity_provider import jwt, public_pem
@@ -26,7 +26,7 @@ from tests.support.memory_net import Recorder
 
 ADDRESS_PTR = "1.0.9.10.in-addr.arpa."
 INTERVAL_S = 10.5
-OURS = ("server1", "server2", "server3", "client1")
+NODE_NAMES = ("server1", "server2", "server3", "client1")
 SERVICE = b'{"Node":"ext","Address":"10.9.0.1","Service":{"Service":"web","Tags":["a"]}}'
 EVERYWHERE = {
     "members.clients", "members.servers", "raft.applied_index", "raft.commitNumLogs", "raft.last_index", "raft.peers",
@@ -40,7 +40,7 @@ EVERYWHERE = {
 }  # fmt: skip
 """Gauges of a leader, read in each interval."""
 EVERYWHERE |= {f"consul.{name}" for name in EVERYWHERE if name.startswith(("members.", "state."))}
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     "runtime.gc_pause_ns", "http.<method>.<path>", "fsm.<command>", "fsm.federation_state.<datacenter>",
     "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds", "health.instances",
     "health.problems", "health.service_down",
@@ -50,12 +50,12 @@ ELSEWHERE = {
 notifications."""
 
 
-class Measured:
+class MeteredCluster:
     """A cluster, and which names rose through what was done."""
 
     def __init__(self, run):
         self.run = run
-        self.fed = set()
+        self.updated_metrics = set()
 
     def counts(self, node):
         """How often each series of an agent was added to, by name without prefix."""
@@ -80,8 +80,8 @@ class Measured:
 
 
 class _Feeding:
-    def __init__(self, measured, node, names):
-        self.measured, self.node, self.names = measured, node, names
+    def __init__(self, cluster, node, names):
+        self.measured, self.node, self.names = cluster, node, names
 
     async def __aenter__(self):
         self.before = self.measured.counts(self.node)
@@ -92,7 +92,7 @@ class _Feeding:
         after = self.measured.counts(self.node)
         silent = [name for name in self.names if after.get(name, 0) <= self.before.get(name, 0)]
         assert not silent, (self.node, silent)
-        self.measured.fed.update(self.names)
+        self.measured.updated_metrics.update(self.names)
 
 
 async def time_passes(m, leader, follower):
@@ -107,11 +107,11 @@ async def time_passes(m, leader, follower):
 
 async def access_control(site):
     """In a cluster of its own, with ACLs on; the names that rose."""
-    api, m, key = await site.server(), Measured(site.cluster), p256_key()
+    api, m, key = await site.server(), MeteredCluster(site.cluster), p256_key()
 
-    async def feeds(name, line, body=None, **more):
+    async def feeds(name, line, body=None, **options):
         async with m.feeding("server", f"acl.{name}"):
-            return await api.ok(line.replace(" ", " /v1/acl/"), body, **more)
+            return await api.ok(line.replace(" ", " /v1/acl/"), body, **options)
 
     for kind in ("policy", "role"):
         row = await feeds(f"{kind}.upsert", f"PUT {kind}", {"Name": "a"})
@@ -120,8 +120,8 @@ async def access_control(site):
     await feeds("token.clone", f"PUT token/{accessor}/clone")
     await feeds("token.delete", f"DELETE token/{accessor}")
     await feeds("authmethod.upsert", "PUT auth-method", jwt_method(JWTValidationPubKeys=[public_pem(key)]))
-    rule = await feeds("bindingrule.upsert", "PUT binding-rule", binding())
-    token = await feeds("login", "POST login", {"AuthMethod": "m", "BearerToken": jwt(key, claims(site))})
+    rule = await feeds("bindingrule.upsert", "PUT binding-rule", make_binding_rule())
+    token = await feeds("login", "POST login", {"AuthMethod": "m", "BearerToken": jwt(key, make_claims(site))})
     await feeds("logout", "POST logout", token=token["SecretID"])
     await feeds("bindingrule.delete", f"DELETE binding-rule/{rule['ID']}")
     await feeds("authmethod.delete", "DELETE auth-method/m")
@@ -129,10 +129,10 @@ async def access_control(site):
         for secret in ("", "unknown"):
             async with m.feeding("server", "acl.refused"):
                 await api.ask(f"GET /v1/{path}", token=secret)
-    return m.fed
+    return m.updated_metrics
 
 
-async def writes(m, leader, follower):
+async def exercise_writes(m, leader, follower):
     async with (
         m.feeding(leader, "kvs.apply", "fsm.kvs", "raft.apply", "raft.commitTime", "raft.fsm.apply", "api.http",
                   "raft.leader.dispatchLog", "raft.replication.appendEntries.rpc", "http.PUT.v1.kv._",
@@ -155,7 +155,7 @@ async def writes(m, leader, follower):
         await m.ok(leader, "PUT", "/v1/operator/autopilot/configuration", b"{}")
     async with m.feeding(leader, "fsm.config_entry.service-defaults"):
         await m.ok(leader, "PUT", "/v1/config", b'{"Kind":"service-defaults","Name":"web","Protocol":"http"}')
-    m.fed.add("fsm.config_entry.<kind>")
+    m.updated_metrics.add("fsm.config_entry.<kind>")
     async with m.feeding(leader, "fsm.prepared-query", "prepared-query.apply"):
         await m.ok(leader, "POST", "/v1/query", b'{"Name":"q","Service":{"Service":"web"}}')
     async with m.feeding(leader, "prepared-query.execute"):
@@ -168,7 +168,7 @@ async def writes(m, leader, follower):
         await m.run.nodes[leader].raft.apply(CommandType.TOMBSTONE, encode(TombstoneRequest(op="reap", reap_index=1)))
 
 
-async def reads(m, leader):
+async def exercise_reads(m, leader):
     async with m.feeding(leader, "rpc.query", "rpc.consistentRead", "raft.verify_leader"):
         await m.ok(leader, "GET", "/v1/kv/a?consistent")
     async with m.feeding(leader, "client.rpc.failed", "rpc.request_error"):
@@ -186,17 +186,19 @@ async def reads(m, leader):
             await m.ok(leader, "GET", f"{path}/nobody")
         async with m.feeding(leader, f"{area}.connect.query"):
             await m.ok(leader, "GET", f"/v1/{area}/connect/web")
-        m.fed.update(f"{area}.<what>.{what}" for what in ("query", "query-tags", "query-tag", "not-found"))
+        m.updated_metrics.update(
+            f"{area}.<what>.{suffix}" for suffix in ("query", "query-tags", "query-tag", "not-found")
+        )
     async with m.feeding(leader, "client.api.catalog_nodes", "client.api.success.catalog_nodes"):
         await m.ok(leader, "GET", "/v1/catalog/nodes")
-    m.fed.update(("client.api.<call>", "client.api.success.<call>"))
+    m.updated_metrics.update(("client.api.<call>", "client.api.success.<call>"))
 
 
-async def sessions(m, leader):
+async def exercise_sessions(m, leader):
     async with m.feeding(leader, "session.apply", "fsm.session"):
-        made = await m.ok(leader, "PUT", "/v1/session/create", b'{"TTL":"10s"}')
+        session = await m.ok(leader, "PUT", "/v1/session/create", b'{"TTL":"10s"}')
     async with m.feeding(leader, "session.renew"):
-        await m.ok(leader, "PUT", f"/v1/session/renew/{made['ID']}")
+        await m.ok(leader, "PUT", f"/v1/session/renew/{session['ID']}")
     async with m.feeding(leader, "session_ttl.invalidate", "fsm.session"):
         await asyncio.sleep(22)
 
@@ -206,9 +208,9 @@ async def gossip(m, leader, follower):
         await m.ok(follower, "PUT", "/v1/event/fire/deploy")
         await asyncio.sleep(2)
     async with m.feeding(leader, "serf.queries", "serf.queries.anybody"):
-        asked = [answer async for answer in m.run.nodes[follower].server._lan.ask("anybody", b"")]
-        assert asked == []
-    m.fed.update(("serf.events.<name>", "serf.queries.<name>"))
+        answers = [answer async for answer in m.run.nodes[follower].server._lan.ask("anybody", b"")]
+        assert answers == []
+    m.updated_metrics.update(("serf.events.<name>", "serf.queries.<name>"))
     client = m.run.nodes["client1"]
     async with m.feeding(leader, "serf.member.update"):
         lan = client.agent.delegate._lan
@@ -224,24 +226,24 @@ async def gossip(m, leader, follower):
         client.left = False
         client.start()
         await m.run.cluster.until("the client is back", lambda: client.started, 20)
-        await m.run.alive(*OURS)
-    joined = m.counts("client1")
-    assert joined["memberlist.tcp.connect"] and joined["memberlist.pushPullNode"]
-    m.fed.update(("memberlist.tcp.connect", "memberlist.pushPullNode"))
+        await m.run.alive(*NODE_NAMES)
+    client_counts = m.counts("client1")
+    assert client_counts["memberlist.tcp.connect"] and client_counts["memberlist.pushPullNode"]
+    m.updated_metrics.update(("memberlist.tcp.connect", "memberlist.pushPullNode"))
     async with m.feeding(leader, "serf.snapshot.compact"):
         m.run.nodes[leader].server._lan._snapshot_file.write(ReplaceSnapshot("clock: 1\n"))
         await asyncio.sleep(1)
 
 
-async def names(m, leader):
+async def exercise_dns(m, leader):
     for _ in range(2):  # the second answer is a kept one
         async with m.feeding(leader, "dns.domain_query"):
-            await ask(m.run, leader, "web.service.consul.")
+            await query_dns(m.run, leader, "web.service.consul.")
         async with m.feeding(leader, "dns.ptr_query"):
-            await ask(m.run, leader, ADDRESS_PTR, "PTR")
+            await query_dns(m.run, leader, ADDRESS_PTR, "PTR")
 
 
-async def limits(m):
+async def exercise_limits(m):
     async with m.feeding("client1", "client.rpc.exceeded", "client.rpc.failed"):
         bucket, take = m.run.nodes["client1"].agent.delegate._bucket, TokenBucket.take
         with pytest.MonkeyPatch.context() as patch:
@@ -249,7 +251,7 @@ async def limits(m):
             assert (await m.run.ask("client1", "GET", "/v1/kv/a")).status == 429
 
 
-async def snapshots(m, leader, follower):
+async def exercise_snapshots(m, leader, follower):
     async with m.feeding(leader, "raft.fsm.snapshot", "raft.snapshot.persist", "raft.snapshot.takeSnapshot",
                          "raft.compactLogs"):  # fmt: skip
         archive = (await m.run.ask(leader, "GET", "/v1/snapshot", b"", 60.0)).body
@@ -274,12 +276,14 @@ async def another_datacenter(m, leader):
 
 
 async def a_leader_dies(m, leader):
-    victim, others = m.run.nodes[leader], [name for name in OURS if name != leader]
-    before = {name: m.counts(name) for name in others}
+    victim, survivors = m.run.nodes[leader], [name for name in NODE_NAMES if name != leader]
+    before = {name: m.counts(name) for name in survivors}
     victim.kill()
     await asyncio.sleep(20)
     heir = (await m.run.cluster.ready()).name
-    risen = {name: {each for each, n in m.counts(name).items() if n > before[name].get(each, 0)} for name in others}
+    risen = {
+        name: {metric for metric, n in m.counts(name).items() if n > before[name].get(metric, 0)} for name in survivors
+    }
     of_heir = {"raft.state.candidate", "raft.state.leader", "raft.transition.heartbeat_timeout", "raft.barrier",
                "leader.barrier", "leader.reconcile", "serf.member.failed"}  # fmt: skip
     of_some = {"memberlist.msg.suspect", "memberlist.msg.dead", "raft.rpc.requestVote"}
@@ -287,10 +291,10 @@ async def a_leader_dies(m, leader):
     assert set().union(*risen.values()) >= of_some, risen
     victim.start()
     await m.run.cluster.until("it is back", lambda: victim.started, 20)
-    await m.run.alive(*OURS)
+    await m.run.alive(*NODE_NAMES)
     of_victim = {"raft.fsm.restore", "raft.state.follower", "rpc.raft_handoff", "rpc.accept_conn"}
     await m.run.cluster.until("it follows", lambda: all(m.counts(leader).get(name) for name in of_victim), 20)
-    m.fed |= of_heir | of_some | of_victim
+    m.updated_metrics |= of_heir | of_some | of_victim
 
 
 async def cut_off(m, follower):
@@ -298,9 +302,9 @@ async def cut_off(m, follower):
     m.run.cluster.isolate(m.run.nodes[follower])
     await asyncio.sleep(8)
     async with m.feeding(follower, "dns.stale_queries"):
-        await ask(m.run, follower, "web.service.consul.")
+        await query_dns(m.run, follower, "web.service.consul.")
     m.run.cluster.heal()
-    await m.run.alive(*OURS, within_s=120)
+    await m.run.alive(*NODE_NAMES, within_s=120)
     leader = (await m.run.cluster.ready()).name  # who comes back may have unseated the one before
     async with m.feeding(leader, "raft.transition.leader_lease_timeout"):
         m.run.cluster.isolate(m.run.nodes[leader])
@@ -309,19 +313,19 @@ async def cut_off(m, follower):
     await m.run.cluster.ready()
 
 
-async def whole(world):
+async def exercise_all(world):
     flags = {"ports": {"dns": DNS_PORT}, "dns_config": {"soa": {}}, "raft_trailing_logs": 1,
              "telemetry": {"prometheus_retention_time": "600s", "disable_hostname": True}}  # fmt: skip
     run = await Example(world, **flags).up()
-    m = Measured(run)
+    m = MeteredCluster(run)
     leader, follower = run.cluster.leader.name, run.follower().name
     await time_passes(m, leader, follower)
-    await writes(m, leader, follower)
-    await reads(m, leader)
-    await sessions(m, leader)
+    await exercise_writes(m, leader, follower)
+    await exercise_reads(m, leader)
+    await exercise_sessions(m, leader)
     await gossip(m, leader, follower)
-    await names(m, leader)
-    await limits(m)
+    await exercise_dns(m, leader)
+    await exercise_limits(m)
     async with m.feeding(leader, "fsm.deregister", "catalog.deregister", "rpc.rate_limit.exceeded"):
         run.nodes[leader].server.set_request_rates(RequestRates("permissive", write=0))
         await m.ok(leader, "PUT", "/v1/catalog/deregister", b'{"Node":"nobody"}')
@@ -332,19 +336,19 @@ async def whole(world):
         await TombstoneReaper(reaper._store, reaper._raft, lambda: 0.0, Recorder(), meter)._reap(1)
     gauges = {name.removeprefix("consul.") for name, _ in run.nodes[leader].agent._metrics.registry._gauges}
     assert gauges >= EVERYWHERE, EVERYWHERE - gauges
-    await snapshots(m, leader, follower)
+    await exercise_snapshots(m, leader, follower)
     await another_datacenter(m, leader)
     await a_leader_dies(m, leader)
     await cut_off(m, run.follower().name)
     await run.load.close()
     await run.cluster.stop()
-    return m.fed
+    return m.updated_metrics
 
 
 @pytest.mark.heavy
 def test_every_metric_is_updated_by_its_event():
     with World(7) as world:
-        fed = world.run(whole(world))
-    listed = {row.name for row in (*DECLARED, *VARIABLE_NAME_METRICS)}
-    fed |= simulate(access_control)
-    assert listed - fed - EVERYWHERE - ELSEWHERE == set()
+        updated = world.run(exercise_all(world))
+    declared = {row.name for row in (*DECLARED, *VARIABLE_NAME_METRICS)}
+    updated |= simulate(access_control)
+    assert declared - updated - EVERYWHERE - TESTED_ELSEWHERE == set()

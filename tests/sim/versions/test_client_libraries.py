@@ -11,10 +11,10 @@ from tests.support.acl_cluster import simulate
 def test_newer_versions_include_last_index_in_raft_config(version, later):
     async def scenario(run):
         await send(run, "/v1/kv/k")
-        (written,) = await run.json("server1", "/v1/kv/k")
+        (entry,) = await run.json("server1", "/v1/kv/k")
         await asyncio.sleep(5)  # autopilot asks the servers at intervals
         (server,) = (await run.json("client1", "/v1/operator/raft/configuration"))["Servers"]
-        assert server["LastIndex"] >= written["ModifyIndex"] if later else "LastIndex" not in server
+        assert server["LastIndex"] >= entry["ModifyIndex"] if later else "LastIndex" not in server
 
     with_agents(scenario, version)
 
@@ -23,7 +23,7 @@ def test_policy_lookup_accepts_double_escaped_slash():
     async def scenario(site):
         api = await site.server(present_version="1.16.4")
         for slash in ("/", "%2F", "%252F"):
-            found = await api.ok(f"GET /v1/acl/policy/name/builtin{slash}global-read-only")
-            assert found["Name"] == "builtin/global-read-only"
+            policy = await api.ok(f"GET /v1/acl/policy/name/builtin{slash}global-read-only")
+            assert policy["Name"] == "builtin/global-read-only"
 
     simulate(scenario)

@@ -59,19 +59,19 @@ def test_newer_features_are_rejected_until_old_consul_server_leaves(monkeypatch)
         old.start()
         await asyncio.sleep(15)
         query = {"Name": "q", "Service": {"Service": "web", "Failover": {"Targets": [{"Datacenter": "dc2"}]}}}
-        asked = [
+        requests = [
             ("PUT", "/v1/agent/service/register", LOCALITY),
             ("DELETE", f"{ENTRY}?cas=1", None),
             ("GET", "/v1/catalog/services?filter=ServiceName==web", None),
             ("POST", "/v1/query", query),
             ("PUT", "/v1/txn", [{"KV": {"Verb": verb, "Key": "k"}} for verb in ("get-or-empty", "set")]),
         ]
-        for method, path, body in asked:
+        for method, path, body in requests:
             status, text = await send(run, path, body, method=method, node="client1")
             assert status >= 400 and "not supported by server old, which is Consul 1.10.11" in text, path
         assert await old.leave()
         await asyncio.sleep(15)
-        for method, path, body in asked:
+        for method, path, body in requests:
             assert (await send(run, path, body, method=method, node="client1"))[0] == 200, path
 
     with_agents(scenario, "")
@@ -91,13 +91,15 @@ def test_force_leave_wan_affects_only_wan_pool():
         path = "/v1/agent/force-leave/"
         assert "No node found" in (await send(run, f"{path}client1?wan"))[1]
         assert "Must be a server" in (await send(run, f"{path}server1.dc1?wan", node="client1"))[1]
-        far = run.cluster.add("far", "10.0.0.31", server=True, datacenter="dc2", retry_join_wan=["10.0.0.11"])
-        far.start()
+        remote_server = run.cluster.add("far", "10.0.0.31", server=True, datacenter="dc2", retry_join_wan=["10.0.0.11"])
+        remote_server.start()
         await asyncio.sleep(5)
-        await far.stop()
+        await remote_server.stop()
         await asyncio.sleep(120)
         assert await send(run, f"{path}far.dc2?wan") == (200, "")
-        assert {each["Name"]: each["Status"] for each in await run.json("server1", "/v1/agent/members?wan=1")} == {
+        assert {
+            member["Name"]: member["Status"] for member in await run.json("server1", "/v1/agent/members?wan=1")
+        } == {
             "server1.dc1": 1,
             "far.dc2": 3,
         }
@@ -141,8 +143,8 @@ def test_server_formats_errors_for_consul_agents(version, words):
         registration = RegisterRequest(datacenter="dc1", node="n", address="10.9.0.1", service=proxy)
         with pytest.raises(RPCError, match=text):
             await client.process.call(lambda: client.agent.delegate.call(CATALOG_REGISTER, registration))
-        asked = TxnRequest(datacenter="dc1", ops=(TxnOp(service=TxnServiceOp(verb="set", node="n", service=proxy)),))
-        reply = await client.process.call(lambda: client.agent.delegate.call(TXN_APPLY, asked))
+        request = TxnRequest(datacenter="dc1", ops=(TxnOp(service=TxnServiceOp(verb="set", node="n", service=proxy)),))
+        reply = await client.process.call(lambda: client.agent.delegate.call(TXN_APPLY, request))
         assert text in reply.errors[0].what
 
     with_agents(scenario, version)

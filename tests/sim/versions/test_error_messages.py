@@ -7,7 +7,7 @@ import pytest
 from tests.sim.single import send, with_agents
 
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
-RESERVED = "00000000-0000-0000-0000-0000000000"
+RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"
 WEB = "3f1c9a52-7d0e-4b6a-9c11-52e0a7b4d8f3"
 """The secret of a token that may write only the service `web`."""
 ORPHAN = {"Node": "ext", "CheckID": "c", "ServiceID": "s", "ServiceName": "web"}
@@ -16,7 +16,7 @@ CHARACTERS = "alphanumeric characters, '-' and '_' are allowed"
 NO_PORT = "no port provided for sidecar_service and none left in the configured range [21000, 21000]"
 
 
-def cases(intention):
+def error_cases(intention):
     """The path and body of a PUT, with the texts of 1.10.11 and 1.16.4. `intention` is the ID of a stored one."""
     yield (
         f"/v1/catalog/deregister?token={WEB}",
@@ -75,9 +75,9 @@ def cases(intention):
     )
     yield (
         "/v1/acl/token?token=root",
-        {"SecretID": f"{RESERVED}42"},
-        f"Invalid Token: UUIDs with the prefix '{RESERVED}' are reserved for SecretID",
-        f'Invalid Token: SecretID - UUIDs with the prefix "{RESERVED}" are reserved',
+        {"SecretID": f"{RESERVED_ID_PREFIX}42"},
+        f"Invalid Token: UUIDs with the prefix '{RESERVED_ID_PREFIX}' are reserved for SecretID",
+        f'Invalid Token: SecretID - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved',
     )
     for owner in ("token", "role"):
         for identity, subject in (
@@ -92,8 +92,8 @@ def cases(intention):
 @pytest.mark.parametrize(("version", "is_later"), [("", False), ("1.10.11", False), ("1.16.4", True), ("1.22", True)])
 def test_error_messages_match_presented_version(version, is_later):
     async def scenario(run):
-        async def written(path, body, **how):
-            status, text = await send(run, f"{path}?token=root", body, **how)
+        async def written(path, body, **options):
+            status, text = await send(run, f"{path}?token=root", body, **options)
             assert status == 200, text
             return text
 
@@ -104,10 +104,13 @@ def test_error_messages_match_presented_version(version, is_later):
         for node in ("server1", "client1"):
             first = {"Name": "first", "Port": 1, "Connect": {"SidecarService": {}}}
             await written("/v1/agent/service/register", first, node=node)
-            for path, body, reference, later in cases(intention):
+            for path, body, reference, newer_text in error_cases(intention):
                 status, text = await send(run, path, body, node=node)
                 text = json.loads(text)["Errors"][0]["What"] if status == 409 else text
-                assert text.removeprefix("rpc error making call: ") == (later if is_later else reference), (node, path)
+                assert text.removeprefix("rpc error making call: ") == (newer_text if is_later else reference), (
+                    node,
+                    path,
+                )
 
     ports = {"sidecar_min_port": 21000, "sidecar_max_port": 21000}
     with_agents(scenario, version, acl=ACLS, connect={"enabled": True}, ports=ports)

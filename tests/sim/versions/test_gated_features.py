@@ -64,12 +64,19 @@ def test_newer_client_config_entries_are_accepted_by_default_but_not_as_1_16(ver
         ):
             assert f'{key}"' in (await send(run, "/v1/config", entry))[1]
         limits = {"MaxConnections": 7}
-        limited = gateway | {"Defaults": limits, "Listeners": [listeners[0] | {"MaxRequestHeadersKB": 128}]}
-        routed = {"Kind": "http-route", "Name": "r", "Rules": [{"Services": [{"Name": "web", "Limits": limits}]}]}
-        for entry, kept in ((limited, '"MaxRequestHeadersKB": 128'), (routed, '"MaxConnections": 7')):
+        limited_gateway = gateway | {"Defaults": limits, "Listeners": [listeners[0] | {"MaxRequestHeadersKB": 128}]}
+        limited_route = {
+            "Kind": "http-route",
+            "Name": "r",
+            "Rules": [{"Services": [{"Name": "web", "Limits": limits}]}],
+        }
+        for entry, expected_text in (
+            (limited_gateway, '"MaxRequestHeadersKB": 128'),
+            (limited_route, '"MaxConnections": 7'),
+        ):
             assert (await send(run, "/v1/config", entry, node="client1"))[0] == status, entry["Kind"]
-            stored = json.dumps(await run.json("client1", f"/v1/config/{entry['Kind']}"))
-            assert (kept in stored and json.dumps(limits) in stored) == (status == 200)
+            stored_json = json.dumps(await run.json("client1", f"/v1/config/{entry['Kind']}"))
+            assert (expected_text in stored_json and json.dumps(limits) in stored_json) == (status == 200)
         routers = json.dumps(await run.json("client1", "/v1/config/service-router"))
         assert (json.dumps(ANY_CASE) in routers) == (status == 200)
 

@@ -23,25 +23,25 @@ from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, Inten
 from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
-from tests.sim.xds_support import ON, REGISTER, subscribed, web
+from tests.sim.xds_support import ON, REGISTER, open_subscription, web
 from tests.support.acl_cluster import ROOT, simulate
 
 CONFIG = "PUT /v1/config"
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 
 
-def permissions(**header):
+def header_permissions(**header):
     return [
         {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", **header}]}},
         {"Action": "allow", "HTTP": {"PathPrefix": "/"}},
     ]
 
 
-def intentions(**header):
+def header_intentions(**header):
     return {
         "Kind": "service-intentions",
         "Name": "web",
-        "Sources": [{"Name": "a", "Permissions": permissions(**header)}],
+        "Sources": [{"Name": "a", "Permissions": header_permissions(**header)}],
     }
 
 
@@ -50,8 +50,8 @@ def normalization(**fields):
 
 
 ENTRIES = {
-    "Contains": intentions(Contains="admin"),
-    "IgnoreCase": intentions(Exact="admin", IgnoreCase=True),
+    "Contains": header_intentions(Contains="admin"),
+    "IgnoreCase": header_intentions(Exact="admin", IgnoreCase=True),
     "Incoming": normalization(MergeSlashes=True),
     "ValidateClusters": {"Kind": "mesh", "ValidateClusters": True},
     "DisableAutoHostRewrite": {
@@ -71,17 +71,20 @@ def test_fields_are_accepted_until_older_server_joins(monkeypatch):
             await client.ok(CONFIG, entry)
             assert f'"{field}"' in json.dumps(await client.ok(f"GET /v1/config/{entry['Kind']}"))
         for entry, words in (
-            (intentions(Regex="a", IgnoreCase=True), "IgnoreCase only with Exact, Prefix, Suffix, or Contains"),
-            (intentions(Exact="a", Contains="a"), "only contain one of"),
+            (header_intentions(Regex="a", IgnoreCase=True), "IgnoreCase only with Exact, Prefix, Suffix, or Contains"),
+            (header_intentions(Exact="a", Contains="a"), "only contain one of"),
             (normalization(HeadersWithUnderscoresAction="DROP"), "must be one of ALLOW, REJECT_REQUEST, DROP_HEADER"),
         ):
             assert words in (await client.said(CONFIG, entry))[1]
         monkeypatch.setattr(tags, "ANNOUNCED", ())
         await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
-        exact = "PUT /v1/connect/intentions/exact?source=b&destination=web", {"Permissions": permissions(Contains="a")}
+        exact = (
+            "PUT /v1/connect/intentions/exact?source=b&destination=web",
+            {"Permissions": header_permissions(Contains="a")},
+        )
         for field, (line, body) in (*((name, (CONFIG, entry)) for name, entry in ENTRIES.items()), ("Contains", exact)):
-            status, said = await client.said(line, body)
-            assert status == 400 and f"{field} is not supported by server old, which is an older pyconsul" in said
+            status, message = await client.said(line, body)
+            assert status == 400 and f"{field} is not supported by server old, which is an older pyconsul" in message
 
     simulate(scenario)
 
@@ -101,7 +104,7 @@ def test_older_agents_get_regex_instead_of_fields():
         api = await site.server(**ON)
         client = await site.client(api, **ON)
         await api.ok(CONFIG, HTTP)
-        await api.ok(CONFIG, intentions(Contains="a.", IgnoreCase=True))
+        await api.ok(CONFIG, header_intentions(Contains="a.", IgnoreCase=True))
         expected = IntentionHTTPHeaderPermission(name="x-role", regex=r"\C*[aA]\x2e\C*")
         call = client.node.agent.delegate.call
         for partition in (None, "default"):  # as pyconsul 0.3.0 asks, and as Consul 1.16 does
@@ -112,14 +115,16 @@ def test_older_agents_get_regex_instead_of_fields():
                 methods.INTENTION_MATCH, IntentionQueryRequest(datacenter="dc1", token=ROOT, match=match)
             )
             assert reply.matches[0][0].permissions[0].http.header == (expected,)
-        asked = ConfigEntryListAllRequest(datacenter="dc1", token=ROOT, kinds=("service-intentions",))
-        (replicated,) = (await call(methods.CONFIG_ENTRY_LIST_ALL, asked)).entries
-        assert replicated.sources[0].permissions[0].http.header == (expected,)
+        request = ConfigEntryListAllRequest(datacenter="dc1", token=ROOT, kinds=("service-intentions",))
+        (replicated_entry,) = (await call(methods.CONFIG_ENTRY_LIST_ALL, request)).entries
+        assert replicated_entry.sources[0].permissions[0].http.header == (expected,)
         for path in ("config/", "connect/intentions/match?by=destination&name=web"):
             assert '"Contains": "a."' in json.dumps(await client.ok(f"GET /v1/{path}"))
         await client.ok(REGISTER, web())
         await asyncio.sleep(5)
-        async with subscribed(site, client, kind=xds.ROUTES, more=bytes_field(3, b"inbound/public_listener")) as stream:
+        async with open_subscription(
+            site, client, kind=xds.ROUTES, more=bytes_field(3, b"inbound/public_listener")
+        ) as stream:
             (routes,) = stream.held.values()
             assert "x-role" in routes and r"\C*" not in routes
 

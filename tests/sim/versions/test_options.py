@@ -8,11 +8,11 @@ from pyconsul_agent.config.options import Limits
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
-from tests.sim.dns_support import DNS_PORT, ask
+from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import send, with_agents
 
 
-async def statuses(run, node, method, path, count=15):
+async def request_statuses(run, node, method, path, count=15):
     return [(await run.ask(node, method, path)).status for _ in range(count)]
 
 
@@ -24,14 +24,14 @@ def test_enforced_rate_limit_rejects_until_refill_or_reload(node, rate, limited,
     async def scenario(run):
         await run.put(node, "k", "v")
         await asyncio.sleep(15)
-        assert await statuses(run, node, limited, "/v1/kv/k") == [200] * 10 + [refusal] * 5
-        assert set(await statuses(run, node, free, "/v1/kv/k")) == {200}
-        assert set(await statuses(run, node, "GET", "/v1/operator/raft/configuration")) == {200}
+        assert await request_statuses(run, node, limited, "/v1/kv/k") == [200] * 10 + [refusal] * 5
+        assert set(await request_statuses(run, node, free, "/v1/kv/k")) == {200}
+        assert set(await request_statuses(run, node, "GET", "/v1/operator/raft/configuration")) == {200}
         await asyncio.sleep(1)
-        assert await statuses(run, node, limited, "/v1/kv/k", 2) == [200, refusal]
+        assert await request_statuses(run, node, limited, "/v1/kv/k", 2) == [200, refusal]
         server = run.nodes["server1"].agent
         server._apply_reloaded_options(replace(server.options, limits=Limits()))
-        assert set(await statuses(run, node, limited, "/v1/kv/k")) == {200}
+        assert set(await request_statuses(run, node, limited, "/v1/kv/k")) == {200}
 
     with_agents(scenario, disable_coordinates=True, limits={"request_limits": {"mode": "enforcing", rate: 1}})
 
@@ -39,7 +39,7 @@ def test_enforced_rate_limit_rejects_until_refill_or_reload(node, rate, limited,
 def test_permissive_rate_limit_only_counts():
     async def scenario(run):
         await asyncio.sleep(15)
-        assert set(await statuses(run, "server1", "PUT", "/v1/kv/k")) == {200}
+        assert set(await request_statuses(run, "server1", "PUT", "/v1/kv/k")) == {200}
         metrics = await run.ask("server1", "GET", "/v1/agent/metrics?format=prometheus")
         assert b'consul_rpc_rate_limit_exceeded{limit_type="global/write",mode="permissive"} 5\n' in metrics.body
 
@@ -70,11 +70,11 @@ def test_idle_http_client_times_out_as_configured(key, sent):
     async def scenario(run):
         async def silent():
             reader, writer = await open_stream(run.load._env.net, run.nodes["client1"].ip, 8500)
-            began = run.world.loop.time()
+            started_at = run.world.loop.time()
             writer.write(sent)
             await reader.read(1)
             writer.close()
-            return run.world.loop.time() - began
+            return run.world.loop.time() - started_at
 
         assert 15 <= await run.load.process.call(silent) < 17
 
@@ -84,21 +84,21 @@ def test_idle_http_client_times_out_as_configured(key, sent):
 @pytest.mark.parametrize(("strategy", "asked"), [("sequential", {53}), ("random", {53, 54})])
 def test_recursor_strategy_decides_which_recursor_is_asked_first(strategy, asked):
     async def scenario(run):
-        heard, sockets = set(), {}
+        queried_ports, sockets = set(), {}
 
         async def listen():
             for port in (53, 54):
 
                 def answer(data, peer, port=port):
-                    heard.add(port)
+                    queried_ports.add(port)
                     sockets[port].send(data[:2] + dns.QR.to_bytes(2, "big") + data[4:], peer)
 
                 sockets[port] = await run.nodes["client1"].agent._env.net.datagrams(answer, "10.0.0.21", port)
 
         await run.nodes["client1"].process.call(listen)
         for _ in range(20):
-            assert (await ask(run, "server1", "example.test.")).rcode == dns.NOERROR
-        assert heard == asked
+            assert (await query_dns(run, "server1", "example.test.")).rcode == dns.NOERROR
+        assert queried_ports == asked
         for socket in sockets.values():
             socket.close()
 

@@ -26,7 +26,7 @@ from pyconsul_agent.wire.peering import PEERING_SERVICE
 from pyconsul_agent.wire.raw_message import RawMessage
 from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import run_example
-from tests.unit.state.fsm_snapshot_support import machine, written
+from tests.unit.state.fsm_snapshot_support import machine, snapshot_bytes
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "1.16"
 ROOT = "8a1cf1a0-0000-4000-8000-000000000001"
@@ -35,11 +35,11 @@ RECORDED_S = 1_798_300_000
 META = ("Index", "LastContact", "KnownLeader", "ConsistencyLevel", "Backend")
 
 
-def recorded(name):
+def load_recording(name):
     return json.loads((VECTORS / f"{name}.json").read_text())
 
 
-def stream_of(name):
+def read_state_stream(name):
     with tarfile.open(VECTORS / f"{name}.snap") as archive:
         return archive.extractfile("state.bin").read()
 
@@ -47,15 +47,15 @@ def stream_of(name):
 def without_zeros(value, *left_out):
     """Consul sends every field, our agents only the later ones that are set."""
     if isinstance(value, dict):
-        found = {repr(key): without_zeros(item, *left_out) for key, item in value.items() if key not in left_out}
-        return {key: item for key, item in found.items() if item}
+        cleaned = {repr(key): without_zeros(item, *left_out) for key, item in value.items() if key not in left_out}
+        return {key: item for key, item in cleaned.items() if item}
     return [without_zeros(item, *left_out) for item in value] if isinstance(value, list) else value
 
 
-def entries_in(stream, *left_out):
+def decode_entries(stream, *left_out):
     rows = [unpack_request(value) for kind, value, _ in iter_records([stream]) if kind == 22]
-    derived = (b"Protocol",)
-    return [without_zeros(row, *left_out, *(derived if kind == "proxy-defaults" else ())) for kind, row in rows]
+    derived_fields = (b"Protocol",)
+    return [without_zeros(row, *left_out, *(derived_fields if kind == "proxy-defaults" else ())) for kind, row in rows]
 
 
 def with_state(name, scenario, **flags):
@@ -78,19 +78,21 @@ async def serve(server, method, body):
 
 @pytest.mark.parametrize("name", ["rich", "routes"])
 def test_snapshot_config_entries_round_trip(name):
-    state = machine(stream_of(name))
-    assert entries_in(written(state)) == entries_in(stream_of(name))
+    state = machine(read_state_stream(name))
+    assert decode_entries(snapshot_bytes(state)) == decode_entries(read_state_stream(name))
     assert [line for line in dropped_data.findings(state.store) if "not applied" in line or ": field" in line] == []
 
 
 def test_log_replay_matches_snapshot_entries_and_virtual_ips():
     state = machine()
-    for row in recorded("raft-log"):
+    for row in load_recording("raft-log"):
         data, extensions = (bytes.fromhex(row[name] or "") for name in ("data", "extensions"))
         state.apply(LogEntry(index=row["index"], term=row["term"], type=row["type"], data=data, extensions=extensions))
-    expected = machine(stream_of("raft-log.end"))
-    own = (b"Hash", b"Conditions")  # the leader's controller sorts the conditions in its own state
-    assert entries_in(written(state), *own) == entries_in(stream_of("raft-log.end"), *own)
+    expected = machine(read_state_stream("raft-log.end"))
+    ignored_fields = (b"Hash", b"Conditions")  # the leader's controller sorts the conditions in its own state
+    assert decode_entries(snapshot_bytes(state), *ignored_fields) == decode_entries(
+        read_state_stream("raft-log.end"), *ignored_fields
+    )
     assert state.store.tables.virtual_ips.scan() == expected.store.tables.virtual_ips.scan()
     assert [line for line in dropped_data.findings(state.store) if "not applied" in line] == []
 
@@ -116,7 +118,7 @@ OTHER_ANSWERS = {
 def test_read_responses_match_consul(flags):
     async def scenario(run, server):
         different = []
-        for row in recorded("rpc-reads"):
+        for row in load_recording("rpc-reads"):
             if (method := row["method"]).startswith("ACL."):
                 continue
             ours = comparable(method, await serve(server, method, bytes.fromhex(row["request"])))
@@ -130,12 +132,12 @@ def test_read_responses_match_consul(flags):
 
 def test_entries_chains_and_intentions_match_consul():
     async def scenario(run, server):
-        for path, answer in recorded("routes.answers").items():
+        for path, answer in load_recording("routes.answers").items():
             if path.startswith(("/v1/config/", "/v1/discovery-chain/")) or path == "/v1/connect/intentions":
-                shown = await run.json("client1", f"{path}?token={ROOT}")
+                actual = await run.json("client1", f"{path}?token={ROOT}")
                 if "bound-api-gateway" in path:  # its controller stores no hash
-                    del shown[0]["Hash"]
-                assert shown == answer["body"], path
+                    del actual[0]["Hash"]
+                assert actual == answer["body"], path
 
     with_state("routes", scenario, present_version="1.16.4")
 
@@ -144,7 +146,7 @@ def test_writes_are_stored_intact_with_consul_hash():
     async def scenario(run, server):
         table = server.machine.store.tables.config_entries
         expected = {key: table.get(key) for key in table.keys()}  # noqa: SIM118
-        for row in recorded("rpc-writes"):
+        for row in load_recording("rpc-writes"):
             if row["method"] not in ("ConfigEntry.Apply", "Catalog.Register"):
                 continue
             await serve(server, row["method"], bytes.fromhex(row["request"]))
@@ -168,8 +170,8 @@ def test_server_certificate_requires_stored_token():
         pem = csr.sign(ec.generate_private_key(ec.SECP256R1()), hashes.SHA256()).public_bytes(Encoding.PEM)
         request = {b"CSR": pem, b"Datacenter": b"dc1"}
         secret = server.machine.store.tables.system_metadata.get(b"server-management-token").value
-        issued = unpack(await serve(server, "ConnectCA.Sign", pack(request | {b"Token": secret})))
-        assert issued[b"ServerURI"].endswith(b".consul/agent/server/dc/dc1")
+        certificate = unpack(await serve(server, "ConnectCA.Sign", pack(request | {b"Token": secret})))
+        assert certificate[b"ServerURI"].endswith(b".consul/agent/server/dc/dc1")
         with pytest.raises(RPCError, match="Permission denied"):
             await serve(server, "ConnectCA.Sign", pack(request | {b"Token": ""}))
 
@@ -178,21 +180,22 @@ def test_server_certificate_requires_stored_token():
 
 def test_grpc_peering_reads_match_consul_recording():
     async def scenario(run, server):
-        reads, token = peering_methods(server._service.call), {"x-consul-token": ROOT}
-        for row in recorded("grpc"):
+        handlers, token = peering_methods(server._service.call), {"x-consul-token": ROOT}
+        for row in load_recording("grpc"):
             if row["path"].startswith(PEERING_SERVICE):
-                reply, headers = await reads[row["path"]](bytes.fromhex(row["request"]), token)
+                reply, headers = await handlers[row["path"]](bytes.fromhex(row["request"]), token)
                 number = 2 if "Bundle" in row["path"] else 1
                 ours, theirs = (
-                    RawMessage(each).message(number) for each in (reply, bytes.fromhex(row["consul"]["answers"][0]))
+                    RawMessage(payload).message(number)
+                    for payload in (reply, bytes.fromhex(row["consul"]["answers"][0]))
                 )
                 assert number == 2 or 13 in ours.numbers
                 live = dict.fromkeys([6, 13] if number == 1 else [])  # the state of the stream
                 assert ours.replace(live).data == theirs.replace(live).data, row["path"]
-        listing = reads[PEERING_SERVICE + "PeeringList"]
-        began = asyncio.get_running_loop().time()
+        listing = handlers[PEERING_SERVICE + "PeeringList"]
+        started_at = asyncio.get_running_loop().time()
         await listing(b"", token | {"min-query-index": headers["index"], "max-query-time": "30s"})
-        assert asyncio.get_running_loop().time() - began >= 30
+        assert asyncio.get_running_loop().time() - started_at >= 30
         with pytest.raises(RPCError, match="Permission denied"):
             await listing(b"", {})
 
@@ -209,7 +212,7 @@ def test_stored_ca_enables_connect_unless_disabled(flags, status):
 
 def test_config_entry_list_matches_recording_and_overview_counts_statuses():
     async def scenario(run, server):
-        rows = {row["method"]: row for row in recorded("rpc-reads")}
+        rows = {row["method"]: row for row in load_recording("rpc-reads")}
 
         async def answer(method):
             return comparable(method, await serve(server, method, bytes.fromhex(rows[method]["request"])))
@@ -230,7 +233,9 @@ def test_intention_upsert_keeps_peer_source_of_same_name():
 
         async def billing():
             entry = await run.json("server1", f"/v1/config/service-intentions/db?token={ROOT}")
-            return [(each.get("Peer"), each["Action"]) for each in entry["Sources"] if each["Name"] == "billing"]
+            return [
+                (source.get("Peer"), source["Action"]) for source in entry["Sources"] if source["Name"] == "billing"
+            ]
 
         assert (await run.ask("client1", "PUT", path, b'{"Action": "deny"}')).status == 200
         assert await billing() == [("other", "allow"), (None, "deny")]

@@ -20,15 +20,15 @@ PROXY = {"Kind": "connect-proxy", "Service": "web-proxy", "Port": 1, "Proxy": {"
 
 def test_leadership_transfers_to_named_or_any_server():
     async def scenario(run):
-        old, wanted = run.cluster.leader, run.follower()
-        answer = await send(run, f"{TRANSFER}?id={wanted.agent.node_id}", node="client1", method="POST")
+        old, target = run.cluster.leader, run.follower()
+        answer = await send(run, f"{TRANSFER}?id={target.agent.node_id}", node="client1", method="POST")
         assert answer == (200, '{"Success":true}')
-        assert await another_leader(run, old) is wanted
-        for identity, text in (("x", 'id "x" is not a voter'), (wanted.agent.node_id, "leadership to itself")):
+        assert await another_leader(run, old) is target
+        for identity, text in (("x", 'id "x" is not a voter'), (target.agent.node_id, "leadership to itself")):
             assert text in (await send(run, f"{TRANSFER}?id={identity}", method="POST"))[1]
-        assert run.cluster.leader is wanted
-        assert await send(run, TRANSFER, node=wanted.name, method="POST") == answer
-        await another_leader(run, wanted)
+        assert run.cluster.leader is target
+        assert await send(run, TRANSFER, node=target.name, method="POST") == answer
+        await another_leader(run, target)
         await run.put("client1", "k", "v")
 
     run_example(scenario)
@@ -36,22 +36,22 @@ def test_leadership_transfers_to_named_or_any_server():
 
 def test_usage_counts_this_datacenter_or_all():
     async def scenario(run):
-        far = run.cluster.add(
+        remote_server = run.cluster.add(
             "far", "10.0.0.31", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]
         )
-        far.start()
+        remote_server.start()
         native = {"ID": "2", "Service": "web", "Port": 1, "Connect": {"Native": True}}
         for service in ({"Service": "web"}, native, PROXY):
             await register(run, Service=service)
         await asyncio.sleep(15)
         gateways = {"api-gateway": 0, "ingress-gateway": 0, "mesh-gateway": 0, "terminating-gateway": 0}
-        here = {
+        local_usage = {
             "Services": 3, "ServiceInstances": 4, "BillableServiceInstances": 2, "Nodes": 3,
             "ConnectServiceInstances": {"connect-native": 1, "connect-proxy": 1, **gateways},
         }  # fmt: skip
-        assert (await run.json("client1", "/v1/operator/usage"))["Usage"] == {"dc1": here}
+        assert (await run.json("client1", "/v1/operator/usage"))["Usage"] == {"dc1": local_usage}
         usage = (await run.json("client1", "/v1/operator/usage?global"))["Usage"]
-        assert (usage["dc1"], usage["dc2"]["Nodes"]) == (here, 1)
+        assert (usage["dc1"], usage["dc2"]["Nodes"]) == (local_usage, 1)
 
     with_agents(scenario, "1.16.4")
 
@@ -59,9 +59,9 @@ def test_usage_counts_this_datacenter_or_all():
 def test_empty_peering_lists_support_blocking_queries():
     async def scenario(run):
         for path in ("/v1/peerings", "/v1/exported-services"):
-            began = run.world.loop.time()
+            started_at = run.world.loop.time()
             assert await run.json("client1", path) == await run.json("client1", f"{path}?index=1&wait=5s") == []
-            assert 5 <= run.world.loop.time() - began < 6
+            assert 5 <= run.world.loop.time() - started_at < 6
 
     with_agents(scenario)
 
@@ -86,13 +86,13 @@ def test_newer_routes_require_documented_permissions():
         assert "no other voter" in (await send(run, f"{TRANSFER}?token=root", method="POST"))[1]
 
         await run.put("server1", "secret?token=root", "v")
-        reads = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("secret", "absent", "open")]
-        results = json.loads((await send(run, f"/v1/txn?token={reader}", reads))[1])["Results"]
+        read_ops = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("secret", "absent", "open")]
+        results = json.loads((await send(run, f"/v1/txn?token={reader}", read_ops))[1])["Results"]
         assert [each["KV"]["Key"] for each in results] == ["open"]
 
-        blind = await token("services", 'service_prefix "" { policy = "read" }')
+        services_token = await token("services", 'service_prefix "" { policy = "read" }')
         path = "/v1/catalog/services?filter=Node==server1&token="
-        assert [await run.json("client1", path + each) for each in ("root", blind)] == [{"consul": []}, {}]
+        assert [await run.json("client1", path + each) for each in ("root", services_token)] == [{"consul": []}, {}]
 
     tokens = {"initial_management": "root", "agent": "root"}
     with_agents(scenario, "1.22", acl={"enabled": True, "default_policy": "deny", "tokens": tokens})
@@ -120,7 +120,7 @@ def test_merge_central_config_applies_and_tracks_defaults():
         first = await run.ask("client1", "GET", path)
         proxy = json.loads(first.body)[0]["Service"]["Proxy"]
         assert (proxy["Config"], proxy["MeshGateway"]) == ({"a": "own", "b": "y"}, {"Mode": "local"})
-        assert [(each["Config"], each["MeshGateway"]) for each in proxy["Upstreams"]] == [
+        assert [(upstream["Config"], upstream["MeshGateway"]) for upstream in proxy["Upstreams"]] == [
             ({"protocol": "grpc"}, {"Mode": "local"})
         ]
         assert (await run.json("client1", "/v1/catalog/service/web-proxy?merge-central-config"))[0][
@@ -137,10 +137,13 @@ def test_merge_central_config_applies_and_tracks_defaults():
             "/v1/config",
             {"Kind": "service-defaults", "Name": "web", "Mode": "transparent", "UpstreamConfig": overrides},
         )
-        _, wildcard, added = (await watch)[0]["Service"]["Proxy"]["Upstreams"]
+        _, wildcard, new_upstream = (await watch)[0]["Service"]["Proxy"]["Upstreams"]
         assert (wildcard["DestinationName"], wildcard["MeshGateway"]) == ("*", {"Mode": "local"})
         unset = {"MaxPendingRequests": None, "MaxConcurrentRequests": None}  # as Consul's client agents show them
-        assert (added["DestinationName"], added["Config"]["limits"]) == ("far", {"MaxConnections": 3, **unset})
+        assert (new_upstream["DestinationName"], new_upstream["Config"]["limits"]) == (
+            "far",
+            {"MaxConnections": 3, **unset},
+        )
         at_leader = (await run.json(run.cluster.leader.name, path))[0]["Service"]["Proxy"]["Upstreams"][-1]
         assert at_leader["Config"]["limits"] == {"MaxConnections": 3}
 
@@ -150,13 +153,15 @@ def test_merge_central_config_applies_and_tracks_defaults():
 def test_server_filters_by_health_on_request():
     async def scenario(run):
         async def instances(kind):
-            client, asked = run.nodes["client1"], ServiceSpecificRequest(service_name="web", health_filter_type=kind)
-            reply = await client.process.call(lambda: client.agent.delegate.call(HEALTH_SERVICE_NODES, asked))
+            client, request = run.nodes["client1"], ServiceSpecificRequest(service_name="web", health_filter_type=kind)
+            reply = await client.process.call(lambda: client.agent.delegate.call(HEALTH_SERVICE_NODES, request))
             return [row.service.id for row in reply.nodes]
 
-        for each in ("critical", "passing", "warning"):
+        for status in ("critical", "passing", "warning"):
             await register(
-                run, Service={"ID": each, "Service": "web"}, Check={"Name": each, "ServiceID": each, "Status": each}
+                run,
+                Service={"ID": status, "Service": "web"},
+                Check={"Name": status, "ServiceID": status, "Status": status},
             )
         assert [await instances(kind) for kind in (0, 1, 2)] == [
             ["critical", "passing", "warning"],
@@ -169,7 +174,7 @@ def test_server_filters_by_health_on_request():
     with_agents(scenario)
 
 
-async def query_with(run, **failover):
+async def create_failover_query(run, **failover):
     return await send(
         run, "/v1/query", {"Name": "q", "Service": {"Service": "web", "Failover": failover}}, method="POST"
     )
@@ -182,21 +187,21 @@ def test_query_fails_over_to_targets():
         await asyncio.sleep(15)
         await register(run, Datacenter="dc2", Service={"Service": "web"})
         targets = [{"Peer": "", "Datacenter": name} for name in ("nowhere", "dc2")]
-        assert "with NearestN" in (await query_with(run, Targets=targets, NearestN=1))[1]
-        assert "not name both" in (await query_with(run, Targets=[{"Peer": "east", "Datacenter": "dc2"}]))[1]
-        assert "must name a Datacenter" in (await query_with(run, Targets=[{}]))[1]
-        await query_with(run, Targets=targets)
+        assert "with NearestN" in (await create_failover_query(run, Targets=targets, NearestN=1))[1]
+        assert "not name both" in (await create_failover_query(run, Targets=[{"Peer": "east", "Datacenter": "dc2"}]))[1]
+        assert "must name a Datacenter" in (await create_failover_query(run, Targets=[{}]))[1]
+        await create_failover_query(run, Targets=targets)
         assert (await run.json("client1", "/v1/query"))[0]["Service"]["Failover"]["Targets"] == targets
-        found = await run.json("client1", "/v1/query/q/execute")
-        assert (found["Datacenter"], found["Failovers"], len(found["Nodes"])) == ("dc2", 1, 1)
+        result = await run.json("client1", "/v1/query/q/execute")
+        assert (result["Datacenter"], result["Failovers"], len(result["Nodes"])) == ("dc2", 1, 1)
 
     with_agents(scenario, "1.16.4")
 
 
 def test_failover_targets_error_names_required_version():
     async def scenario(run):
-        assert "present_version 1.16.4" in (await query_with(run, Targets=[{"Datacenter": "dc2"}]))[1]
-        assert (await query_with(run, Targets=None))[0] == 200
+        assert "present_version 1.16.4" in (await create_failover_query(run, Targets=[{"Datacenter": "dc2"}]))[1]
+        assert (await create_failover_query(run, Targets=None))[0] == 200
 
     with_agents(scenario)
 
@@ -215,14 +220,14 @@ def test_expanded_token_deduplicates_policies_and_needs_acl_read():
         token = await create("token", Roles=[{"Name": "r"}], **grants)
         path = f"/v1/acl/token/{token['AccessorID']}?expanded=true&token="
         assert (await run.ask("client1", "GET", path)).status == 403
-        found = await run.json("client1", path + token["SecretID"])
-        linked, synthetic = found["ExpandedPolicies"]
-        assert (linked, found["ExpandedRoles"], found["SecretID"]) == (policy, [role], "<hidden>")
+        expanded = await run.json("client1", path + token["SecretID"])
+        linked_policy, synthetic = expanded["ExpandedPolicies"]
+        assert (linked_policy, expanded["ExpandedRoles"], expanded["SecretID"]) == (policy, [role], "<hidden>")
         assert 'service "web-sidecar-proxy"' in synthetic["Rules"]
-        assert (found["AgentACLDefaultPolicy"], found["ResolvedByAgent"]) == ("deny", "server1")
+        assert (expanded["AgentACLDefaultPolicy"], expanded["ResolvedByAgent"]) == ("deny", "server1")
         bare = await create("token")
-        found = await run.json("client1", f"/v1/acl/token/{bare['AccessorID']}?expanded&token=root")
-        assert found["ExpandedPolicies"] is found["ExpandedRoles"] is None
+        expanded = await run.json("client1", f"/v1/acl/token/{bare['AccessorID']}?expanded&token=root")
+        assert expanded["ExpandedPolicies"] is expanded["ExpandedRoles"] is None
 
     with_agents(scenario, acl=WITH_ACLS)
 
@@ -231,29 +236,29 @@ def test_follower_accepts_grpc_transfer_with_metadata_token():
     """The bytes are derived from the message definitions."""
 
     async def scenario(run):
-        old, wanted = run.cluster.leader, run.follower()
+        old, target = run.cluster.leader, run.follower()
 
         async def call(token):
-            reader, writer = await open_stream(run.load._env.net, wanted.ip, 8300)
-            client, heard, body = h2.connection.H2Connection(), {}, b""
+            reader, writer = await open_stream(run.load._env.net, target.ip, 8300)
+            client, headers, body = h2.connection.H2Connection(), {}, b""
             client.initiate_connection()
             path = "/hashicorp.consul.internal.operator.OperatorService/TransferLeader"
             head = {":method": "POST", ":scheme": "http", ":authority": "dc1", ":path": path}
             client.send_headers(1, [*head.items(), ("content-type", "application/grpc"), ("x-consul-token", token)])
-            client.send_data(1, bytes.fromhex("00 00000026 0a24") + wanted.agent.node_id.encode(), end_stream=True)
+            client.send_data(1, bytes.fromhex("00 00000026 0a24") + target.agent.node_id.encode(), end_stream=True)
             writer.write(b"\x08" + client.data_to_send())
-            while b"grpc-status" not in heard and (data := await reader.read(4096)):
+            while b"grpc-status" not in headers and (data := await reader.read(4096)):
                 for event in client.receive_data(data):
-                    heard.update(getattr(event, "headers", ()))
+                    headers.update(getattr(event, "headers", ()))
                     body += getattr(event, "data", b"")
             writer.close()
-            return heard[b"grpc-status"], heard.get(b"grpc-message", body)
+            return headers[b"grpc-status"], headers.get(b"grpc-message", body)
 
         assert await run.load.process.call(lambda: call("anonymous")) == (
             b"2",
             b"rpc error making call: Permission denied",
         )
         assert await run.load.process.call(lambda: call("root")) == (b"0", bytes.fromhex("00 00000002 0801"))
-        assert await another_leader(run, old) is wanted
+        assert await another_leader(run, old) is target
 
     run_example(scenario, acl=WITH_ACLS)

@@ -21,14 +21,14 @@ def call(run, method, request):
 
 
 def test_unknown_token_is_error_only_in_newer_versions():
-    asked = ACLTokenGetRequest(datacenter="dc1", token_id="none", token_id_type=BY_SECRET)
+    request = ACLTokenGetRequest(datacenter="dc1", token_id="none", token_id_type=BY_SECRET)
 
     async def earlier(run):
-        assert (await call(run, TOKEN_READ, asked)).token is None
+        assert (await call(run, TOKEN_READ, request)).token is None
 
     async def later(run):
         with pytest.raises(UnknownToken, match="token does not exist: ACL not found"):
-            await call(run, TOKEN_READ, asked)
+            await call(run, TOKEN_READ, request)
 
     with_agents(earlier, acl=ACLS)
     with_agents(later, "1.16.4", acl=ACLS)
@@ -37,8 +37,8 @@ def test_unknown_token_is_error_only_in_newer_versions():
 def test_gateway_without_intentions_returns_empty_list():
     async def scenario(run):
         match = IntentionQueryMatch(type="destination", entries=(IntentionMatchEntry(name="gate"),))
-        asked = IntentionQueryRequest(datacenter="dc1", match=match)
-        assert (await call(run, methods.INTERNAL_GATEWAY_INTENTIONS, asked)).intentions == ()
+        request = IntentionQueryRequest(datacenter="dc1", match=match)
+        assert (await call(run, methods.INTERNAL_GATEWAY_INTENTIONS, request)).intentions == ()
 
     with_agents(scenario)
 
@@ -47,8 +47,10 @@ def test_defaults_only_service_is_transparent_proxy_upstream():
     async def scenario(run):
         await asyncio.sleep(10)  # the leader turns virtual IPs on
         assert await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "db"}) == (200, "true")
-        asked = ServiceSpecificRequest(datacenter="dc1", service_name="web")
-        assert [each.name for each in (await call(run, methods.INTERNAL_INTENTION_UPSTREAMS, asked)).services] == ["db"]
+        request = ServiceSpecificRequest(datacenter="dc1", service_name="web")
+        assert [
+            upstream.name for upstream in (await call(run, methods.INTERNAL_INTENTION_UPSTREAMS, request)).services
+        ] == ["db"]
 
     with_agents(scenario, "1.16.4")
 

@@ -12,10 +12,10 @@ from pyconsul_agent.structs.methods import CATALOG_REGISTER
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson, gojson_reader
-from tests.sim.dns_support import DNS_PORT, ask
+from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import register, send, with_agents
 from tests.sim.versioned_fields_support import restart
-from tests.unit.app.unsupported_support import options
+from tests.unit.app.unsupported_support import make_options
 
 LOCALITY = {"Region": "eu", "Zone": "eu-1"}
 PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "Query", "Port": 81, "Default": False}]
@@ -49,7 +49,7 @@ def test_locality_and_ports_are_returned_and_persisted():
             "web.service.none.port": [],
         }
         for name, ports in names.items():
-            reply = await ask(run, "server1", f"{name}.consul.", "SRV")
+            reply = await query_dns(run, "server1", f"{name}.consul.", "SRV")
             assert [int.from_bytes(each.data[0][4:], "big") for each in reply.answers] == ports, name
 
     with_agents(scenario, "1.22", ports={"dns": DNS_PORT})
@@ -85,9 +85,9 @@ def test_older_version_rejects_or_drops_newer_fields():
                 f"Request decode failed: {text}, but this agent has 1.10.11",
             )
         service = NodeService(service="web", port=80, ports=(ServicePort(name="a", port=80, default=True),))
-        asked = RegisterRequest(node="ext", address="10.9.0.1", locality=Locality(region="eu"), service=service)
+        request = RegisterRequest(node="ext", address="10.9.0.1", locality=Locality(region="eu"), service=service)
         client = run.nodes["client1"]
-        await client.process.call(lambda: client.agent.delegate.call(CATALOG_REGISTER, asked))
+        await client.process.call(lambda: client.agent.delegate.call(CATALOG_REGISTER, request))
         (row,) = await run.json("server1", "/v1/health/service/web")
         assert (row["Node"].get("Locality"), row["Service"].get("Ports"), row["Service"]["Port"]) == (None, None, 80)
 
@@ -97,10 +97,10 @@ def test_older_version_rejects_or_drops_newer_fields():
 def test_named_ports_in_config_require_supporting_version():
     text = 'service { name = "web"\n ports = [{ name = "a", port = 80, default = true }]\n locality { zone = "z" } }'
     flags, _ = parse_file("web.hcl", text, "hcl")
-    (service,) = options(present_version="1.22", **flags).services
+    (service,) = make_options(present_version="1.22", **flags).services
     assert (service.ports, service.locality) == ((ServicePort(name="a", port=80, default=True),), Locality(zone="z"))
     with pytest.raises(ConfigError, match=r"services\[0\]: ports needs present_version 1.22"):
-        options(present_version="1.16.4", **flags)
+        make_options(present_version="1.16.4", **flags)
 
 
 def test_session_check_passes_while_named_session_exists():
@@ -137,11 +137,11 @@ def test_failing_check_turns_warning_then_critical_at_thresholds():
         await restart(run, "server1")
         await asyncio.sleep(2)
         run.nodes["client1"].kill()
-        seen = []
+        history = []
         for _ in range(5):
-            seen.append((await run.json("server1", "/v1/agent/checks"))["c"]["Status"])
+            history.append((await run.json("server1", "/v1/agent/checks"))["c"]["Status"])
             await asyncio.sleep(1)
-        assert seen == ["passing", "passing", "warning", "warning", "critical"]
+        assert history == ["passing", "passing", "warning", "warning", "critical"]
 
     with_agents(scenario)
 

@@ -10,17 +10,22 @@ import pytest
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.wire.dns import NXDOMAIN
 from tests.sim.cluster_support import run_example
-from tests.sim.dns_support import DNS_PORT, ask
+from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import register, send, with_agents
 from tests.sim.versions_support import EACH_VERSION
-from tests.unit.app.unsupported_support import options
+from tests.unit.app.unsupported_support import make_options
 
 
 @pytest.mark.parametrize(("given", "shown"), [("1.10.11", "1.10.11"), ("1.16.4", "1.16.4"), ("1.22", "1.22.0")])
 def test_clients_and_members_see_the_presented_version(given, shown):
     async def scenario(run):
-        own = json.loads((await run.ask("client1", "GET", "/v1/agent/self")).body)
-        assert own["Config"]["Version"] == own["DebugConfig"]["Version"] == own["Stats"]["build"]["version"] == shown
+        agent_info = json.loads((await run.ask("client1", "GET", "/v1/agent/self")).body)
+        assert (
+            agent_info["Config"]["Version"]
+            == agent_info["DebugConfig"]["Version"]
+            == agent_info["Stats"]["build"]["version"]
+            == shown
+        )
         members = json.loads((await run.ask("client1", "GET", "/v1/agent/members")).body)
         assert {member["Tags"]["build"] for member in members} == {f"{shown}:"}
 
@@ -29,7 +34,7 @@ def test_clients_and_members_see_the_presented_version(given, shown):
 
 def test_unsupported_version_error_lists_choices():
     with pytest.raises(ConfigError, match=r"present_version cannot be '1.9'. Must be one of 1.10.11, 1.16.4, 1.22"):
-        options(present_version="1.9")
+        make_options(present_version="1.9")
 
 
 @EACH_VERSION
@@ -48,14 +53,14 @@ def test_newer_versions_return_404_for_unknown_check_or_service(version, later):
 @EACH_VERSION
 def test_newer_versions_allow_longer_txn_and_get_or_empty(version, later):
     async def scenario(run):
-        most, write = 128 if later else 64, {"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}
-        assert [(await send(run, "/v1/txn", [write] * count))[0] for count in (most, most + 1)] == [200, 413]
-        reads = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("k", "none")]
-        for operations in (reads, [*reads, write]):
+        max_ops, write = 128 if later else 64, {"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}
+        assert [(await send(run, "/v1/txn", [write] * count))[0] for count in (max_ops, max_ops + 1)] == [200, 413]
+        read_ops = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("k", "none")]
+        for operations in (read_ops, [*read_ops, write]):
             reply = json.loads((await send(run, "/v1/txn", operations, node="client1"))[1])
             if later:
-                found = [(each["KV"]["Key"], each["KV"]["Value"]) for each in reply["Results"][:2]]
-                assert found == [("k", "dg=="), ("none", None)]
+                actual = [(result["KV"]["Key"], result["KV"]["Value"]) for result in reply["Results"][:2]]
+                assert actual == [("k", "dg=="), ("none", None)]
             else:
                 assert reply["Errors"][0]["What"] == 'unknown KV verb "get-or-empty"'
 
@@ -67,8 +72,8 @@ def test_newer_versions_accept_datacenter_parameter(version, later):
     async def scenario(run):
         answer = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far")
         assert (b"No path to datacenter" in answer.body) is later
-        both = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far&dc=dc1")
-        assert both.status == (500 if later else 200)
+        response = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far&dc=dc1")
+        assert response.status == (500 if later else 200)
 
     with_agents(scenario, version)
 
@@ -105,20 +110,27 @@ def test_newer_versions_add_dns_names_and_use_queried_domain(version, later):
             "web.virtual": "240.0.0.1",
         }
         for name, address in names.items():
-            found = [str(ip_address(each.data[0])) for each in (await ask(run, "client1", f"{name}.consul.")).answers]
-            assert found == ([address] if later else []), name
-        without = await ask(run, "client1", "consul.virtual.consul.")
+            actual = [
+                str(ip_address(record.data[0]))
+                for record in (await query_dns(run, "client1", f"{name}.consul.")).answers
+            ]
+            assert actual == ([address] if later else []), name
+        without = await query_dns(run, "client1", "consul.virtual.consul.")
         assert (without.rcode, len(without.answers)) == (0 if later else NXDOMAIN, 0)
-        assert not (await ask(run, "client1", "web.virtual.peer1.consul.")).answers
+        assert not (await query_dns(run, "client1", "web.virtual.peer1.consul.")).answers
         for name in ("web.service.far.dc", "web.service.dc1.dc1.dc", "far.dc"):
-            assert (await ask(run, "client1", f"{name}.consul.")).rcode == NXDOMAIN, name
-        assert not (await ask(run, "client1", "web.virtual.consul.", "AAAA")).answers
-        for asked in ("test.", "consul.") * 3:  # later replies of a server are prepared ones
-            domain = asked if later else "consul."
-            reply = await ask(run, "server1", f"web.service.{asked}", "SRV")
+            assert (await query_dns(run, "client1", f"{name}.consul.")).rcode == NXDOMAIN, name
+        assert not (await query_dns(run, "client1", "web.virtual.consul.", "AAAA")).answers
+        for queried_domain in ("test.", "consul.") * 3:  # later replies of a server are prepared ones
+            domain = queried_domain if later else "consul."
+            reply = await query_dns(run, "server1", f"web.service.{queried_domain}", "SRV")
             assert reply.answers[0].data[1] == reply.additional[0].name == f"ext.node.dc1.{domain}"
-            assert (await ask(run, "server1", asked, "NS")).answers[0].data == (f"server1.node.dc1.{domain}",)
-            assert (await ask(run, "server1", f"0a090001.addr.{asked}")).answers[0].name == f"0a090001.addr.{domain}"
+            assert (await query_dns(run, "server1", queried_domain, "NS")).answers[0].data == (
+                f"server1.node.dc1.{domain}",
+            )
+            assert (await query_dns(run, "server1", f"0a090001.addr.{queried_domain}")).answers[
+                0
+            ].name == f"0a090001.addr.{domain}"
 
     with_agents(scenario, version, ports={"dns": DNS_PORT}, alt_domain="test", connect={"enabled": True})
 

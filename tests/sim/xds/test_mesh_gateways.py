@@ -13,98 +13,103 @@ from pyconsul_agent.wire import peering as wire
 from pyconsul_agent.wire import xds
 from pyconsul_agent.xds.listeners import gateway_addresses
 from tests.sim.peering_support import PeerSite, peer, simulate
-from tests.sim.xds_support import ON, REGISTER, resources_of
+from tests.sim.xds_support import ON, REGISTER, fetch_resources
 
 CONFIG = "PUT /v1/config"
 GATEWAY_PATH = "/gateway/mesh/"
 THROUGH_GATEWAYS = {"Kind": "mesh", "Peering": {"PeerThroughMeshGateways": True}}
 
 
-async def held(site, proxy, node=None):
+async def fetch_site_resources(site, proxy, node=None):
     """Return the resources that a new Envoy gets, by type and name."""
-    return await resources_of(site.lab.env.net, (node or site.leader).ip, proxy, token="")
+    return await fetch_resources(site.lab.env.net, (node or site.leader).ip, proxy, token="")
 
 
-def endpoints(resources, cluster):
+def healthy_endpoints(resources, cluster):
     """Return the healthy `host:port` of a cluster."""
     assignment = resources[xds.CLUSTERS][cluster].get("load_assignment") or resources[xds.ENDPOINTS][cluster]
     rows = [row for group in assignment["endpoints"] for row in group.get("lb_endpoints", ())]
     places = [row["endpoint"]["address"]["socket_address"] for row in rows if row.get("health_status") != "UNHEALTHY"]
-    return sorted(f"{each['address']}:{each['port_value']}" for each in places)
+    return sorted(f"{address['address']}:{address['port_value']}" for address in places)
 
 
-def chains(resources):
+def chains_by_sni(resources):
     """Return the filter chains of a gateway by server name."""
     (listener,) = resources[xds.LISTENERS].values()
     return {
-        "".join(each.get("filter_chain_match", {}).get("server_names", ())): each for each in listener["filter_chains"]
+        "".join(chain.get("filter_chain_match", {}).get("server_names", ())): chain
+        for chain in listener["filter_chains"]
     }
 
 
-def tls_of(document):
+def tls_context(document):
     return document["transport_socket"]["typed_config"]
 
 
 def validation(resources, document):
     """Return the secret with the roots that a cluster or filter chain trusts."""
-    combined = tls_of(document)["common_tls_context"]["combined_validation_context"]
-    return resources[xds.SECRETS][combined["validation_context_sds_secret_config"]["name"]]["validation_context"]
+    combined_context = tls_context(document)["common_tls_context"]["combined_validation_context"]
+    return resources[xds.SECRETS][combined_context["validation_context_sds_secret_config"]["name"]][
+        "validation_context"
+    ]
 
 
-async def roots(site):
+async def get_root(site):
     reply = await site.ok("GET /v1/connect/ca/roots")
     return reply["TrustDomain"], reply["Roots"][0]["RootCert"]
 
 
 async def add_gateway(site, wan, at=None):
-    tagged = {"wan": {"Address": wan, "Port": 443}}
-    await site.ok(REGISTER, {"Kind": "mesh-gateway", "Name": "gw", "Port": 8443, "TaggedAddresses": tagged}, at=at)
+    tagged_addresses = {"wan": {"Address": wan, "Port": 443}}
+    await site.ok(
+        REGISTER, {"Kind": "mesh-gateway", "Name": "gw", "Port": 8443, "TaggedAddresses": tagged_addresses}, at=at
+    )
 
 
 async def add_service(site, name, *upstreams, at=None):
-    bound = [{**each, "LocalBindPort": 9000 + place} for place, each in enumerate(upstreams)]
+    bound = [{**upstream, "LocalBindPort": 9000 + offset} for offset, upstream in enumerate(upstreams)]
     sidecar = {"Check": {"CheckID": name, "TTL": "9h", "Status": "passing"}, "Proxy": {"Upstreams": bound}}
     await site.ok(REGISTER, {"Name": name, "Port": 80, "Connect": {"SidecarService": sidecar}}, at=at)
 
 
-def logged(site, text):
+def is_logged(site, text):
     return any(text in line and f" {site.leader.name} " in line for line in site.lab.log)
 
 
 def test_remote_failover_targets_have_own_sni_and_health():
     async def scenario(east, _):
         await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}})
-        federated = {"datacenter": "dc2", "primary_datacenter": "dc1", "retry_join_wan": [east.leader.ip]}
-        far = east.lab.cluster.add("far", "10.3.0.1", server=True, bootstrap=True, **federated, **ON)
-        near = east.leader
-        far.start()
+        federation_flags = {"datacenter": "dc2", "primary_datacenter": "dc1", "retry_join_wan": [east.leader.ip]}
+        remote_server = east.lab.cluster.add("far", "10.3.0.1", server=True, bootstrap=True, **federation_flags, **ON)
+        local_server = east.leader
+        remote_server.start()
         await asyncio.sleep(30)
         resolver = {"Subsets": {"fit": {"OnlyPassing": True}}, "Failover": {"*": {"Datacenters": ["dc2"]}}}
         await east.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "DefaultSubset": "fit", **resolver})
         await add_gateway(east, "192.0.2.1")
-        await add_gateway(east, "far.test", at=far)
-        await add_service(east, "db", at=far)
+        await add_gateway(east, "far.test", at=remote_server)
+        await add_service(east, "db", at=remote_server)
         remote = {"DestinationName": "api", "Datacenter": "dc2", "MeshGateway": {"Mode": "remote"}}
-        await add_service(east, "api", at=far)
+        await add_service(east, "api", at=remote_server)
         await add_service(east, "web", {"DestinationName": "db"}, remote)
-        domain, _ = await roots(east)
-        own, other = (f"fit.db.default.{each}.internal.{domain}" for each in ("dc1", "dc2"))
+        domain, _ = await get_root(east)
+        local_sni, other = (f"fit.db.default.{each}.internal.{domain}" for each in ("dc1", "dc2"))
 
-        sidecar = await held(east, "web-sidecar-proxy")
-        members = sidecar[xds.CLUSTERS][own]["cluster_type"]["typed_config"]["clusters"]
-        assert [tls_of(sidecar[xds.CLUSTERS][each])["sni"] for each in members] == [own, other]
-        assert [endpoints(sidecar, each) for each in members] == [[], [f"{near.ip}:8443"]]
+        sidecar = await fetch_site_resources(east, "web-sidecar-proxy")
+        members = sidecar[xds.CLUSTERS][local_sni]["cluster_type"]["typed_config"]["clusters"]
+        assert [tls_context(sidecar[xds.CLUSTERS][each])["sni"] for each in members] == [local_sni, other]
+        assert [healthy_endpoints(sidecar, each) for each in members] == [[], [f"{local_server.ip}:8443"]]
         (api,) = (name for name in sidecar[xds.CLUSTERS] if "api." in name)
-        assert (sidecar[xds.CLUSTERS][api]["type"], endpoints(sidecar, api)) == ("STRICT_DNS", ["far.test:443"])
-        gateway = await held(east, "gw")
-        assert set(chains(gateway)) == {"", f"*.dc1.internal.{domain}", f"*.dc2.internal.{domain}"}
-        assert "filters" not in chains(gateway)[""], "an unknown name leads nowhere"
-        assert endpoints(gateway, f"dc2.internal.{domain}") == ["far.test:443"]
-        assert endpoints(await held(east, "gw", far), other) == ["10.3.0.1:21000"]
+        assert (sidecar[xds.CLUSTERS][api]["type"], healthy_endpoints(sidecar, api)) == ("STRICT_DNS", ["far.test:443"])
+        gateway = await fetch_site_resources(east, "gw")
+        assert set(chains_by_sni(gateway)) == {"", f"*.dc1.internal.{domain}", f"*.dc2.internal.{domain}"}
+        assert "filters" not in chains_by_sni(gateway)[""], "an unknown name leads nowhere"
+        assert healthy_endpoints(gateway, f"dc2.internal.{domain}") == ["far.test:443"]
+        assert healthy_endpoints(await fetch_site_resources(east, "gw", remote_server), other) == ["10.3.0.1:21000"]
 
-        await east.ok("PUT /v1/agent/check/warn/db", at=far)
-        assert endpoints(await held(east, "web-sidecar-proxy"), members[1]) == []
-        assert endpoints(await held(east, "gw", far), other) == []
+        await east.ok("PUT /v1/agent/check/warn/db", at=remote_server)
+        assert healthy_endpoints(await fetch_site_resources(east, "web-sidecar-proxy"), members[1]) == []
+        assert healthy_endpoints(await fetch_site_resources(east, "gw", remote_server), other) == []
 
     simulate(scenario, **ON)
 
@@ -116,41 +121,45 @@ def test_exported_service_uses_gateways_and_peer_roots():
         await east.register("plain")
         await east.export("west", "db", "plain")
         await add_service(west, "web", {"DestinationName": "db", "DestinationPeer": "east"})
-        (domain, root), (west_domain, west_root) = await roots(east), await roots(west)
+        (domain, root), (west_domain, west_root) = await get_root(east), await get_root(west)
         cluster, name = f"db.default.east.external.{domain}", f"db.default.default.west.external.{domain}"
-        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
-        assert logged(west, "or the peer has no mesh gateway")
+        assert healthy_endpoints(await fetch_site_resources(west, "web-sidecar-proxy"), cluster) == []
+        assert is_logged(west, "or the peer has no mesh gateway")
 
         await add_gateway(east, "192.0.2.1")
-        caller = await held(west, "web-sidecar-proxy")
-        assert endpoints(caller, cluster) == ["192.0.2.1:443"]
-        assert tls_of(caller[xds.CLUSTERS][cluster])["sni"] == name
+        caller = await fetch_site_resources(west, "web-sidecar-proxy")
+        assert healthy_endpoints(caller, cluster) == ["192.0.2.1:443"]
+        assert tls_context(caller[xds.CLUSTERS][cluster])["sni"] == name
         assert validation(caller, caller[xds.CLUSTERS][cluster])["trusted_ca"]["inline_string"] == root
         assert {row[0] for row in west.imports()[1].values()} == {"db", "db-sidecar-proxy", "plain"}
-        assert "transport_socket" not in chains(await held(east, "gw"))[name]
-        called = await held(east, "db-sidecar-proxy")
-        (public,) = called[xds.LISTENERS].values()
-        context = validation(called, public["filter_chains"][0])
-        trusted = context["custom_validator_config"]["typed_config"]["trust_domains"]
+        assert "transport_socket" not in chains_by_sni(await fetch_site_resources(east, "gw"))[name]
+        db_resources = await fetch_site_resources(east, "db-sidecar-proxy")
+        (public,) = db_resources[xds.LISTENERS].values()
+        context = validation(db_resources, public["filter_chains"][0])
+        trust_domains = context["custom_validator_config"]["typed_config"]["trust_domains"]
         assert "trusted_ca" not in context
-        assert {each["name"]: each["trust_bundle"]["inline_string"] for each in trusted} == {
+        assert {
+            trust_domain["name"]: trust_domain["trust_bundle"]["inline_string"] for trust_domain in trust_domains
+        } == {
             domain: root,
             west_domain: west_root,
         }
 
         await east.ok(CONFIG, {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
-        gateway = await held(east, "gw")
-        ending = chains(gateway)[name]
-        assert ending["filters"][0]["typed_config"]["forward_client_cert_details"] == "SANITIZE_SET"
-        trusted = validation(gateway, ending)["custom_validator_config"]["typed_config"]["trust_domains"]
-        assert [each["name"] for each in trusted] == [west_domain]
-        assert "db?peer=east" in (await held(west, "web-sidecar-proxy"))[xds.ROUTES]
+        gateway = await fetch_site_resources(east, "gw")
+        terminating_chain = chains_by_sni(gateway)[name]
+        assert terminating_chain["filters"][0]["typed_config"]["forward_client_cert_details"] == "SANITIZE_SET"
+        trust_domains = validation(gateway, terminating_chain)["custom_validator_config"]["typed_config"][
+            "trust_domains"
+        ]
+        assert [trust_domain["name"] for trust_domain in trust_domains] == [west_domain]
+        assert "db?peer=east" in (await fetch_site_resources(west, "web-sidecar-proxy"))[xds.ROUTES]
 
         await east.ok("PUT /v1/agent/service/maintenance/gw?enable=true")
-        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        assert healthy_endpoints(await fetch_site_resources(west, "web-sidecar-proxy"), cluster) == []
         await east.export("west", "plain")
-        assert name not in chains(await held(east, "gw"))
-        assert GATEWAY_PATH not in str((await held(east, "db-sidecar-proxy"))[xds.LISTENERS])
+        assert name not in chains_by_sni(await fetch_site_resources(east, "gw"))
+        assert GATEWAY_PATH not in str((await fetch_site_resources(east, "db-sidecar-proxy"))[xds.LISTENERS])
         assert {row[0] for row in west.imports()[1].values()} == {"plain"}
 
     simulate(scenario, **ON)
@@ -169,11 +178,13 @@ def test_central_config_selects_route_to_peer_upstream():
         await west.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": config})
         at_peer = ({"DestinationName": name, "DestinationPeer": "east"} for name in ("db", "api"))
         await add_service(west, "web", *at_peer, {"DestinationName": "db"})
-        domain, _ = await roots(east)
-        caller = await held(west, "web-sidecar-proxy")
-        assert endpoints(caller, f"db.default.east.external.{domain}") == [f"{west.leader.ip}:8443"]
-        assert endpoints(caller, f"api.default.east.external.{domain}") == ["192.0.2.1:443"]
-        assert endpoints(await held(west, "gw"), f"db.default.default.west.external.{domain}") == ["192.0.2.1:443"]
+        domain, _ = await get_root(east)
+        caller = await fetch_site_resources(west, "web-sidecar-proxy")
+        assert healthy_endpoints(caller, f"db.default.east.external.{domain}") == [f"{west.leader.ip}:8443"]
+        assert healthy_endpoints(caller, f"api.default.east.external.{domain}") == ["192.0.2.1:443"]
+        assert healthy_endpoints(
+            await fetch_site_resources(west, "gw"), f"db.default.default.west.external.{domain}"
+        ) == ["192.0.2.1:443"]
 
     simulate(scenario, **ON)
 
@@ -183,8 +194,10 @@ def test_gateway_routes_to_proxy_only_service_in_any_case():
         await add_gateway(east, "192.0.2.1")
         proxy = {"Kind": "connect-proxy", "Name": "front", "Port": 7, "Proxy": {"DestinationServiceName": "Shop"}}
         await east.ok(REGISTER, proxy)
-        domain, _ = await roots(east)
-        assert endpoints(await held(east, "gw"), f"shop.default.dc1.internal.{domain}") == [f"{east.leader.ip}:7"]
+        domain, _ = await get_root(east)
+        assert healthy_endpoints(await fetch_site_resources(east, "gw"), f"shop.default.dc1.internal.{domain}") == [
+            f"{east.leader.ip}:7"
+        ]
 
     simulate(scenario, **ON)
 
@@ -205,7 +218,7 @@ def test_peer_intention_applies_only_to_peer_while_exported():
         await east.ok(CONFIG, {"Kind": "service-intentions", "Name": "db", "Sources": sources})
 
         async def policies():
-            (public,) = (await held(east, "db-sidecar-proxy"))[xds.LISTENERS].values()
+            (public,) = (await fetch_site_resources(east, "db-sidecar-proxy"))[xds.LISTENERS].values()
             return set(public["filter_chains"][0]["filters"][0]["typed_config"]["rules"].get("policies", ()))
 
         assert await policies() == set()
@@ -220,17 +233,17 @@ def test_shared_trust_domain_blocks_mesh_traffic_with_reason():
     async def scenario(east, _):
         west = PeerSite(east.lab, "twin", 3)
         west.add(server=True, bootstrap=True, datacenter="dc2", **flags)
-        await west.led()
+        await west.wait_for_leader()
         await peer(east, west)
         await add_gateway(east, "192.0.2.1")
         await add_service(east, "db")
         await east.export("twin", "db")
         await add_service(west, "web", {"DestinationName": "db", "DestinationPeer": "east"})
-        caller = await held(west, "web-sidecar-proxy")
-        assert [endpoints(caller, name) for name in caller[xds.ENDPOINTS]] == [[]]
-        assert not [name for name in chains(await held(east, "gw")) if ".external." in name]
-        assert logged(east, "the same trust domain")
-        assert logged(west, "the same trust domain")
+        caller = await fetch_site_resources(west, "web-sidecar-proxy")
+        assert [healthy_endpoints(caller, name) for name in caller[xds.ENDPOINTS]] == [[]]
+        assert not [name for name in chains_by_sni(await fetch_site_resources(east, "gw")) if ".external." in name]
+        assert is_logged(east, "the same trust domain")
+        assert is_logged(west, "the same trust domain")
 
     connect = {"enabled": True, "ca_config": {"cluster_id": "11111111-2222-3333-4444-555555555555"}}
     flags = ON | {"connect": connect}
@@ -255,12 +268,12 @@ def test_peering_through_gateways_uses_their_addresses_and_routes():
         assert await west.ok("GET /v1/peerings") == []
 
         direct = f"{east.leader.ip}:8503"
-        made = await east.ok("POST /v1/peering/token", {"PeerName": "west", "ServerExternalAddresses": [direct]})
-        await west.ok("POST /v1/peering/establish", {"PeerName": "east", **made})
+        token_reply = await east.ok("POST /v1/peering/token", {"PeerName": "west", "ServerExternalAddresses": [direct]})
+        await west.ok("POST /v1/peering/establish", {"PeerName": "east", **token_reply})
         name = wire.decode_token(token).server_name
         for site in (east, west):
-            gateway = await held(site, "gw")
-            assert (name in chains(gateway), endpoints(gateway, name)) == (True, [direct])
+            gateway = await fetch_site_resources(site, "gw")
+            assert (name in chains_by_sni(gateway), healthy_endpoints(gateway, name)) == (True, [direct])
         assert (await west.ok("GET /v1/peering/east"))["PeerServerAddresses"] == ["192.0.2.1:443"]
 
     simulate(scenario, **ON)
@@ -282,17 +295,17 @@ def test_restart_and_root_rotation_change_only_secrets():
         await add_service(east, "api")
         await east.export("west", "db", "api")
         proxies = (east, "gw"), (east, "db-sidecar-proxy"), (west, "web-sidecar-proxy")
-        before = [await held(site, proxy) for site, proxy in proxies]
+        before = [await fetch_site_resources(site, proxy) for site, proxy in proxies]
         for site in (east, west):
             config = {"PrivateKey": issuing.key_pem(issuing.make_key())}
             await site.ok("PUT /v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
             server = site.leader
             server.kill()
             server.start()
-            await site.led()
+            await site.wait_for_leader()
         await asyncio.sleep(30)
         for old, (site, proxy) in zip(before, proxies, strict=True):
-            new = await held(site, proxy)
+            new = await fetch_site_resources(site, proxy)
             assert (new[xds.LISTENERS], new[xds.CLUSTERS]) == (old[xds.LISTENERS], old[xds.CLUSTERS])
             assert new[xds.SECRETS].keys() == old[xds.SECRETS].keys()
             assert all(new[xds.SECRETS][name] != secret for name, secret in old[xds.SECRETS].items())
@@ -310,10 +323,10 @@ def test_gateway_keeps_http_exports_during_ca_outage(monkeypatch):
         monkeypatch.setattr(
             proxy_watch.ProxyWatch, "_leaf", lambda watch, name: watch._reads.follow(0, "leaf", unsigned)
         )
-        gateway = await held(east, "gw")
-        assert any(name.startswith("db.") for name in chains(gateway))
+        gateway = await fetch_site_resources(east, "gw")
+        assert any(name.startswith("db.") for name in chains_by_sni(gateway))
         assert "leaf" not in gateway[xds.SECRETS]
-        assert logged(east, "the CA has not signed the gateway's certificate")
+        assert is_logged(east, "the CA has not signed the gateway's certificate")
 
     simulate(scenario, **ON)
 
@@ -324,10 +337,10 @@ def test_peer_gateway_is_ejected_only_with_healthy_failover():
         await west.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Failover": {"*": {"Targets": targets}}})
         await export_db(east, west, {"DestinationName": "db"})
         await add_service(west, "spare")
-        at_peer = f"failover-target~1~db.default.dc1.internal.{(await roots(west))[0]}"
+        at_peer = f"failover-target~1~db.default.dc1.internal.{(await get_root(west))[0]}"
 
         async def ejected_percent():
-            cluster = (await held(west, "web-sidecar-proxy"))[xds.CLUSTERS][at_peer]
+            cluster = (await fetch_site_resources(west, "web-sidecar-proxy"))[xds.CLUSTERS][at_peer]
             return cluster["outlier_detection"]["max_ejection_percent"]
 
         assert await ejected_percent() == 100
@@ -341,14 +354,14 @@ def test_peer_service_is_unhealthy_while_chain_target_is_down():
     async def scenario(east, west):
         await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})
-        cluster = f"db.default.east.external.{(await roots(east))[0]}"
+        cluster = f"db.default.east.external.{(await get_root(east))[0]}"
         await east.ok("PUT /v1/agent/check/fail/db")
-        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        assert healthy_endpoints(await fetch_site_resources(west, "web-sidecar-proxy"), cluster) == []
         await add_service(east, "db2")
         await east.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Redirect": {"Service": "db2"}})
-        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == ["192.0.2.1:443"]
+        assert healthy_endpoints(await fetch_site_resources(west, "web-sidecar-proxy"), cluster) == ["192.0.2.1:443"]
         await east.ok("PUT /v1/agent/service/deregister/db2")
-        assert endpoints(await held(west, "web-sidecar-proxy"), cluster) == []
+        assert healthy_endpoints(await fetch_site_resources(west, "web-sidecar-proxy"), cluster) == []
 
     simulate(scenario, **ON)
 
@@ -381,7 +394,8 @@ def test_metric_names_follow_the_presented_version(flags, prefixes):
     async def scenario(east, west):
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"}, {"DestinationName": "api"})
         listeners = [
-            (await held(site, proxy))[xds.LISTENERS] for site, proxy in ((east, "gw"), (west, "web-sidecar-proxy"))
+            (await fetch_site_resources(site, proxy))[xds.LISTENERS]
+            for site, proxy in ((east, "gw"), (west, "web-sidecar-proxy"))
         ]
         assert prefixes <= set(re.findall(r"'stat_prefix': '([^']*)'", str(listeners)))
 

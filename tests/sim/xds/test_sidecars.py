@@ -17,7 +17,7 @@ from tests.sim.xds_support import (
     REGISTER,
     SIDECAR,
     SOMEBODY_MAY,
-    subscribed,
+    open_subscription,
     web,
 )
 from tests.support.acl_cluster import rule, simulate
@@ -29,7 +29,7 @@ def test_denied_stream_gets_reason_and_no_resources():
         await api.ok(REGISTER, web())
         await api.ok(REGISTER, {"Name": "edge", "Kind": "later-gateway", "Port": 1})
         of_proxy = await api.token(rule("service", SIDECAR, "write") + rule("service", "web", "read"))
-        for how, status, words in (
+        for options, status, words in (
             ({"token": ""}, 7, "permission denied"),
             ({"token": of_proxy}, 7, "permission denied"),
             ({"token": "unknown"}, 16, "ACL not found"),
@@ -40,7 +40,7 @@ def test_denied_stream_gets_reason_and_no_resources():
             ({"minor": 20}, 3, "Envoy 1.20 is too old"),
             ({"more": b"\xff"}, 13, "unmarshalling"),
         ):
-            async with subscribed(site, api, **how) as stream:
+            async with open_subscription(site, api, **options) as stream:
                 await asyncio.sleep(30 if status == 5 else 0)
                 assert (stream.status[0], stream.held) == (status, {})
                 assert words in stream.status[1]
@@ -55,7 +55,7 @@ def test_token_resolution_failure_is_outage_not_denial():
         await api.ok(REGISTER, web())
         token = await server.token(rule("service", "web", "write"))
         server.node.kill()
-        async with subscribed(site, api, token=token) as stream:
+        async with open_subscription(site, api, token=token) as stream:
             await asyncio.sleep(30)
             assert (stream.status[0], stream.held) == (14, {})
             assert "the token cannot be checked" in stream.status[1]
@@ -67,7 +67,7 @@ def test_stream_waits_for_registration_and_tracks_permissions():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         token = await api.token(rule("service", "web", "write"))
-        async with subscribed(site, api, token=token) as stream:
+        async with open_subscription(site, api, token=token) as stream:
             await api.ok(REGISTER, web())
             await asyncio.sleep(1)
             assert SOMEBODY_MAY in stream.held[PUBLIC]
@@ -86,7 +86,7 @@ def test_default_acl_policy_applies_to_proxies_when_acls_are_disabled(policy):
     async def scenario(site):
         api = await site.server(**ON, acl={"enabled": False, "default_policy": policy})
         await api.ok(REGISTER, web())
-        async with subscribed(site, api) as stream:
+        async with open_subscription(site, api) as stream:
             assert (SOMEBODY_MAY in stream.held[PUBLIC]) == (policy == "allow")
 
     simulate(scenario)
@@ -98,11 +98,11 @@ def test_logged_out_proxy_token_is_logged_once():
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
         token = (await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]}))["SecretID"]
         site.log.clear()
-        async with subscribed(site, api, token=token):
+        async with open_subscription(site, api, token=token):
             await api.revoke(token)
             await asyncio.sleep(2)
         for _ in range(3):
-            async with subscribed(site, api, token=token) as stream:
+            async with open_subscription(site, api, token=token) as stream:
                 assert stream.status[0] == 16
         (line,) = (line for line in site.log if "[WARN]" in line or "[ERROR]" in line)
         assert "xDS stream refused" in line
@@ -115,7 +115,7 @@ def test_proxy_is_served_without_permission_to_read_defaults():
         api = await site.server(
             **ON, **build.check({"services": [{"name": "web", "connect": {"sidecar_service": {}}}]})[0]
         )
-        async with subscribed(site, api) as stream:
+        async with open_subscription(site, api) as stream:
             assert PUBLIC in stream.held
         assert any("Cannot read central configuration" in line for line in site.log)
 
@@ -132,7 +132,7 @@ def test_broken_upstream_does_not_block_other_updates():
             {"DestinationName": "odd", "LocalBindPort": 4, "Config": {"connect_timeout_ms": "soon"}},
         ]
         await api.ok(REGISTER, web(Upstreams=upstreams))
-        async with subscribed(site, api) as stream:
+        async with open_subscription(site, api) as stream:
             assert SOMEBODY_MAY not in stream.held[PUBLIC]
             await api.ok("PUT /v1/connect/intentions/exact?source=job&destination=web", {"Action": "allow"})
             await asyncio.sleep(1)
@@ -167,7 +167,7 @@ def test_unresponsive_failover_target_blocks_only_its_upstream(status, is_served
         check = {"TTL": "1h", "Status": status}
         await api.ok(REGISTER, {"Name": "db", "Port": 1, "Connect": {"Native": True}, "Check": check})
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
-        async with subscribed(site, api) as stream:
+        async with open_subscription(site, api) as stream:
             assert (PUBLIC in stream.held, "db:127.0.0.1:1" in stream.held) == (True, is_served)
 
     simulate(scenario)
@@ -179,11 +179,11 @@ def test_proxy_leaf_is_renewed_before_expiry():
         quiet = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
         api = await site.server(**ON | quiet | {"connect": {"enabled": True, "ca_config": {"leaf_cert_ttl": "1h"}}})
         await api.ok(REGISTER, web())
-        async with subscribed(site, api, kind=xds.SECRETS, more=bytes_field(3, b"leaf")) as stream:
+        async with open_subscription(site, api, kind=xds.SECRETS, more=bytes_field(3, b"leaf")) as stream:
             first = stream.held["leaf"]
             await asyncio.sleep(0.91 * 3600)
-            held, leaf = stream.held["leaf"], (await api.ok("GET /v1/agent/connect/ca/leaf/web"))["CertPEM"]
-            assert (leaf in first, leaf in held) == (False, True)
+            leaf_resource, leaf = stream.held["leaf"], (await api.ok("GET /v1/agent/connect/ca/leaf/web"))["CertPEM"]
+            assert (leaf in first, leaf in leaf_resource) == (False, True)
 
     simulate(scenario)
 
@@ -195,7 +195,7 @@ def test_hostname_instance_is_omitted_from_endpoints():
         for host in ("10.0.0.77", "db.example"):
             await api.ok(REGISTER, {"Name": "db", "ID": host, "Address": host, "Port": 1, "Connect": {"Native": True}})
         name = "db.default.dc1.internal." + (await api.ok("GET /v1/connect/ca/roots"))["TrustDomain"]
-        async with subscribed(site, api, kind=xds.ENDPOINTS, more=bytes_field(3, name.encode())) as stream:
+        async with open_subscription(site, api, kind=xds.ENDPOINTS, more=bytes_field(3, name.encode())) as stream:
             assert ("10.0.0.77" in stream.held[name], "db.example" in stream.held[name]) == (True, False)
 
     simulate(scenario)
@@ -206,9 +206,9 @@ def test_hostname_instance_is_omitted_from_endpoints():
 )
 def test_xds_info_matches_presented_version(version, ports):
     async def scenario(site):
-        shown = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
-        assert shown.pop("SupportedProxies")["envoy"]
-        assert shown == ports
+        xds_info = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
+        assert xds_info.pop("SupportedProxies")["envoy"]
+        assert xds_info == ports
 
     simulate(scenario)
 
@@ -234,11 +234,11 @@ def test_failing_proxy_read_stays_pending_only_during_local_outage(error, is_loc
         raise error
 
     async def scenario(_):
-        reads = ProxyReads(Mock(), "dc1", "web", lambda: None, Mock())
-        answer = reads.follow("key", "trust bundles", fail, is_local=is_local)
+        proxy_reads = ProxyReads(Mock(), "dc1", "web", lambda: None, Mock())
+        answer = proxy_reads.follow("key", "trust bundles", fail, is_local=is_local)
         await asyncio.sleep(60)
         assert answer.is_pending == is_pending
-        await reads.close()
+        await proxy_reads.close()
 
     simulate(scenario)
 
@@ -250,7 +250,7 @@ def test_invalid_router_regex_skips_only_its_route():
         await api.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
         await api.ok("PUT /v1/config", {"Kind": "service-router", "Name": "api", "Routes": routes})
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "api", "LocalBindPort": 9191}]))
-        async with subscribed(site, api, kind=xds.ROUTES, more=bytes_field(3, b"api")) as stream:
+        async with open_subscription(site, api, kind=xds.ROUTES, more=bytes_field(3, b"api")) as stream:
             assert ("/v(" in stream.held["api"], "/b" in stream.held["api"]) == (False, True)
         assert any("service-router api: Routes[0] is skipped" in line for line in site.log)
 

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from conformance.differences.envoy import allows
+from conformance.differences.envoy import is_allowed
 from conformance.differences.xds_stream import Stream
 from pyconsul_agent.agent.proxy_watch import ProxyWatch
 from pyconsul_agent.env.base import open_stream
@@ -36,8 +36,8 @@ class Proxy:
         listener = await self.listener()
         chains = listener["filter_chains"] if listener else []
         for field, value in (("destination_port", port), ("prefix_ranges", address), ("server_names", sni)):
-            exact = [each for each in chains if value in matched(each, field)]
-            chains = exact or [each for each in chains if not matched(each, field)]
+            exact = [candidate for candidate in chains if value in match_values(candidate, field)]
+            chains = exact or [candidate for candidate in chains if not match_values(candidate, field)]
         assert len(chains) <= 1, "Envoy would reject the listener"
         chain = chains[0] if chains else (listener or {}).get("default_filter_chain", {})
         if not chain.get("filters"):
@@ -47,19 +47,19 @@ class Proxy:
         return (config.get("cluster") or config["rds"]["route_config_name"]).partition(".default.")[0]
 
     def cluster(self, prefix):
-        (found,) = (each for name, each in self.held[xds.CLUSTERS].items() if name.startswith(prefix))
-        return found
+        (match,) = (resource for name, resource in self.held[xds.CLUSTERS].items() if name.startswith(prefix))
+        return match
 
 
-def matched(chain, field):
+def match_values(chain, field):
     value = chain.get("filter_chain_match", {}).get(field)
     if field == "prefix_ranges":
-        return [each["address_prefix"] for each in value or ()]
+        return [prefix_range["address_prefix"] for prefix_range in value or ()]
     return value if isinstance(value, list) else [value] if value else []
 
 
 @asynccontextmanager
-async def connected(site, api, proxy=SIDECAR, token=ROOT):
+async def connect_proxy(site, api, proxy=SIDECAR, token=ROOT):
     reader, writer = await open_stream(site.env.net, api.node.ip, 8502)
     stream = Stream(proxy, token)
 
@@ -69,14 +69,14 @@ async def connected(site, api, proxy=SIDECAR, token=ROOT):
             stream.feed(data)
             writer.write(stream.outgoing())
 
-    following = asyncio.create_task(follow())
+    follow_task = asyncio.create_task(follow())
     await asyncio.sleep(SETTLE_S)
     yield Proxy(stream)
     writer.close()
-    await following
+    await follow_task
 
 
-async def meshed(api, name, address="10.1.0.1", sidecar=None):
+async def register_with_sidecar(api, name, address="10.1.0.1", sidecar=None):
     service = {"Name": name, "Address": address, "Port": 80, "Connect": {"SidecarService": sidecar or {}}}
     await api.ok(REGISTER, service)
 
@@ -102,18 +102,18 @@ def test_transparent_proxy_routing_follows_intentions_and_mesh_config_entry():
         server = await site.server(**ON)
         api = await site.client(server, **ON)
         for name in ("api", "db"):
-            await meshed(api, name)
+            await register_with_sidecar(api, name)
         await intend(api, "api")
         await api.ok(REGISTER, web(Mode="transparent"))
         token = await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]})
         first, second = await virtual_ip(api, "api"), await virtual_ip(api, "db")
-        async with connected(site, api, token=token["SecretID"]) as proxy:
-            assert [await proxy.target(each) for each in (first, second)] == ["api", "original-destination"]
+        async with connect_proxy(site, api, token=token["SecretID"]) as proxy:
+            assert [await proxy.target(ip) for ip in (first, second)] == ["api", "original-destination"]
             assert await proxy.target("127.0.0.1", 15001) == "closed", "the listener would call itself"
             await api.ok(CONFIG, NO_MESH_EXIT)
             await intend(api, "*", source="*")
             await intend(api, "api", "deny")
-            assert [await proxy.target(each) for each in (first, second, "192.0.2.1")] == ["closed", "db", "closed"]
+            assert [await proxy.target(ip) for ip in (first, second, "192.0.2.1")] == ["closed", "db", "closed"]
             await intend(api, "*", "deny", source="*")
             assert await proxy.listener() is None
         assert [line for line in site.log if "left out" in line or "Cannot read" in line] == []
@@ -125,17 +125,17 @@ def test_default_allow_makes_all_readable_services_upstreams():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         for name in ("api", "db", "listed", "secret"):
-            await meshed(api, name)
+            await register_with_sidecar(api, name)
         upstreams = {"Defaults": {"ConnectTimeoutMs": 7000}, "Overrides": [{"Name": "db", "ConnectTimeoutMs": 9000}]}
         defaults = {"Mode": "transparent", "TransparentProxy": {"OutboundListenerPort": 15002}}
         await api.ok(CONFIG, {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": upstreams, **defaults})
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "listed", "LocalBindPort": 9191}]))
-        reads = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\n'
-        token = await api.token(reads + rule("service", "web", "write") + rule("service", "secret", "deny"))
-        wanted = {await virtual_ip(api, name) for name in ("api", "db")}
-        async with connected(site, api, token=token) as proxy:
+        read_rules = 'service_prefix "" { policy = "read" }\nnode_prefix "" { policy = "read" }\n'
+        token = await api.token(read_rules + rule("service", "web", "write") + rule("service", "secret", "deny"))
+        expected_ips = {await virtual_ip(api, name) for name in ("api", "db")}
+        async with connect_proxy(site, api, token=token) as proxy:
             chains = (await proxy.listener("outbound_listener:127.0.0.1:15002"))["filter_chains"]
-            assert {ip for each in chains for ip in matched(each, "prefix_ranges")} == wanted | {"127.0.0.1"}
+            assert {ip for each in chains for ip in match_values(each, "prefix_ranges")} == expected_ips | {"127.0.0.1"}
             targets = [each["filters"][0]["typed_config"]["cluster"] for each in chains[:2]]
             assert [proxy.cluster(each)["connect_timeout"] for each in targets] == [7, 9]
             assert await proxy.listener("listed:127.0.0.1:9191")
@@ -146,7 +146,7 @@ def test_default_allow_makes_all_readable_services_upstreams():
 def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
     async def scenario(site):
         api = await site.server(**ON)
-        await meshed(api, "api")
+        await register_with_sidecar(api, "api")
         await api.ok(REGISTER, {"Name": "egress", "Kind": "terminating-gateway", "Port": 8443})
         await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "billing"}]})
         await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "api"}})
@@ -154,9 +154,9 @@ def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
         await asyncio.sleep(60)
         assert await virtual_ip(api, "api") is None
         await api.ok(REGISTER, web(Mode="transparent"))
-        async with connected(site, api) as proxy:
-            found = [await proxy.target(f"240.0.0.{last}") for last in range(1, 6)]
-        assert sorted(found) == ["api", "api", "billing", "original-destination", "original-destination"]
+        async with connect_proxy(site, api) as proxy:
+            targets = [await proxy.target(f"240.0.0.{last}") for last in range(1, 6)]
+        assert sorted(targets) == ["api", "api", "billing", "original-destination", "original-destination"]
         address = await virtual_ip(api, "api")
         await api.ok("PUT /v1/agent/service/deregister/web")
         await asyncio.sleep(200)
@@ -169,13 +169,13 @@ def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
 def test_older_server_blocks_virtual_ips(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)
-        with monkeypatch.context() as earlier:
-            earlier.setattr(consul, "ANNOUNCED", ())
+        with monkeypatch.context() as old_version_patch:
+            old_version_patch.setattr(consul, "ANNOUNCED", ())
             old = await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
-        await meshed(api, "api")
+        await register_with_sidecar(api, "api")
         await intend(api, "api")
         await api.ok(REGISTER, web(Mode="transparent"))
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             await asyncio.sleep(60)
             assert await virtual_ip(api, "api") is None
             (warning,) = (line for line in site.log if "needs virtual IPs" in line)
@@ -200,14 +200,14 @@ def test_version_1_10_11_assigns_no_virtual_ips():
 def test_registration_cannot_steal_virtual_ip():
     async def scenario(site):
         api = await site.server(**ON)
-        await meshed(api, "bank")
+        await register_with_sidecar(api, "bank")
         await intend(api, "*")
         await api.ok(REGISTER, web(Mode="transparent"))
         address = await virtual_ip(api, "bank")
-        await meshed(api, "a", sidecar={"TaggedAddresses": {"virtual": {"Address": address}}})
-        await meshed(api, "b", sidecar={"TaggedAddresses": {"virtual": {"Address": "10.96.0.7"}}})
-        async with connected(site, api) as proxy:
-            assert [await proxy.target(each) for each in (address, "10.96.0.7")] == ["bank", "b"]
+        await register_with_sidecar(api, "a", sidecar={"TaggedAddresses": {"virtual": {"Address": address}}})
+        await register_with_sidecar(api, "b", sidecar={"TaggedAddresses": {"virtual": {"Address": "10.96.0.7"}}})
+        async with connect_proxy(site, api) as proxy:
+            assert [await proxy.target(ip) for ip in (address, "10.96.0.7")] == ["bank", "b"]
         assert any(f"upstream a: calls to {address} go to bank" in line for line in site.log)
 
     simulate(scenario)
@@ -217,17 +217,17 @@ def test_direct_dial_is_opt_in_and_verifies_identity():
     async def scenario(site):
         api = await site.server(**ON)
         direct = {"Proxy": {"TransparentProxy": {"DialedDirectly": True}}}
-        await meshed(api, "api", "10.1.0.1")
-        await meshed(api, "db", "10.1.0.2", direct)
+        await register_with_sidecar(api, "api", "10.1.0.1")
+        await register_with_sidecar(api, "db", "10.1.0.2", direct)
         await intend(api, "*")
         await api.ok(REGISTER, web(Mode="transparent"))
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             assert await proxy.target("10.1.0.1") == "original-destination"
             assert await proxy.target("10.1.0.2") == "passthrough~db"
             assert "/svc/db'" in str(proxy.cluster("passthrough~db")["transport_socket"])
             await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "Redirect": {"Service": "gone"}})
             assert await proxy.target("10.1.0.2") == "passthrough~db", "routing does not apply"
-            await meshed(api, "new", "10.1.0.2", direct)
+            await register_with_sidecar(api, "new", "10.1.0.2", direct)
             assert await proxy.target("10.1.0.2") == "passthrough~new", "the address was reused"
             await api.ok(REGISTER, web(Mode="transparent", Upstreams=[{"DestinationName": "new", "LocalBindPort": 1}]))
             assert await proxy.target("10.1.0.2") == "passthrough~new"
@@ -240,7 +240,7 @@ def test_direct_dial_is_opt_in_and_verifies_identity():
 def test_external_destinations_use_terminating_gateway_only_for_own_addresses():
     async def scenario(site):
         api = await site.server(**ON)
-        await meshed(api, "api")
+        await register_with_sidecar(api, "api")
         await intend(api, "api")
         await destination(api, "pay", ["Pay.example", "192.0.2.1"], 443)
         await destination(api, "pay2", ["192.0.2.1"], 443)
@@ -250,7 +250,7 @@ def test_external_destinations_use_terminating_gateway_only_for_own_addresses():
         await api.ok(CONFIG, NO_MESH_EXIT)
         await api.ok(REGISTER, web(Mode="transparent"))
         address = await virtual_ip(api, "api")
-        async with connected(site, api) as proxy, connected(site, api, "egress") as gateway:
+        async with connect_proxy(site, api) as proxy, connect_proxy(site, api, "egress") as gateway:
             assert await proxy.target("192.0.2.1", 443) == "destination.192-0-2-1.pay"
             assert await proxy.target("192.0.2.9", 443, "pay.example") == "destination.pay-example.pay"
             assert await proxy.target("192.0.2.9", 80) == "destination.80.~http"
@@ -261,9 +261,9 @@ def test_external_destinations_use_terminating_gateway_only_for_own_addresses():
             assert "8443" in str(proxy.held[xds.ENDPOINTS][name])
             assert gateway.cluster(name)["type"] == "LOGICAL_DNS"
             chains = (await gateway.listener("default:0.0.0.0:8443"))["filter_chains"]
-            (chain,) = (each for each in chains if name in matched(each, "server_names"))
+            (chain,) = (candidate for candidate in chains if name in match_values(candidate, "server_names"))
             rules = chain["filters"][0]["typed_config"]["rules"]
-            assert [allows(rules, source, "/") for source in ("web", "api")] == [True, False]
+            assert [is_allowed(rules, source, "/") for source in ("web", "api")] == [True, False]
             await intend(api, "pay", "deny")
             assert await proxy.target("192.0.2.9", 443, "pay.example") == "closed"
 
@@ -274,7 +274,7 @@ def test_plaintext_requires_permissive_and_transparent_mode():
     async def scenario(site):
         async def plain_ports():
             chains = (await proxy.listener(PUBLIC))["filter_chains"]
-            return [matched(each, "destination_port") for each in chains if "transport_socket" not in each]
+            return [match_values(chain, "destination_port") for chain in chains if "transport_socket" not in chain]
 
         api = await site.server(**ON)
         permissive = {"Kind": "service-defaults", "Name": "web", "MutualTLSMode": "permissive"}
@@ -282,7 +282,7 @@ def test_plaintext_requires_permissive_and_transparent_mode():
         await api.ok(CONFIG, {"Kind": "mesh", "AllowEnablingPermissiveMutualTLS": True})
         await api.ok(CONFIG, permissive)
         await api.ok(REGISTER, web())
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             assert await plain_ports() == []
             await api.ok(REGISTER, web(Mode="transparent"))
             assert await plain_ports() == [[80]]
@@ -300,7 +300,7 @@ def test_plaintext_requires_permissive_and_transparent_mode():
 def test_rebuilds_are_batched_for_proxy_with_many_upstreams(monkeypatch):
     rounds = []
     snapshot = ProxyWatch.snapshot
-    monkeypatch.setattr(ProxyWatch, "snapshot", lambda *given: rounds.append(None) or snapshot(*given))
+    monkeypatch.setattr(ProxyWatch, "snapshot", lambda *args: rounds.append(None) or snapshot(*args))
 
     async def scenario(site):
         async def register(number, port):
@@ -312,7 +312,7 @@ def test_rebuilds_are_batched_for_proxy_with_many_upstreams(monkeypatch):
         await api.ok(REGISTER, web(Mode="transparent"))
         for number in range(40):
             await register(number, 1000)
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             rounds.clear()
             for number in range(40):
                 await register(number, 2345)
@@ -339,8 +339,10 @@ def test_health_change_costs_work_only_for_its_own_upstream(has_client):
             with counted_calls() as calls:
                 await set_health(server, number, "critical")
                 await asyncio.sleep(1)
-            counted = ProxyWatch.snapshot, ProxyWatch._upstream, clusters.resolver_resources
-            return [sum(count for (_, code), count in calls.items() if code is each.__code__) for each in counted]
+            functions = ProxyWatch.snapshot, ProxyWatch._upstream, clusters.resolver_resources
+            return [
+                sum(count for (_, code), count in calls.items() if code is function.__code__) for function in functions
+            ]
 
         server = await site.server(**ON, default_intention_policy="allow")
         api = await site.client(server, **ON) if has_client else server
@@ -348,7 +350,7 @@ def test_health_change_costs_work_only_for_its_own_upstream(has_client):
         await intend(api, "s0", "deny")
         for number in range(20):
             await set_health(server, number, "passing")
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             assert await work_for_failure(0) == [0, 0, 0]
             assert await work_for_failure(1) == [1, 1, 2], "the upstream is built with its old and its new health"
             assert str(proxy.held[xds.ENDPOINTS]).count("UNHEALTHY") == 1
@@ -364,11 +366,11 @@ def test_resources_after_health_changes_equal_those_of_a_new_stream():
         await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "s2", "Redirect": {"Service": "s0"}})
         for number in range(15):
             await set_health(api, number, "passing")
-        async with connected(site, api) as proxy:
+        async with connect_proxy(site, api) as proxy:
             for status in ("critical", "warning"):
                 for number in range(3):
                     await set_health(api, number, status)
-                    async with connected(site, api) as fresh:
-                        assert proxy.held == fresh.held
+                    async with connect_proxy(site, api) as fresh_proxy:
+                        assert proxy.held == fresh_proxy.held
 
     simulate(scenario)

@@ -18,7 +18,7 @@ State = dict[tuple[str, ...], tuple[object, ...]]
 Row = Mapping[str, Any]
 
 
-def state_of(store: Store) -> State:
+def capture_state(store: Store) -> State:
     """Return the state of each key, node, instance and check, limited to the fields that the journal reports."""
     tables = store.tables
     state: State = {("node", row.node): (row.modify_index,) for row in tables.nodes.rows.values()}
@@ -38,7 +38,7 @@ class States:
         self._indexes: list[int] = []
         self._states: dict[int, State] = {}
         self._rows: dict[int, Sequence[Row]] = {}
-        self._forgotten: dict[str, int] = {}
+        self._forgotten_indexes: dict[str, int] = {}
         self.may_lack_values: Callable[[Row], bool] = lambda row: False
         """Decides whether a row may lack its values because of its age, the size budget or damage."""
 
@@ -46,25 +46,25 @@ class States:
         """Record that a server has applied the command at `index`."""
         if index not in self._states:
             insort(self._indexes, index)
-            self._states[index] = state_of(store)
+            self._states[index] = capture_state(store)
 
     def first_from(self, index: int) -> int | None:
         """Return the index of the first command at or after `index`."""
-        at = bisect_left(self._indexes, index)
-        return self._indexes[at] if at < len(self._indexes) else None
+        position = bisect_left(self._indexes, index)
+        return self._indexes[position] if position < len(self._indexes) else None
 
-    def between(self, after: int, through: int) -> list[tuple[int, State]]:
-        """Return the states for the commands after index `after`, up to and including `through`."""
-        indexes = self._indexes[bisect_right(self._indexes, after) : bisect_right(self._indexes, through)]
+    def between(self, after: int, through_index: int) -> list[tuple[int, State]]:
+        """Return the states for the commands after index `after`, up to and including `through_index`."""
+        indexes = self._indexes[bisect_right(self._indexes, after) : bisect_right(self._indexes, through_index)]
         return [(index, self._states[index]) for index in indexes]
 
     def forgot(self, key: str, index: int) -> None:
         """Record that all servers have confirmed forgetting the values of `key` up to `index`."""
-        self._forgotten[key] = index
+        self._forgotten_indexes[key] = index
 
     def forgotten(self) -> dict[str, int]:
         """Return what is confirmed as forgotten so far. A request sent from now on must not see those values."""
-        return dict(self._forgotten)
+        return dict(self._forgotten_indexes)
 
     def told(self, index: int, rows: Sequence[Row]) -> None:
         """Record and check the complete rows that a reader received for a commit. Raises Violation."""
@@ -72,17 +72,17 @@ class States:
             raise Violation(f"I17 an index means the same on every server: {index} is {before} and {rows}")
 
 
-def check_forgotten(rows: Sequence[Row], forgotten: Callable[[Row], bool]) -> None:
-    """Raises Violation if a row that is `forgotten` has a value."""
+def check_forgotten(rows: Sequence[Row], is_forgotten: Callable[[Row], bool]) -> None:
+    """Raises Violation if a row that is `is_forgotten` has a value."""
     for row in rows:
-        if row["Kind"] == "kv" and (row["HasValue"] or "Value" in row or "Previous" in row) and forgotten(row):
+        if row["Kind"] == "kv" and (row["HasValue"] or "Value" in row or "Previous" in row) and is_forgotten(row):
             raise Violation(f"I17 no forgotten value is served: {row}")
 
 
-def check_refused(status: int, body: bytes, what: str) -> None:
+def check_refused(status: int, body: bytes, description: str) -> None:
     """Raise Violation unless a position from a different history was rejected with 410."""
     if status != 410:
-        raise Violation(f"I17 a position means one history: {what} got {status} {body[:200]!r}")
+        raise Violation(f"I17 a position means one history: {description} got {status} {body[:200]!r}")
 
 
 class Replica:
@@ -102,37 +102,41 @@ class Replica:
 
     def take(self, answer: Row) -> None:
         """Apply a response that contains the changes after `self.index`, with values. Raises Violation."""
-        indexes, through = [row["Index"] for row in answer["Changes"]], answer["Index"]
-        if through < self.index or indexes != sorted(indexes):
-            raise Violation(f"I17 changes are in order: after {self.index} come {indexes}, up to {through}")
+        indexes, through_index = [row["Index"] for row in answer["Changes"]], answer["Index"]
+        if through_index < self.index or indexes != sorted(indexes):
+            raise Violation(f"I17 changes are in order: after {self.index} come {indexes}, up to {through_index}")
         commits = {index: list(rows) for index, rows in groupby(answer["Changes"], lambda row: row["Index"])}
-        for index, state in self._states.between(self.index, through):
+        for index, state in self._states.between(self.index, through_index):
             rows = [self._with_values(row, state) for row in commits.pop(index, [])]
             if not self._prefix:
                 self._states.told(index, rows)
             for row in rows:
                 self._apply(row)
-            if self._state != (wanted := self._part(state)):
-                differs = sorted(self._state.items() ^ wanted.items(), key=repr)
-                raise Violation(f"I17 a reader holds the servers' state: at {index}, after {rows}, differ {differs}")
+            if self._state != (expected := self._part(state)):
+                differences = sorted(self._state.items() ^ expected.items(), key=repr)
+                raise Violation(
+                    f"I17 a reader holds the servers' state: at {index}, after {rows}, differ {differences}"
+                )
         if commits:
-            raise Violation(f"I17 no change is repeated or invented: {commits} between {self.index} and {through}")
-        self.index, self.history = through, answer["History"]
+            raise Violation(
+                f"I17 no change is repeated or invented: {commits} between {self.index} and {through_index}"
+            )
+        self.index, self.history = through_index, answer["History"]
 
     def _with_values(self, row: Row, state: State) -> Row:
         """Fill in the true values of a row that may lack them, so that the rest of the row is still checked."""
         if row["Kind"] != "kv" or row["HasValue"] or "Previous" in row or not self._states.may_lack_values(row):
             return row
-        whole, name = dict(row), ("kv", row["Key"])
+        full_row, name = dict(row), ("kv", row["Key"])
         if row["Op"] == "set" and name in state:
-            whole |= {"HasValue": True, "Value": _text(state[name][3])}
+            full_row |= {"HasValue": True, "Value": _text(state[name][3])}
         if before := self._state.get(name):
-            whole["Previous"] = {"Index": before[0], "Flags": before[1], "Value": _text(before[3])}
-        return whole
+            full_row["Previous"] = {"Index": before[0], "Flags": before[1], "Value": _text(before[3])}
+        return full_row
 
     def _apply(self, row: Row) -> None:
         kind = row["Kind"]
-        name = (kind, *(row[each] for each in _NAMES[kind]))
+        name = (kind, *(row[field] for field in _NAMES[kind]))
         before = self._state.pop(name, None)
         if row["Op"] == "set":
             self._state[name] = _content(row)
@@ -140,7 +144,7 @@ class Replica:
             raise Violation(f"I17 no change is repeated or invented: {row} meets {before}")
         if kind == "check" and row["PreviousStatus"] != (before[0] if before else ""):
             raise Violation(f"I17 a change tells what was before: {row} meets {before}")
-        if kind == "kv" and _previous(row) != (before and (before[0], before[1], before[3])):
+        if kind == "kv" and _previous_version(row) != (before and (before[0], before[1], before[3])):
             raise Violation(f"I17 a change tells what was before: {row} meets {before}")
 
 
@@ -160,6 +164,6 @@ def _content(row: Row) -> tuple[object, ...]:
     return (row["Index"], row["ServiceName"]) if row["Kind"] == "service" else (row["Index"],)
 
 
-def _previous(row: Row) -> tuple[object, ...] | None:
-    was = row.get("Previous")
-    return None if was is None else (was["Index"], was["Flags"], base64.b64decode(was["Value"]))
+def _previous_version(row: Row) -> tuple[object, ...] | None:
+    previous = row.get("Previous")
+    return None if previous is None else (previous["Index"], previous["Flags"], base64.b64decode(previous["Value"]))

@@ -5,7 +5,7 @@ requests its destruction. It is guaranteed to hold a lock from the acquire respo
 requests a release or deletes the key. During that time, no other session may acquire the lock, and every read must show
 the holder. If the session ends without releasing the lock, the lock delay is added.
 
-As in Consul, lock delays are local to each server, and a server that restarts from a snapshot loses them. `starts`
+As in Consul, lock delays are local to each server, and a server that restarts from a snapshot loses them. `start_times`
 lists the times at which any server started. A delay that includes such a time is not checked.
 
 Known behaviors of a Consul leader are tolerated. `consul` lists the times at which the Consul server started, or is
@@ -59,22 +59,22 @@ class _Session:
 
 
 def check(
-    operations: Iterable[Operation], starts: Sequence[float] = (), *, consul: Sequence[float] | None = None
+    operations: Iterable[Operation], start_times: Sequence[float] = (), *, consul: Sequence[float] | None = None
 ) -> None:
     """Check the lock and session operations. Raises Violation."""
-    done = [each for each in operations if each.f != "get" or each.mode != "stale"]
-    sessions = _sessions(done)
+    done = [operation for operation in operations if operation.f != "get" or operation.mode != "stale"]
+    sessions = _collect_sessions(done)
     _check_not_early(done, consul)
     by_key: dict[str, list[Operation]] = defaultdict(list)
-    for each in done:
-        if each.key and each.f in ("acquire", "release", "delete", "get"):
-            by_key[each.key].append(each)
+    for operation in done:
+        if operation.key and operation.f in ("acquire", "release", "delete", "get"):
+            by_key[operation.key].append(operation)
     for of_key in by_key.values():
-        _check_key(of_key, sessions, starts, races=consul is not None)
+        _check_key(of_key, sessions, start_times, races=consul is not None)
         _check_fencing(of_key, sessions)
 
 
-def _sessions(operations: Sequence[Operation]) -> dict[str, _Session]:
+def _collect_sessions(operations: Sequence[Operation]) -> dict[str, _Session]:
     sessions: dict[str, _Session] = {}
     for each in sorted(operations, key=lambda each: each.begin):
         if each.f == "session" and each.outcome == "ok":
@@ -95,69 +95,75 @@ def _may_have_happened(operation: Operation) -> bool:
 
 def _check_not_early(operations: Sequence[Operation], consul: Sequence[float] | None) -> None:
     """Check that no session is reported as unknown while it is guaranteed to be alive."""
-    gone = [each for each in operations if each.f in ("renew", "acquire") and each.detail == "unknown session"]
-    for each in gone:
-        if any(0 <= each.end - start <= AFTER_START_S for start in consul or ()):
+    rejections = [
+        operation
+        for operation in operations
+        if operation.f in ("renew", "acquire") and operation.detail == "unknown session"
+    ]
+    for operation in rejections:
+        if any(0 <= operation.end - start <= AFTER_START_S for start in consul or ()):
             continue
-        before = [other for other in operations if other.session == each.session and other.end < each.begin]
+        before = [other for other in operations if other.session == operation.session and other.end < operation.begin]
         if consul is not None:
             before = _without_late_renewals(before)
-        session = _sessions(before).get(each.session)
-        asked = [
+        session = _collect_sessions(before).get(operation.session)
+        end_requests = [
             other for other in operations
-            if other.f == "destroy" and other.session == each.session and other.begin < each.end
+            if other.f == "destroy" and other.session == operation.session and other.begin < operation.end
         ]  # fmt: skip
-        if session is not None and not asked and each.end < session.sure_until:
-            raise Violation(f"P10 session ended early: {each}, alive until {session.sure_until:.3f} at least")
+        if session is not None and not end_requests and operation.end < session.sure_until:
+            raise Violation(f"P10 session ended early: {operation}, alive until {session.sure_until:.3f} at least")
 
 
 def _without_late_renewals(operations: Sequence[Operation]) -> list[Operation]:
     """Filter out a session's renewals that may have raced with its expiry, two TTLs after the previous renewal."""
-    kept: list[Operation] = []
-    touched, ttl_s = math.inf, 0.0
+    remaining: list[Operation] = []
+    touched_at, ttl_s = math.inf, 0.0
     for each in sorted(operations, key=lambda each: each.begin):
-        if each.f == "renew" and each.outcome == "ok" and each.end >= touched + 2 * ttl_s:
+        if each.f == "renew" and each.outcome == "ok" and each.end >= touched_at + 2 * ttl_s:
             continue
         if each.f == "session" and each.outcome == "ok":
             ttl_s = Terms.of(each.detail).ttl_s
         if each.f in ("session", "renew") and each.outcome == "ok":
-            touched = each.begin
-        kept.append(each)
-    return kept
+            touched_at = each.begin
+        remaining.append(each)
+    return remaining
 
 
 def _check_key(
-    operations: Sequence[Operation], sessions: dict[str, _Session], starts: Sequence[float], *, races: bool
+    operations: Sequence[Operation], sessions: dict[str, _Session], start_times: Sequence[float], *, races: bool
 ) -> None:
-    taken = [each for each in operations if each.f == "acquire" and each.outcome == "ok"]
-    freed = [each for each in operations if each.f in FREEING and _may_have_happened(each)]
-    for acquired in taken:
-        session = sessions.get(acquired.session)
+    acquisitions = [operation for operation in operations if operation.f == "acquire" and operation.outcome == "ok"]
+    releases = [operation for operation in operations if operation.f in FREEING and _may_have_happened(operation)]
+    for acquisition in acquisitions:
+        session = sessions.get(acquisition.session)
         if session is None:
             continue
         until = session.sure_until
-        given_up = min((each.begin for each in freed if _may_free(each, acquired)), default=math.inf)
+        given_up = min(
+            (operation.begin for operation in releases if _may_free(operation, acquisition)), default=math.inf
+        )
         # Whichever came first freed the lock. The lock delay applies only if that was the end of the session.
         held_until, blocked_until = min(until, given_up), min(until + session.terms.delay_s, given_up)
         for other in operations:
-            if other.begin < acquired.end or other.session == acquired.session:
+            if other.begin < acquisition.end or other.session == acquisition.session:
                 continue
             if other.f == "get" and other.outcome == "ok" and other.end < held_until and other.detail[:4] != "wait":
-                raise Violation(f"I12 holder unknown: {other}, though {acquired} holds until {held_until:.3f}")
+                raise Violation(f"I12 holder unknown: {other}, though {acquisition} holds until {held_until:.3f}")
             if other.f != "acquire" or other.outcome != "ok" or other.end >= blocked_until:
                 continue
             if other.end < held_until:
-                raise Violation(f"I12 two holders: {other}, though {acquired} holds until {held_until:.3f}")
+                raise Violation(f"I12 two holders: {other}, though {acquisition} holds until {held_until:.3f}")
             if races and other.begin < session.told_of_end:
                 continue
-            if not any(acquired.end <= start <= other.end for start in starts):
-                raise Violation(f"I12 lock delay: {other}, blocked until {blocked_until:.3f} by {acquired}")
+            if not any(acquisition.end <= start <= other.end for start in start_times):
+                raise Violation(f"I12 lock delay: {other}, blocked until {blocked_until:.3f} by {acquisition}")
 
 
-def _may_free(freeing: Operation, acquired: Operation) -> bool:
+def _may_free(freeing: Operation, acquisition: Operation) -> bool:
     """Return whether `freeing` may have freed the acquired lock. An unknown outcome can still take effect later."""
-    whose = freeing.f == "delete" or freeing.session == acquired.session
-    return whose and (freeing.outcome != "ok" or freeing.end > acquired.begin)
+    is_relevant = freeing.f == "delete" or freeing.session == acquisition.session
+    return is_relevant and (freeing.outcome != "ok" or freeing.end > acquisition.begin)
 
 
 def _check_fencing(operations: Sequence[Operation], sessions: Mapping[str, _Session]) -> None:
@@ -169,18 +175,18 @@ def _check_fencing(operations: Sequence[Operation], sessions: Mapping[str, _Sess
         return
     if any(each.session in sessions and sessions[each.session].terms.deletes for each in operations):
         return
-    tried = sorted(each.begin for each in operations if each.f == "acquire" and each.outcome in ("ok", "info"))
+    attempt_times = sorted(each.begin for each in operations if each.f == "acquire" and each.outcome in ("ok", "info"))
     holders = {each.session for each in operations if each.f == "acquire" and each.outcome in ("ok", "info")}
     reads = [each for each in operations if each.f == "get" and each.outcome == "ok" and each.read is not None]
     reads.sort(key=lambda each: each.end)
     for number, read in enumerate(reads):
-        if read.lock_index > sum(begin < read.end for begin in tried):
-            raise Violation(f"I12 LockIndex {read.lock_index} of {len(tried)} acquisitions: {read}")
+        if read.lock_index > sum(begin < read.end for begin in attempt_times):
+            raise Violation(f"I12 LockIndex {read.lock_index} of {len(attempt_times)} acquisitions: {read}")
         if read.session and read.session not in holders:
             raise Violation(f"I12 holder who never asked: {read}")
         before = [each for each in reads[:number] if each.end < read.begin]
         for earlier in before:
-            grown = read.lock_index > earlier.lock_index
-            changed = bool(read.session and earlier.session) and read.session != earlier.session
-            if read.lock_index < earlier.lock_index or (changed and not grown):
+            index_grew = read.lock_index > earlier.lock_index
+            holder_changed = bool(read.session and earlier.session) and read.session != earlier.session
+            if read.lock_index < earlier.lock_index or (holder_changed and not index_grew):
                 raise Violation(f"I12 LockIndex does not grow: {read} after {earlier}")

@@ -13,15 +13,15 @@ WRITES = ("put", "cas")
 def check(operations: Iterable[Operation]) -> None:
     """Check that the writes' indexes agree with their real-time order. Raises Violation."""
     done = list(operations)
-    shown: dict[tuple[str, str], int] = {}
-    for each in done:
-        value = each.read if each.f == "get" else each.value
-        if each.outcome == "ok" and each.index and value is not None and not each.lock_index:
-            shown[each.key, value] = each.index
+    indexes: dict[tuple[str, str], int] = {}
+    for operation in done:
+        value = operation.read if operation.f == "get" else operation.value
+        if operation.outcome == "ok" and operation.index and value is not None and not operation.lock_index:
+            indexes[operation.key, value] = operation.index
     writes = [
-        (shown[each.key, each.value], each)
-        for each in done
-        if each.f in WRITES and each.outcome == "ok" and (each.key, each.value) in shown
+        (indexes[operation.key, operation.value], operation)
+        for operation in done
+        if operation.f in WRITES and operation.outcome == "ok" and (operation.key, operation.value) in indexes
     ]
     writes.sort(key=lambda pair: pair[0])
     latest: Operation | None = None

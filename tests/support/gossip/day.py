@@ -41,12 +41,12 @@ class DayReport:
 
     def broken(self, *, detection: bool = True) -> list[str]:
         """List the violated guarantees. Timely failure detection is checked only if `detection` is true."""
-        found = [*self.false_failures, *self.undetected]
+        violations = [*self.false_failures, *self.undetected]
         if detection:
-            found += [f"a death seen after {span:.2f} s" for span in self.detection_s if span > DETECTION_S_MAX]
-        found += [f"a return known by all after {span:.2f} s" for span in self.return_s if span > AGREEMENT_S_MAX]
-        found += [f"agreement {span:.2f} s after a cut" for span in self.heal_s if span > AGREEMENT_S_MAX]
-        return found
+            violations += [f"a death seen after {span:.2f} s" for span in self.detection_s if span > DETECTION_S_MAX]
+        violations += [f"a return known by all after {span:.2f} s" for span in self.return_s if span > AGREEMENT_S_MAX]
+        violations += [f"agreement {span:.2f} s after a cut" for span in self.heal_s if span > AGREEMENT_S_MAX]
+        return violations
 
     def text(self) -> str:
         """Format the report, with one line for each kind of observation."""
@@ -91,7 +91,7 @@ class PoolDay:
         self._vanish = vanish
         self._stall_s, self._stall_every_s = stall_s, stall_every_s
         self._agents = self.world.form([f"n{number}" for number in range(agents)])
-        self._sick = self._agents[-1]
+        self._slow_agent = self._agents[-1]
         self._cut_until = 0.0
         self._failures: dict[str, list[float]] = {}
         self.world.on_event = self._on_event
@@ -117,7 +117,7 @@ class PoolDay:
     # --- faults -----------------------------------------------------------------------------------------------------
 
     def _stall(self) -> None:
-        self.world.stall(self._sick, self._stall_s)
+        self.world.stall(self._slow_agent, self._stall_s)
         self.report.stalls += 1
         self.world.after(self._stall_every_s, self._stall)
 
@@ -125,22 +125,22 @@ class PoolDay:
         """Kill a healthy member, wait until all others notice, and restart it."""
         world, report = self.world, self.report
         victim = world.rng.choice(self._agents[:-1])
-        others = [agent for agent in self._agents if agent is not victim and agent is not self._sick]
+        observers = [agent for agent in self._agents if agent is not victim and agent is not self._slow_agent]
         killed_at = world.now
         self._failures.pop(victim.name, None)
         world.kill(victim, vanish=self._vanish)
-        took = world.run_until(lambda: _all_hold(others, victim, MemberStatus.FAILED), DOWN_S, 0.1)
-        seen = self._failures.get(victim.name)
-        if took is None or not seen:
+        elapsed_s = world.run_until(lambda: _all_hold(observers, victim, MemberStatus.FAILED), DOWN_S, 0.1)
+        failure_times = self._failures.get(victim.name)
+        if elapsed_s is None or not failure_times:
             report.undetected.append(f"{victim.name} at {killed_at:.0f}")
         else:
-            report.detection_s.append(seen[0] - killed_at)
-            report.known_by_all_s.append(took)
+            report.detection_s.append(failure_times[0] - killed_at)
+            report.known_by_all_s.append(elapsed_s)
         world.run(DOWN_S * world.rng.random())
         world.restart(victim)
-        contacts = world.rng.sample(others, 3)
+        contacts = world.rng.sample(observers, 3)
         world.join(victim, contacts)
-        back = world.run_until(lambda: _all_hold(others, victim, MemberStatus.ALIVE), DOWN_S, 0.1)
+        back = world.run_until(lambda: _all_hold(observers, victim, MemberStatus.ALIVE), DOWN_S, 0.1)
         if back is None:
             report.undetected.append(f"return of {victim.name} at {killed_at:.0f}")
         else:
@@ -155,16 +155,16 @@ class PoolDay:
         self._cut_until = float("inf")
         world.run(CUT_S)
         world.island = {}
-        healthy = [agent for agent in self._agents if agent is not self._sick]
+        healthy = [agent for agent in self._agents if agent is not self._slow_agent]
 
         def agreed() -> bool:
             return all(_all_hold(healthy, agent, MemberStatus.ALIVE) for agent in healthy)
 
-        took = world.run_until(agreed, 300.0, 0.1)
-        if took is None:
+        elapsed_s = world.run_until(agreed, 300.0, 0.1)
+        if elapsed_s is None:
             self.report.undetected.append(f"no agreement after the cut at {world.now:.0f}")
         else:
-            self.report.heal_s.append(took)
+            self.report.heal_s.append(elapsed_s)
         self._cut_until = world.now + AFTER_CUT_S
 
     # --- judging ----------------------------------------------------------------------------------------------------
@@ -173,23 +173,27 @@ class PoolDay:
         if event.kind is not MemberEventKind.FAILED:
             return
         world, name = self.world, event.member.name
-        about = world.agents[name]
+        subject = world.agents[name]
         self._failures.setdefault(name, []).append(world.now)
-        if about is self._sick:
+        if subject is self._slow_agent:
             self.report.stalled_failed += 1
-        if not about.running or about.stalled or world.now < self._cut_until:
+        if not subject.running or subject.stalled or world.now < self._cut_until:
             return
-        if world.now - about.awake_since < AFTER_STALL_S and (about is self._sick or about.lives > 1):
+        if world.now - subject.awake_since < AFTER_STALL_S and (subject is self._slow_agent or subject.lives > 1):
             return
-        if observer is self._sick and about.lives > 1 and about.awake_since > observer.awake_since - self._stall_s:
+        if (
+            observer is self._slow_agent
+            and subject.lives > 1
+            and subject.awake_since > observer.awake_since - self._stall_s
+        ):
             # The observer was stalled when that member restarted, so it is correctly reporting the earlier crash.
             return
         self.report.false_failures.append(f"{observer.name} failed {name} at {world.now:.1f}")
 
 
-def _all_hold(observers: list[PoolAgent], about: PoolAgent, status: MemberStatus) -> bool:
+def _all_hold(observers: list[PoolAgent], subject: PoolAgent, status: MemberStatus) -> bool:
     for observer in observers:
-        member = observer.serf.member(about.name)
+        member = observer.serf.member(subject.name)
         if member is None or member.status is not status:
             return False
     return True

@@ -50,7 +50,7 @@ class PoolFaults:
         self._rng = self.world.rng
         count = self._rng.randrange(4, 10)
         self._agents = self.world.form([f"n{number}" for number in range(count)])
-        self._late: list[str] = []
+        self._late_failures: list[str] = []
 
     def run(self) -> FaultsOutcome:
         """Inject faults, wait for agreement, then check that the pool stays stable."""
@@ -63,23 +63,23 @@ class PoolFaults:
             (kind,) = rng.choices(list(WEIGHTS), weights=list(WEIGHTS.values()))
             self._do(kind)
             world.run(rng.uniform(*PAUSE_S))
-        self._calm()
-        took = world.run_until(self._agreed, CALM_LIMIT_S, 0.25)
-        if took is None:
+        self._stop_faults()
+        elapsed_s = world.run_until(self._has_converged, CALM_LIMIT_S, 0.25)
+        if elapsed_s is None:
             outcome.is_split = world.is_split()
         if outcome.is_split:
             outcome.done.append(f"{world.now:.1f} split")
-        elif took is None:
+        elif elapsed_s is None:
             outcome.failure = "; ".join((world.disagreements() + world.zombies())[:5])
         else:
-            outcome.calm_s = took
+            outcome.calm_s = elapsed_s
             world.on_event = self._on_event
             world.run(QUIET_S)
-            outcome.failure = "; ".join((self._late + world.disagreements() + world.zombies())[:5])
+            outcome.failure = "; ".join((self._late_failures + world.disagreements() + world.zombies())[:5])
         outcome.virtual_s = world.now - start
         return outcome
 
-    def _agreed(self) -> bool:
+    def _has_converged(self) -> bool:
         world = self.world
         if (
             world.disagreements()
@@ -87,18 +87,18 @@ class PoolFaults:
             or any(agent.running and not agent.present for agent in self._agents)
         ):
             return False
-        living = list(world.living())
+        live_agents = list(world.live_agents())
         # A member that wakes up may start a push/pull before it has read its backlog. The outdated member list is then
         # still in flight when all views already match, so the stall is not over yet.
-        if any(world.now < agent.awake_since + IN_FLIGHT_S for agent in living):
+        if any(world.now < agent.awake_since + IN_FLIGHT_S for agent in live_agents):
             return False
         return not any(
-            agent.stalled or node.state is NodeState.SUSPECT for agent in living for node in agent.swim.nodes()
+            agent.stalled or node.state is NodeState.SUSPECT for agent in live_agents for node in agent.swim.nodes()
         )
 
     def _on_event(self, observer: PoolAgent, event: MemberEvent) -> None:
         if event.kind is MemberEventKind.FAILED:
-            self._late.append(f"{observer.name} failed {event.member.name} at {self.world.now:.1f}")
+            self._late_failures.append(f"{observer.name} failed {event.member.name} at {self.world.now:.1f}")
 
     # --- faults -----------------------------------------------------------------------------------------------------
 
@@ -106,56 +106,56 @@ class PoolFaults:
         world, rng = self.world, self._rng
         up = [agent for agent in self._agents if agent.present]
         down = [agent for agent in self._agents if not agent.running]
-        who = ""
+        target = ""
         match kind:
             case "kill" | "vanish" if len(up) > 1:
                 agent = rng.choice(up)
                 world.kill(agent, vanish=kind == "vanish")
-                who = agent.name
+                target = agent.name
             case "restart" | "move" if down:
                 agent = rng.choice(down)
                 self._start(agent, move=kind == "move")
-                who = agent.name
+                target = agent.name
             case "move":
                 agent = rng.choice(up)
                 world.kill(agent)
                 self._start(agent, move=True)
-                who = agent.name
+                target = agent.name
             case "swap" if len(down) > 1:
-                who = self._swap(*rng.sample(down, 2))
+                target = self._swap(*rng.sample(down, 2))
             case "leave" if len(up) > 2:
                 agent = rng.choice(up)
                 world.leave(agent)
-                who = agent.name
+                target = agent.name
             case "cut":
                 part = rng.sample(self._agents, rng.randrange(1, len(self._agents)))
                 world.island = {agent.name: 1 for agent in part}
-                who = " ".join(sorted(world.island))
+                target = " ".join(sorted(world.island))
             case "one_way":
-                one, other = rng.sample(self._agents, 2)
-                world.one_way.add((one.name, other.name))
-                who = f"{one.name}>{other.name}"
+                source, other = rng.sample(self._agents, 2)
+                world.one_way.add((source.name, other.name))
+                target = f"{source.name}>{other.name}"
             case "heal":
                 world.island, world.one_way = {}, set()
             case "loss":
                 world.loss = rng.choice((0.0, 0.05, 0.2, 0.4))
-                who = f"{world.loss}"
+                target = f"{world.loss}"
             case "stall" if up:
                 agent, span = rng.choice(up), rng.uniform(0.3, 25.0)
                 world.stall(agent, span)
-                who = f"{agent.name} {span:.1f}"
-        self.outcome.done.append(f"{world.now:.1f} {kind} {who}".rstrip())
+                target = f"{agent.name} {span:.1f}"
+        self.outcome.done.append(f"{world.now:.1f} {kind} {target}".rstrip())
 
     def _start(self, agent: PoolAgent, *, move: bool = False) -> None:
         self.world.restart(agent, move=move)
         self._retry_join(agent, agent.lives)
 
-    def _swap(self, one: PoolAgent, other: PoolAgent) -> str:
+    def _swap(self, agent: PoolAgent, other: PoolAgent) -> str:
         """Restart two stopped members with their addresses swapped."""
-        self.world.swap_addresses(one, other)
-        self._start(one)
+        self.world.swap_addresses(agent, other)
+        self._start(agent)
         self._start(other)
-        return f"{one.name} {other.name}"
+        return f"{agent.name} {other.name}"
 
     def _retry_join(self, agent: PoolAgent, life: int) -> None:
         """Try other members at their current addresses until one responds, like `retry_join` with DNS names."""
@@ -165,7 +165,7 @@ class PoolFaults:
         world.join(agent, [other for other in self._agents if other is not agent])
         world.after(RETRY_JOIN_S, self._retry_join, agent, life)
 
-    def _calm(self) -> None:
+    def _stop_faults(self) -> None:
         """Stop injecting faults. Each stopped member either restarts or stays down."""
         world = self.world
         world.island, world.one_way, world.loss, world.duplicates = {}, set(), min(world.loss, 0.05), 0.0

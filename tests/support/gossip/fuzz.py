@@ -108,7 +108,7 @@ class _Member:
         self.swim = Swim(LAN, name="me", advertise=("10.0.0.1", 8301), delegate=self.serf, rng=rng)
         self.now = 1000.0
         self.opened: list[int] = []
-        self.pinged = 0
+        self.ping_sequence = 0
         self.asked = 0
         self.serf.start(self.now)
         self.swim.start(self.now)
@@ -116,10 +116,10 @@ class _Member:
 
     def settle(self) -> None:
         while True:
-            effects, told = self.swim.take(), self.serf.take()
-            if not effects and not told:
+            effects, serf_effects = self.swim.take(), self.serf.take()
+            if not effects and not serf_effects:
                 return
-            for serf_effect in told:
+            for serf_effect in serf_effects:
                 if isinstance(serf_effect, SendUser):
                     self.swim.send_user(serf_effect.to, serf_effect.data)
                 elif isinstance(serf_effect, QueryReceived):
@@ -139,27 +139,27 @@ class _Member:
             return
         message = decode_message(open_packet_body(data).messages[0])
         if isinstance(message, Ping):
-            self.pinged = message.sequence_number
+            self.ping_sequence = message.sequence_number
 
-    def expected(self, rng: random.Random, mutated: Callable[[bytes], bytes]) -> bytes:
+    def expected(self, rng: random.Random, mutate: Callable[[bytes], bytes]) -> bytes:
         """Build a response to the member's pending probe or query, with an unusual payload."""
         if rng.random() < 0.5:
             payload = wire_serf.encode_coordinate(
                 VivaldiCoordinate(vec=tuple(rng.choice(ODD_FLOATS) for _ in range(8)), error=rng.choice(ODD_FLOATS))
             )
-            return encode_message(Ack(self.pinged, payload if rng.random() < 0.5 else mutated(payload)))
+            return encode_message(Ack(self.ping_sequence, payload if rng.random() < 0.5 else mutate(payload)))
         if not self.asked or rng.random() < 0.1:
             self.asked = self.serf.ask("q", b"", self.now, timeout_s=5.0, ack=True)
             self.serf.user_event("mine", b"")
         answer = wire_serf.QueryResponse(ltime=rng.randrange(1, 9), id=self.asked, from_="n1", payload=b"x")
-        return b"\x08" + mutated(wire_serf.encode(answer))
+        return b"\x08" + mutate(wire_serf.encode(answer))
 
     def check_bounds(self, report: FuzzReport) -> None:
         """Raise AssertionError if any of the member's state exceeds its size limit."""
         stats = self.serf.stats()
-        queued = self.swim.queued_broadcasts() + sum(stats[name] for name in stats if name.endswith("_queue"))
+        queue_depth = self.swim.queued_broadcasts() + sum(stats[name] for name in stats if name.endswith("_queue"))
         report.members_most = max(report.members_most, stats["members"])
-        report.queued_most = max(report.queued_most, queued)
+        report.queued_most = max(report.queued_most, queue_depth)
         assert self.swim.queued_broadcasts() <= QUEUE_MAX
         assert stats["members"] <= INPUTS_PER_LIFE * 4, "more members than anybody named"
         assert self.serf.buffered_intents() <= INTENTS_MAX
@@ -183,12 +183,12 @@ class GossipFuzzer:
         while count > 0:
             member = _Member(random.Random(f"member {life}"))
             for number in range(min(count, INPUTS_PER_LIFE)):
-                self._one(member, number, report)
+                self._fuzz_once(member, number, report)
             member.check_bounds(report)
             count -= INPUTS_PER_LIFE
             life += 1
 
-    def _one(self, member: _Member, number: int, report: FuzzReport) -> None:
+    def _fuzz_once(self, member: _Member, number: int, report: FuzzReport) -> None:
         rng = self._rng
         report.inputs += 1
         is_stream = rng.random() < 0.3
@@ -196,7 +196,7 @@ class GossipFuzzer:
         try:
             data = self.stream() if is_stream else self.packet()
             if not is_stream and rng.random() < 0.1:
-                data = member.expected(rng, self._mutated)
+                data = member.expected(rng, self._mutate)
             (_feed_stream if is_stream else _feed_packet)(member, data, rng, self._cipher)
             if number % TICK_EVERY == 0:
                 member.now += rng.choice((0.01, 0.2, 1.0, 5.0))
@@ -220,7 +220,7 @@ class GossipFuzzer:
         if rng.random() < 0.15:
             data = compress_message(data[:2000])
         if rng.random() < 0.3:
-            data = self._mutated(data)
+            data = self._mutate(data)
         if rng.random() < 0.2:
             data = add_crc(data)
         if rng.random() < 0.05:
@@ -232,14 +232,14 @@ class GossipFuzzer:
         rng = self._rng
         data = self._odd_map(FIELDS) if rng.random() < 0.2 else rng.choice(self._streams)
         if rng.random() < 0.7:
-            data = self._mutated(data)
+            data = self._mutate(data)
         choice = rng.random()
         if choice < 0.2:
             data = wrap_stream(data[:3000], None, b"", opens=True)
         elif choice < 0.35:
             data = wrap_stream(data[:3000], self._cipher, rng.randbytes(NONCE_LENGTH), opens=True, compress=False)
         if rng.random() < 0.2:
-            data = self._mutated(data)
+            data = self._mutate(data)
         return data
 
     def _message(self) -> bytes:
@@ -250,7 +250,7 @@ class GossipFuzzer:
         if choice < 0.35:
             return b"\x08" + self._odd_map(SERF_FIELDS)
         data = rng.choice(self._packets)
-        return data if choice < 0.45 else self._mutated(data)
+        return data if choice < 0.45 else self._mutate(data)
 
     def _odd_map(self, fields: dict[int, tuple[str, ...]]) -> bytes:
         """Generate a message of a known kind whose values have random types."""
@@ -259,7 +259,7 @@ class GossipFuzzer:
         body = pack({name: rng.choice(ODD_VALUES) for name in fields[kind] if rng.random() < 0.9})
         return bytes((kind,)) + body
 
-    def _mutated(self, data: bytes) -> bytes:
+    def _mutate(self, data: bytes) -> bytes:
         raw = bytearray(data)
         for _ in range(self._rng.randrange(1, 5)):
             self._rng.choice(_MUTATIONS)(self._rng, raw)
@@ -283,23 +283,23 @@ def _cut(rng: random.Random, raw: bytearray) -> None:
 
 
 def _remove(rng: random.Random, raw: bytearray) -> None:
-    at = rng.randrange(len(raw) + 1)
-    del raw[at : at + rng.randrange(9)]
+    offset = rng.randrange(len(raw) + 1)
+    del raw[offset : offset + rng.randrange(9)]
 
 
 def _insert(rng: random.Random, raw: bytearray) -> None:
-    at = rng.randrange(len(raw) + 1)
-    raw[at:at] = rng.randbytes(rng.randrange(1, 9))
+    offset = rng.randrange(len(raw) + 1)
+    raw[offset:offset] = rng.randbytes(rng.randrange(1, 9))
 
 
 def _repeat(rng: random.Random, raw: bytearray) -> None:
-    at = rng.randrange(len(raw) + 1)
-    raw[at:at] = raw[at : at + rng.randrange(17)] * rng.randrange(1, 4)
+    offset = rng.randrange(len(raw) + 1)
+    raw[offset:offset] = raw[offset : offset + rng.randrange(17)] * rng.randrange(1, 4)
 
 
 def _huge(rng: random.Random, raw: bytearray) -> None:
-    at = rng.randrange(len(raw) + 1)
-    raw[at : at + 4] = rng.choice((b"\x7f\xff\xff\xff", b"\xff\xff\xff\xff", b"\x80\0\0\0", b"\0\x10\0\0"))
+    offset = rng.randrange(len(raw) + 1)
+    raw[offset : offset + 4] = rng.choice((b"\x7f\xff\xff\xff", b"\xff\xff\xff\xff", b"\x80\0\0\0", b"\0\x10\0\0"))
 
 
 _MUTATIONS: tuple[Callable[[random.Random, bytearray], None], ...] = (
@@ -319,20 +319,20 @@ def _feed_packet(member: _Member, data: bytes, rng: random.Random, cipher: AESCi
         data = seal_packet(data, cipher, rng.randbytes(NONCE_LENGTH))
         if choice < 0.05:
             data = data[: rng.randrange(len(data))]
-        plain = open_packet(data, (cipher,))
+        plaintext = open_packet(data, (cipher,))
     else:
-        plain = open_packet(data, (cipher,) if choice < 0.2 else (), verify_incoming=choice < 0.15)
-    member.swim.receive(((plain, SOURCE),), member.now)
+        plaintext = open_packet(data, (cipher,) if choice < 0.2 else (), verify_incoming=choice < 0.15)
+    member.swim.receive(((plaintext, SOURCE),), member.now)
 
 
 def _feed_stream(member: _Member, data: bytes, rng: random.Random, cipher: AESCipher) -> None:
     """Deliver a stream in pieces, either as a request or as the response to the member's own request."""
     reader = StreamReader((cipher,), verify_incoming=False, opened=rng.random() < 0.3)
-    at = 0
-    while at < len(data):
-        end = at + max(1, len(data) // rng.randrange(1, PIECES_MAX + 1))
-        message = reader.feed(data[at:end])
-        at = end
+    offset = 0
+    while offset < len(data):
+        end = offset + max(1, len(data) // rng.randrange(1, PIECES_MAX + 1))
+        message = reader.feed(data[offset:end])
+        offset = end
         if message is not None:
             if member.opened and rng.random() < 0.3:
                 member.swim.stream_answered(member.opened.pop(), message, member.now)
@@ -346,58 +346,58 @@ def _feed_stream(member: _Member, data: bytes, rng: random.Random, cipher: AESCi
 
 def _packet_messages() -> list[object]:
     meta = wire_serf.encode_tags(client_tags(AgentTags(datacenter="dc1", node_id="n1-id", build="1.10.11:")))
-    here, versions = bytes((10, 0, 0, 9)), LAN.versions
-    found: list[object] = [
-        Ping(1, "me", here, 8301, "n1"),
+    address, versions = bytes((10, 0, 0, 9)), LAN.versions
+    messages: list[object] = [
+        Ping(1, "me", address, 8301, "n1"),
         Ping(2, ""),
-        IndirectPing(3, here, 8301, "n1", True, here, 8301, "n1"),
+        IndirectPing(3, address, 8301, "n1", True, address, 8301, "n1"),
         Ack(1, b"\x01\x80"),
         Nack(1),
         ErrorReply("no"),
     ]
     for name in ("n1", "n2", "n3", "me"):
-        found += [
-            Alive(1, name, here, 8301, meta, versions),
-            Alive(7, name, bytes(12) + here, 0, b"web", versions),
+        messages += [
+            Alive(1, name, address, 8301, meta, versions),
+            Alive(7, name, bytes(12) + address, 0, b"web", versions),
             Suspect(1, name, "n2"),
             Dead(1, name, "n2"),
             Dead(2, name, name),
         ]
-    return found
+    return messages
 
 
 def _serf_messages() -> list[wire_serf.Message]:
-    here = bytes((10, 0, 0, 9))
+    address = bytes((10, 0, 0, 9))
     answer = wire_serf.QueryResponse(ltime=5, id=7, from_="n1", payload=b"p")
     filters = (
         wire_serf.encode_filter(wire_serf.NodeFilter(names=("me",))),
         wire_serf.encode_filter(wire_serf.TagFilter(tag="role", expression="^n.*e$")),
     )
-    found: list[wire_serf.Message] = [
+    messages: list[wire_serf.Message] = [
         wire_serf.LeaveIntent(ltime=5, node="n1"),
         wire_serf.LeaveIntent(ltime=9, node="me", prune=True),
         wire_serf.JoinIntent(ltime=6, node="n2"),
         wire_serf.UserEventMessage(ltime=3, name="deploy", payload=b"x", coalesce=True),
         answer,
-        wire_serf.Relay(destination=wire_serf.RelayAddress(ip=here, port=8301), inner=wire_serf.encode(answer)),
+        wire_serf.Relay(destination=wire_serf.RelayAddress(ip=address, port=8301), inner=wire_serf.encode(answer)),
         wire_serf.KeyRequest(key=KEY),
     ]
     for number, name in enumerate(("uptime", "_serf_ping", "_serf_conflict", "_serf_list-keys", "_serf_install-key")):
         payload = wire_serf.encode(wire_serf.KeyRequest(key=bytes(16))) if "key" in name else b"n1"
-        found.append(
+        messages.append(
             wire_serf.Query(
-                ltime=number + 1, id=number, address=here, port=8301, source_node="n1", name=name, payload=payload,
+                ltime=number + 1, id=number, address=address, port=8301, source_node="n1", name=name, payload=payload,
                 filters=filters, flags=1, relay_factor=3, timeout=10**10,
             )
         )  # fmt: skip
-    return found
+    return messages
 
 
 def _stream_messages() -> list[PushPull | Ping | UserMessage | Ack | ErrorReply]:
-    here, versions = bytes((10, 0, 0, 9)), LAN.versions
+    address, versions = bytes((10, 0, 0, 9)), LAN.versions
     meta = wire_serf.encode_tags({"role": "node", "dc": "dc1", "id": "n1-id"})
     states = tuple(
-        PushNodeState(f"n{number}", here, 8300 + number, meta, number, number % 4, versions) for number in range(6)
+        PushNodeState(f"n{number}", address, 8300 + number, meta, number, number % 4, versions) for number in range(6)
     )
     body = wire_serf.EventBody(name="deploy", payload=b"x")
     user = wire_serf.encode(

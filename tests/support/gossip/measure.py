@@ -55,14 +55,18 @@ class Convergence:
     @property
     def failure_bound_s(self) -> float:
         """memberlist's upper bound on detection time: one probe, plus the longest suspicion timeout."""
-        least = suspicion_timeout_ns(LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS))
-        return LAN.probe_interval_s + LAN.suspicion_max_timeout_mult * least / NANOSECONDS
+        min_timeout_ns = suspicion_timeout_ns(
+            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS)
+        )
+        return LAN.probe_interval_s + LAN.suspicion_max_timeout_mult * min_timeout_ns / NANOSECONDS
 
     @property
     def failure_least_s(self) -> float:
         """The shortest suspicion timeout, which applies once all confirmations have arrived."""
-        least = suspicion_timeout_ns(LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS))
-        return least / NANOSECONDS
+        min_timeout_ns = suspicion_timeout_ns(
+            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS)
+        )
+        return min_timeout_ns / NANOSECONDS
 
 
 def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
@@ -74,7 +78,7 @@ def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
     world.join(newcomer, [members[0]])
 
     def all_know() -> bool:
-        return all(_knows_alive(agent, newcomer) for agent in members)
+        return all(_considers_alive(agent, newcomer) for agent in members)
 
     join_s = world.run_until(all_know, 60.0, 0.01)
     assert join_s is not None, "a join was not known by all within a minute"
@@ -88,13 +92,13 @@ def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
     victim = members[agents // 2]
     died_at = world.now
     world.kill(victim, vanish=True)
-    took = world.run_until(lambda: len(failures.get(victim.name, ())) >= agents, 120.0, 0.1)
-    assert took is not None, "a death was not known by all within two minutes"
+    elapsed_s = world.run_until(lambda: len(failures.get(victim.name, ())) >= agents, 120.0, 0.1)
+    assert elapsed_s is not None, "a death was not known by all within two minutes"
     times = failures.pop(victim.name)
     return Convergence(agents, join_s, times[0] - died_at, times[-1] - died_at, sum(map(len, failures.values())))
 
 
-def _knows_alive(agent: PoolAgent, other: PoolAgent) -> bool:
+def _considers_alive(agent: PoolAgent, other: PoolAgent) -> bool:
     node = agent.swim.node(other.name)
     return node is not None and node.state is NodeState.ALIVE
 
@@ -135,7 +139,7 @@ def bytes_per_member(count: int) -> float:
     """Return an agent's memory use per additional client that it has pinged, including snapshot and coordinate data."""
     rng = random.Random(1)
     serf = Serf(
-        SerfConfig(), name="me", tags=_tags(rng), rng=rng, veto=LanRules("me", "mine", DATACENTER),
+        SerfConfig(), name="me", tags=_random_tags(rng), rng=rng, veto=LanRules("me", "mine", DATACENTER),
         snapshot=SnapshotState({}, 0, 0, 0),
     )  # fmt: skip
     swim = Swim(LAN, name="me", advertise=("10.255.0.1", 8301), delegate=serf, rng=rng)
@@ -146,7 +150,7 @@ def bytes_per_member(count: int) -> float:
     packets, payloads = [], []
     for number in range(count):
         address = address_bytes(f"10.0.{number >> 8}.{number & 255}")
-        alive = Alive(1, f"node-{number:05}", address, 8301, encode_tags(_tags(rng)), LAN.versions)
+        alive = Alive(1, f"node-{number:05}", address, 8301, encode_tags(_random_tags(rng)), LAN.versions)
         intent = b"\x08" + encode(JoinIntent(ltime=number + 5, node=alive.node))
         packets.append((encode_message(alive), intent))
         vec = tuple(rng.random() for _ in range(8))
@@ -174,7 +178,7 @@ def bytes_per_member(count: int) -> float:
     return (after - before) / count
 
 
-def _tags(rng: random.Random) -> dict[str, str]:
+def _random_tags(rng: random.Random) -> dict[str, str]:
     number = f"{rng.getrandbits(128):032x}"
     node_id = "-".join((number[:8], number[8:12], number[12:16], number[16:20], number[20:]))
     return client_tags(AgentTags(datacenter=DATACENTER, node_id=node_id, build="1.10.11:3e0b3b0f"))
@@ -182,8 +186,8 @@ def _tags(rng: random.Random) -> dict[str, str]:
 
 def _settle(swim: Swim, serf: Serf) -> None:
     while True:
-        effects, told = swim.take(), serf.take()
-        if not effects and not told:
+        effects, serf_effects = swim.take(), serf.take()
+        if not effects and not serf_effects:
             return
         for effect in effects:
             serf.handle(effect, 1.0)

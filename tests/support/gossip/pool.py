@@ -32,7 +32,7 @@ REJOIN_INTERVAL_S = 30.0
 REJOIN_STAGGER_S = 1.0
 DATACENTER = "dc1"
 
-Joined = Callable[[str | None], None]
+JoinCallback = Callable[[str | None], None]
 
 
 class PoolAgent(MutableRecord, eq=False):
@@ -53,7 +53,7 @@ class PoolAgent(MutableRecord, eq=False):
     """When the member last started or recovered from a stall."""
     socket: list[tuple[bytes, Address]] = field(default_factory=list)
     held: list[Callable[[], None]] = field(default_factory=list)
-    joins: dict[int, Joined] = field(default_factory=dict)
+    joins: dict[int, JoinCallback] = field(default_factory=dict)
     snapshot: list[str] = field(default_factory=list)
 
     def statuses(self) -> dict[str, str]:
@@ -181,31 +181,33 @@ class PoolWorld:
             del self.by_address[agent.address]
             agent.address = self.fresh_address()
             self.by_address[agent.address] = agent
-        known = dict(replay("".join(agent.snapshot), rejoin_after_leave=False).alive)
+        known_members = dict(replay("".join(agent.snapshot), rejoin_after_leave=False).alive)
         agent.swim, agent.serf = self._cores(agent.name, agent.node_id, agent.address, agent.rng, agent.snapshot)
         agent.running, agent.vanished, agent.stalled, agent.armed = True, False, False, 0.0
         agent.lives += 1
         self._start(agent)
-        self._rejoin(agent, agent.lives, [_address(text) for name, text in known.items() if name != agent.name])
+        self._rejoin(
+            agent, agent.lives, [_parse_address(text) for name, text in known_members.items() if name != agent.name]
+        )
 
-    def swap_addresses(self, one: PoolAgent, other: PoolAgent) -> None:
+    def swap_addresses(self, agent: PoolAgent, other: PoolAgent) -> None:
         """Swap the addresses of two stopped agents."""
-        assert not one.running and not other.running
-        one.address, other.address = other.address, one.address
-        self.by_address[one.address], self.by_address[other.address] = one, other
+        assert not agent.running and not other.running
+        agent.address, other.address = other.address, agent.address
+        self.by_address[agent.address], self.by_address[other.address] = agent, other
 
     def _rejoin(self, agent: PoolAgent, life: int, known: Sequence[Address]) -> None:
         """Try known members in random order, one per second, until one responds. If none does, retry later."""
         order = list(known)
         agent.rng.shuffle(order)
-        answered = False
+        has_response = False
 
         def finished(error: str | None) -> None:
-            nonlocal answered
-            answered = answered or error is None
+            nonlocal has_response
+            has_response = has_response or error is None
 
         def attempt() -> None:
-            if agent.lives != life or not agent.running or answered:
+            if agent.lives != life or not agent.running or has_response:
                 return
             if order:
                 self._push_pull(agent, order.pop(), finished)
@@ -218,21 +220,21 @@ class PoolWorld:
     def join(self, agent: PoolAgent, contacts: Sequence[PoolAgent]) -> None:
         """Join the contacts, like `consul join`."""
         left = len(contacts)
-        joined = 0
+        joined_count = 0
         agent.serf.begin_join()
 
         def finished(error: str | None) -> None:
-            nonlocal left, joined
-            left, joined = left - 1, joined + (error is None)
+            nonlocal left, joined_count
+            left, joined_count = left - 1, joined_count + (error is None)
             if not left:
-                agent.serf.finish_join(joined, self.now)
+                agent.serf.finish_join(joined_count, self.now)
 
         for contact in contacts:
             self._push_pull(agent, contact.address, finished)
 
-    def _push_pull(self, agent: PoolAgent, to: Address, joined: Joined) -> None:
-        (number,) = agent.swim.join([("", to)], self.now)
-        agent.joins[number] = joined
+    def _push_pull(self, agent: PoolAgent, address: Address, on_joined: JoinCallback) -> None:
+        (number,) = agent.swim.join([("", address)], self.now)
+        agent.joins[number] = on_joined
         self.settle(agent)
 
     def leave(self, agent: PoolAgent) -> None:
@@ -266,7 +268,7 @@ class PoolWorld:
             self.settle(agent)
         return agents
 
-    def living(self) -> Iterator[PoolAgent]:
+    def live_agents(self) -> Iterator[PoolAgent]:
         """Return the agents that are running and have not left."""
         return (agent for agent in self.agents.values() if agent.present)
 
@@ -286,10 +288,10 @@ class PoolWorld:
         if agent.armed and agent.armed < self.now:
             agent.swim.note_lag(self.now - agent.armed, self.now)
         packets, agent.socket = agent.socket, []
-        held, agent.held = agent.held, []
+        deferred_actions, agent.held = agent.held, []
         agent.swim.receive(packets, self.now)
         self.settle(agent)
-        for action in held:
+        for action in deferred_actions:
             action()
         self._tick_now(agent)
 
@@ -299,10 +301,10 @@ class PoolWorld:
         """Carry out an input's effects and any follow-up effects, then set the agent's timer."""
         swim, serf = agent.swim, agent.serf
         while True:
-            effects, told = swim.take(), serf.take()
-            if not effects and not told:
+            effects, serf_effects = swim.take(), serf.take()
+            if not effects and not serf_effects:
                 break
-            for serf_effect in told:
+            for serf_effect in serf_effects:
                 self._do_serf(agent, serf_effect)
             for effect in effects:
                 kind = type(effect)
@@ -311,9 +313,9 @@ class PoolWorld:
                 elif kind is OpenStream:
                     self._dial(agent, effect)  # type: ignore[arg-type]
                 elif kind is JoinFinished:
-                    joined = agent.joins.pop(effect.id, None)  # type: ignore[union-attr]
-                    if joined is not None:
-                        joined(effect.error)  # type: ignore[union-attr]
+                    on_joined = agent.joins.pop(effect.id, None)  # type: ignore[union-attr]
+                    if on_joined is not None:
+                        on_joined(effect.error)  # type: ignore[union-attr]
                 elif kind is LogLine:
                     if self.on_log is not None:
                         self.on_log(agent, effect)  # type: ignore[arg-type]
@@ -332,7 +334,7 @@ class PoolWorld:
                 agent.swim.send_user(to, data)
             case Reconnect():
                 (number,) = agent.swim.join([(effect.name, effect.to)], self.now)
-                agent.joins[number] = _nothing
+                agent.joins[number] = _ignore_result
             case AppendSnapshot(text):
                 agent.snapshot.append(text)
             case ReplaceSnapshot(text):
@@ -343,13 +345,13 @@ class PoolWorld:
 
     def _arm(self, agent: PoolAgent) -> None:
         first, second = agent.swim.next_deadline(), agent.serf.next_deadline()
-        due = first if second is None or (first is not None and first <= second) else second
-        if due is not None and due != agent.armed:
-            agent.armed = due
-            self.at(max(due, self.now), self._tick, agent, agent.lives, due)
+        deadline = first if second is None or (first is not None and first <= second) else second
+        if deadline is not None and deadline != agent.armed:
+            agent.armed = deadline
+            self.at(max(deadline, self.now), self._tick, agent, agent.lives, deadline)
 
-    def _tick(self, agent: PoolAgent, life: int, due: float) -> None:
-        if agent.running and agent.lives == life and agent.armed == due and not agent.stalled:
+    def _tick(self, agent: PoolAgent, life: int, deadline: float) -> None:
+        if agent.running and agent.lives == life and agent.armed == deadline and not agent.stalled:
             self._tick_now(agent)
 
     def _tick_now(self, agent: PoolAgent) -> None:
@@ -427,40 +429,42 @@ class PoolWorld:
 
     def disagreements(self) -> list[str]:
         """List the violations of I15: all running agents must see each other as alive, at the right addresses."""
-        living = list(self.living())
-        found = []
-        for agent in living:
-            for other in living:
+        live_agents = list(self.live_agents())
+        problems = []
+        for agent in live_agents:
+            for other in live_agents:
                 member = agent.serf.member(other.name)
                 if member is None or member.status is not MemberStatus.ALIVE:
-                    found.append(f"{agent.name} holds {other.name} for {member.status.label if member else 'unknown'}")
+                    problems.append(
+                        f"{agent.name} holds {other.name} for {member.status.label if member else 'unknown'}"
+                    )
                 elif (member.address, member.port) != other.address:
-                    found.append(f"{agent.name} thinks {other.name} is at {member.address}")
-        return found
+                    problems.append(f"{agent.name} thinks {other.name} is at {member.address}")
+        return problems
 
     def is_split(self) -> bool:
         """Return whether the live members form groups that know none of each other's addresses."""
-        living = {agent.address: agent for agent in self.living()}
-        side = {address: address for address in living}
+        live_agents = {agent.address: agent for agent in self.live_agents()}
+        side = {address: address for address in live_agents}
 
         def root(address: Address) -> Address:
             while side[address] != address:
                 address = side[address]
             return address
 
-        for address, agent in living.items():
-            for known in agent.serf.known_addresses():
-                if known in side:
-                    side[root(address)] = root(known)
+        for address, agent in live_agents.items():
+            for peer_address in agent.serf.known_addresses():
+                if peer_address in side:
+                    side[root(address)] = root(peer_address)
         return len({root(address) for address in side}) > 1
 
     def zombies(self) -> list[str]:
         """List the cases where a running agent still considers a stopped agent alive."""
         return [
             f"{agent.name} holds {name} for {member.status.label}"
-            for agent in self.living()
-            for name, gone in self.agents.items()
-            if not gone.running
+            for agent in self.live_agents()
+            for name, subject in self.agents.items()
+            if not subject.running
             for member in (agent.serf.member(name),)
             if member is not None and member.status in (MemberStatus.ALIVE, MemberStatus.LEAVING)
         ]
@@ -471,12 +475,12 @@ def _own_state(agent: PoolAgent) -> Iterator[Any]:
     return (state for state in message.states if state.name == agent.name)
 
 
-def _address(text: str) -> Address:
+def _parse_address(text: str) -> Address:
     host, _, port = text.rpartition(":")
     return (host.strip("[]"), int(port))
 
 
-def _nothing(error: str | None) -> None:
+def _ignore_result(error: str | None) -> None:
     """Ignore the result of a reconnect attempt."""
 
 

@@ -120,9 +120,9 @@ class GossipScript:
         """Make these peers respond again."""
         self.silent.difference_update(peers)
 
-    def cut(self, one: str, other: str) -> None:
+    def cut(self, name: str, other: str) -> None:
         """Drop all traffic between two real members, in both directions."""
-        self.cuts.add(frozenset((one, other)))
+        self.cuts.add(frozenset((name, other)))
 
     def heal(self) -> None:
         """Restore all cut links."""
@@ -134,11 +134,11 @@ class GossipScript:
         """Advance time, firing each timer exactly at its deadline."""
         end = round(self.now + float(seconds), 6)
         while True:
-            due = [(self._deadline(member), member.name) for member in self.members.values()]
-            when, name = min(due, default=(end + 1, ""))
-            if when > end:
+            deadlines = [(self._deadline(member), member.name) for member in self.members.values()]
+            deadline, name = min(deadlines, default=(end + 1, ""))
+            if deadline > end:
                 break
-            self.now = max(self.now, when)
+            self.now = max(self.now, deadline)
             member = self.members[name]
             member.swim.tick(self.now)
             member.serf.tick(self.now)
@@ -152,9 +152,9 @@ class GossipScript:
     def stall(self, name: str, seconds: str) -> None:
         """Block the event loop of `name`. No other member acts during that time."""
         member = self.members[name]
-        due = self._deadline(member)
+        deadline = self._deadline(member)
         self.now = round(self.now + float(seconds), 6)
-        member.swim.note_lag(self.now - due, self.now)
+        member.swim.note_lag(self.now - deadline, self.now)
         member.swim.tick(self.now)
         member.serf.tick(self.now)
         self._settle(member)
@@ -164,16 +164,16 @@ class GossipScript:
     def _give(self, name: str, message: PacketMessage, source: str = "") -> None:
         """Deliver a message from a peer, or from an unknown sender if `source` is empty."""
         member = self.members[name]
-        member.swim.receive([(encode_message(message), self._where(source, ("10.9.9.9", 8301)))], self.now)
+        member.swim.receive([(encode_message(message), self._address_of(source, ("10.9.9.9", 8301)))], self.now)
         self._settle(member)
 
-    def _where(self, name: str, default: Address) -> Address:
+    def _address_of(self, name: str, default: Address) -> Address:
         member = self.members.get(name)
         return member.address if member is not None else self.peers.get(name, default)
 
     def alive(self, name: str, about: str, **options: str) -> None:
         """Inject an alive message for `about`. The options are inc, addr, port, meta or id, vsn and by."""
-        host, port = self._where(about, ("10.0.9.9", 8301))
+        host, port = self._address_of(about, ("10.0.9.9", 8301))
         meta = wire_serf.encode_tags({"id": options["id"]}) if "id" in options else options.get("meta", "").encode()
         message = Alive(
             int(options.get("inc", "1")),
@@ -185,13 +185,13 @@ class GossipScript:
         )
         self._give(name, message, options.get("by", ""))
 
-    def suspect(self, name: str, about: str, by: str, inc: str = "1", source: str = "") -> None:
-        """Inject a message in which `by` suspects `about`."""
-        self._give(name, Suspect(int(inc), about, by), source)
+    def suspect(self, name: str, subject: str, by: str, inc: str = "1", source: str = "") -> None:
+        """Inject a message in which `by` suspects `subject`."""
+        self._give(name, Suspect(int(inc), subject, by), source)
 
-    def dead(self, name: str, about: str, by: str, inc: str = "1") -> None:
-        """Inject a message in which `by` declares `about` dead. If they are the same member, it is a leave."""
-        self._give(name, Dead(int(inc), about, by))
+    def dead(self, name: str, subject: str, by: str, inc: str = "1") -> None:
+        """Inject a message in which `by` declares `subject` dead. If they are the same member, it is a leave."""
+        self._give(name, Dead(int(inc), subject, by))
 
     def ack(self, name: str, seq: str, by: str = "") -> None:
         """Inject an ack for a ping."""
@@ -205,34 +205,36 @@ class GossipScript:
         """Inject a ping for the node `to`. With `named`, the ping identifies its sender."""
         self._give(name, Ping(77, to, source_node=named), by)
 
-    def indirect(self, name: str, about: str, by: str, nack: str = "1") -> None:
-        """Inject a request from `by` to ping `about`."""
-        host, port = self._where(about, ("10.0.9.9", 8301))
-        self._give(name, IndirectPing(78, address_bytes(host), port, about, nack == "1"), by)
+    def indirect(self, name: str, subject: str, by: str, nack: str = "1") -> None:
+        """Inject a request from `by` to ping `subject`."""
+        host, port = self._address_of(subject, ("10.0.9.9", 8301))
+        self._give(name, IndirectPing(78, address_bytes(host), port, subject, nack == "1"), by)
 
     def push_pull(self, name: str, *records: str, by: str = "", join: str = "0") -> None:
         """Inject a push/pull from `by`, with records in the form `name:state:incarnation`."""
         states = []
         for record in records:
-            about, state, incarnation = record.split(":")
-            host, port = self._where(about, ("10.0.9.9", 8301))
+            subject, state, incarnation = record.split(":")
+            host, port = self._address_of(subject, ("10.0.9.9", 8301))
             number = NodeState[state.upper()].value
-            states.append(PushNodeState(about, address_bytes(host), port, None, int(incarnation), number, LAN.versions))
+            states.append(
+                PushNodeState(subject, address_bytes(host), port, None, int(incarnation), number, LAN.versions)
+            )
         member = self.members[name]
         message = PushPull(join == "1", tuple(states), b"")
-        member.swim.stream_requested(message, self._where(by, ("10.9.9.9", 8301)), self.now)
+        member.swim.stream_requested(message, self._address_of(by, ("10.9.9.9", 8301)), self.now)
         self._settle(member)
 
     def _give_serf(self, name: str, message: wire_serf.Message) -> None:
         self._give(name, UserMessage(wire_serf.encode(message)))
 
-    def join_intent(self, name: str, about: str, ltime: str) -> None:
-        """Inject a serf join intent for `about`."""
-        self._give_serf(name, wire_serf.JoinIntent(ltime=int(ltime), node=about))
+    def join_intent(self, name: str, subject: str, ltime: str) -> None:
+        """Inject a serf join intent for `subject`."""
+        self._give_serf(name, wire_serf.JoinIntent(ltime=int(ltime), node=subject))
 
-    def leave_intent(self, name: str, about: str, ltime: str, prune: str = "0") -> None:
-        """Inject a serf leave intent for `about`."""
-        self._give_serf(name, wire_serf.LeaveIntent(ltime=int(ltime), node=about, prune=prune == "1"))
+    def leave_intent(self, name: str, subject: str, ltime: str, prune: str = "0") -> None:
+        """Inject a serf leave intent for `subject`."""
+        self._give_serf(name, wire_serf.LeaveIntent(ltime=int(ltime), node=subject, prune=prune == "1"))
 
     def event(self, name: str, event: str, ltime: str, payload: str = "", cc: str = "0") -> None:
         """Inject a serf user event."""
@@ -252,7 +254,7 @@ class GossipScript:
         if "tag" in options:
             tag, _, expression = options["tag"].partition(":")
             filters.append(wire_serf.encode_filter(wire_serf.TagFilter(tag=tag, expression=expression)))
-        host, port = self._where(by, ("10.9.9.9", 8301))
+        host, port = self._address_of(by, ("10.9.9.9", 8301))
         message = wire_serf.Query(
             ltime=int(ltime), id=int(options.get("id", "1")), address=address_bytes(host), port=port, source_node=by,
             filters=tuple(filters) or None, flags=int(options.get("flags", "0")),
@@ -276,13 +278,13 @@ class GossipScript:
 
     # --- what a member is asked to do ---------------------------------------------------------------------------------
 
-    def join(self, name: str, *others: str) -> None:
+    def join(self, name: str, *contacts: str) -> None:
         """Push/pull with these real members."""
         member = self.members[name]
         member.serf.begin_join()
-        member.swim.join([("", self._where(other, ("10.0.9.9", 8301))) for other in others], self.now)
+        member.swim.join([("", self._address_of(other, ("10.0.9.9", 8301))) for other in contacts], self.now)
         self._settle(member)
-        member.serf.finish_join(len(others), self.now)
+        member.serf.finish_join(len(contacts), self.now)
         self._settle(member)
 
     def leave(self, name: str) -> None:
@@ -292,10 +294,10 @@ class GossipScript:
         member.swim.leave(self.now, 5.0)
         self._settle(member)
 
-    def force_leave(self, name: str, about: str, prune: str = "0") -> None:
+    def force_leave(self, name: str, subject: str, prune: str = "0") -> None:
         """Force a member to leave, like `consul force-leave`."""
         member = self.members[name]
-        member.serf.force_leave(about, self.now, prune=prune == "1")
+        member.serf.force_leave(subject, self.now, prune=prune == "1")
         self._settle(member)
 
     def user_event(self, name: str, event: str, payload: str = "") -> None:
@@ -308,14 +310,14 @@ class GossipScript:
         """Send a query from the member, and print its ID."""
         member = self.members[name]
         number = member.serf.ask(query, payload.encode(), self.now, timeout_s=float(timeout), ack=ack == "1")
-        self._say(f"{name} = query id={number}")
+        self._emit(f"{name} = query id={number}")
         self._settle(member)
 
     def respond(self, name: str, ltime: str, id: str, payload: str) -> None:
         """Respond to a query on behalf of the application."""
         member = self.members[name]
         done = member.serf.respond(int(ltime), int(id), payload.encode(), self.now)
-        self._say(f"{name} = {'answered' if done else 'too late'}")
+        self._emit(f"{name} = {'answered' if done else 'too late'}")
         self._settle(member)
 
     def tags(self, name: str, **tags: str) -> None:
@@ -328,16 +330,16 @@ class GossipScript:
     def refused(self, name: str, about: str) -> None:
         """Report to `name` that the host of `about` refused its connection."""
         member = self.members[name]
-        member.swim.note_refused(self._where(about, ("10.0.9.9", 8301)), self.now)
+        member.swim.note_refused(self._address_of(about, ("10.0.9.9", 8301)), self.now)
         self._settle(member)
 
-    def dials(self, name: str, how: str) -> None:
-        """Fail the member's pending connection attempts. `how` is `refuse` or `hang`."""
+    def dials(self, name: str, outcome: str) -> None:
+        """Fail the member's pending connection attempts. `outcome` is `refuse` or `hang`."""
         member = self.members[name]
-        waiting, member.dials = member.dials, []
-        for order in waiting:
-            text = STREAM_FAILURES[how]
-            member.swim.stream_failed(order.id, text, self.now, refused=how == "refuse")
+        pending_dials, member.dials = member.dials, []
+        for order in pending_dials:
+            text = STREAM_FAILURES[outcome]
+            member.swim.stream_failed(order.id, text, self.now, refused=outcome == "refuse")
         self._settle(member)
 
     # --- looking ------------------------------------------------------------------------------------------------------
@@ -345,45 +347,47 @@ class GossipScript:
     def status(self, name: str) -> None:
         """Print the member's memberlist records."""
         member = self.members[name]
-        self._say(f"{name}: health {member.swim.health_score}, {member.swim.queued_broadcasts()} queued")
+        self._emit(f"{name}: health {member.swim.health_score}, {member.swim.queued_broadcasts()} queued")
         for node in member.swim.nodes():
-            ends = member.swim.suspicion_ends_at(node.name)
-            more = f" until +{ends - self.now:.3f}" if ends is not None else ""
-            self._say(f"  {node.name} {node.state.name.lower()} inc={node.incarnation} {node.address}{more}")
+            ends_at = member.swim.suspicion_ends_at(node.name)
+            suffix = f" until +{ends_at - self.now:.3f}" if ends_at is not None else ""
+            self._emit(f"  {node.name} {node.state.name.lower()} inc={node.incarnation} {node.address}{suffix}")
 
     def show_members(self, name: str) -> None:
         """Print the member's serf member list and clocks."""
         serf = self.members[name].serf
         stats = serf.stats()
         clocks = " ".join(f"{kind}={stats[f'{kind}_time']}" for kind in ("member", "event", "query"))
-        self._say(f"{name}: {clocks}")
+        self._emit(f"{name}: {clocks}")
         for item in serf.members():
-            self._say(f"  {item.name} {item.status.label} {item.address}")
+            self._emit(f"  {item.name} {item.status.label} {item.address}")
 
     def local_state(self, name: str) -> None:
         """Print the state that the member would send in a push/pull."""
         message = self.members[name].swim.local_state()
         for state in message.states:
-            self._say(f"  {state.name} {NodeState(state.state).name.lower()} inc={state.incarnation}")
-        told = wire_serf.decode_as(wire_serf.PushPullState, message.user_state)
-        events = sum(slot is not None for slot in told.events or ())
-        self._say(f"  times={dict(told.status_ltimes or {})} left={list(told.left_members or ())} events={events}")
+            self._emit(f"  {state.name} {NodeState(state.state).name.lower()} inc={state.incarnation}")
+        serf_state = wire_serf.decode_as(wire_serf.PushPullState, message.user_state)
+        events = sum(slot is not None for slot in serf_state.events or ())
+        self._emit(
+            f"  times={dict(serf_state.status_ltimes or {})} left={list(serf_state.left_members or ())} events={events}"
+        )
 
     def state(self, name: str) -> None:
         """Print the member's lifecycle state."""
-        self._say(f"{name} = {self.members[name].serf.state.value}")
+        self._emit(f"{name} = {self.members[name].serf.state.value}")
 
     # --- machinery ----------------------------------------------------------------------------------------------------
 
-    def _say(self, line: str) -> None:
+    def _emit(self, line: str) -> None:
         self.lines.append(line)
 
     def _settle(self, member: _Member) -> None:
         for _ in range(ROUNDS_MAX):
-            effects, told = member.swim.take(), member.serf.take()
-            if not effects and not told:
+            effects, serf_effects = member.swim.take(), member.serf.take()
+            if not effects and not serf_effects:
                 return
-            for serf_effect in told:
+            for serf_effect in serf_effects:
                 self._do_serf(member, serf_effect)
             for effect in effects:
                 self._do(member, effect)
@@ -396,11 +400,11 @@ class GossipScript:
             case OpenStream():
                 self._open(member, effect)
             case LogLine():
-                self._say(f"{member.name} # {effect.event or effect.message}{_pairs(effect.pairs)}")
+                self._emit(f"{member.name} # {effect.event or effect.message}{_pairs(effect.pairs)}")
             case PingComplete() | DeliverUserMessage():
                 member.serf.handle(effect, self.now)
             case _:
-                self._say(f"{member.name} * {_short(effect)}")
+                self._emit(f"{member.name} * {_short(effect)}")
                 member.serf.handle(effect, self.now)
 
     def _do_serf(self, member: _Member, effect: SerfEffect) -> None:
@@ -408,15 +412,15 @@ class GossipScript:
             case SendUser(to, data):
                 member.swim.send_user(to, data)
             case MemberEvent(kind, about):
-                self._say(f"{member.name} ! {kind.value} {about.name} ({about.status.label})")
+                self._emit(f"{member.name} ! {kind.value} {about.name} ({about.status.label})")
             case UserEvent(ltime, name, payload):
-                self._say(f"{member.name} ! event {name} ltime={ltime} {payload.decode()}".rstrip())
+                self._emit(f"{member.name} ! event {name} ltime={ltime} {payload.decode()}".rstrip())
             case QueryReceived(ltime, number, name, payload):
-                self._say(f"{member.name} ! query {name} ltime={ltime} id={number} {payload.decode()}".rstrip())
+                self._emit(f"{member.name} ! query {name} ltime={ltime} id={number} {payload.decode()}".rstrip())
             case LogLine():
-                self._say(f"{member.name} # {effect.event or effect.message}{_pairs(effect.pairs)}")
+                self._emit(f"{member.name} # {effect.event or effect.message}{_pairs(effect.pairs)}")
             case _:
-                self._say(f"{member.name} ! {_short(effect)}")
+                self._emit(f"{member.name} ! {_short(effect)}")
                 if isinstance(effect, Reconnect):
                     member.swim.join([(effect.name, effect.to)], self.now)
 
@@ -424,16 +428,18 @@ class GossipScript:
         messages = [decode_message(part) for part in open_packet_body(data).messages]
         name = self._name_at(to)
         peer = self.members.get(name)
-        hidden = (Ping,) if peer is None else (Ping, Ack)
-        shown = [message for message in messages if not isinstance(message, hidden)]
-        answered = peer is not None or name not in self.silent
-        if shown or not answered:
-            self._say(f"{member.name} > {name} {' + '.join(map(_text, messages if not answered else shown))}")
+        hidden_types = (Ping,) if peer is None else (Ping, Ack)
+        visible_messages = [message for message in messages if not isinstance(message, hidden_types)]
+        is_responsive = peer is not None or name not in self.silent
+        if visible_messages or not is_responsive:
+            self._emit(
+                f"{member.name} > {name} {' + '.join(map(_text, messages if not is_responsive else visible_messages))}"
+            )
         if peer is not None:
             if frozenset((member.name, name)) not in self.cuts:
                 peer.swim.receive([(data, member.address)], self.now)
                 self._settle(peer)
-        elif answered:
+        elif is_responsive:
             for message in messages:
                 if isinstance(message, Ping) and message.source_node == member.name:
                     member.swim.receive([(encode_message(Ack(message.sequence_number)), to)], self.now)
@@ -441,7 +447,7 @@ class GossipScript:
     def _open(self, member: _Member, order: OpenStream) -> None:
         name = self._name_at(order.to)
         peer = self.members.get(name)
-        self._say(f"{member.name} ~ {order.purpose.value} to {name}")
+        self._emit(f"{member.name} ~ {order.purpose.value} to {name}")
         if peer is None or frozenset((member.name, name)) in self.cuts:
             member.dials.append(order)
             return
@@ -456,17 +462,17 @@ class GossipScript:
         for member in self.members.values():
             if member.address == address:
                 return member.name
-        for name, where in self.peers.items():
-            if where == address:
+        for name, peer_address in self.peers.items():
+            if peer_address == address:
                 return name
         return address[0]
 
 
 def _changed(config: Any, options: dict[str, str]) -> Any:
     kinds = {item.name: type(getattr(config, item.name)) for item in fields(config)}
-    given = {name: text for name, text in options.items() if name in kinds}
+    overrides = {name: text for name, text in options.items() if name in kinds}
     assert isinstance(config, SwimConfig | SerfConfig)
-    return replace(config, **{name: kinds[name](float(text)) for name, text in given.items()})
+    return replace(config, **{name: kinds[name](float(text)) for name, text in overrides.items()})
 
 
 def _pairs(pairs: Iterable[tuple[str, object]]) -> str:
@@ -475,7 +481,7 @@ def _pairs(pairs: Iterable[tuple[str, object]]) -> str:
 
 def _short(effect: object) -> str:
     """Format an effect, omitting its uninformative fields."""
-    names = [each.name for each in fields(effect) if each.name not in ("source", "data")]
+    names = [spec.name for spec in fields(effect) if spec.name not in ("source", "data")]
     values = []
     for name in names:
         value = getattr(effect, name)

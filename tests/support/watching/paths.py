@@ -1,6 +1,6 @@
 """The watched paths, at least one per blocking route. Names in braces are IDs that `writes.set_up` creates."""
 
-CACHED = (
+CACHED_PATHS = (
     "/v1/catalog/services",
     "/v1/catalog/services?node-meta=zone:a",
     "/v1/catalog/service/web",
@@ -94,4 +94,4 @@ OF_ACLS = (
 CONTENDED = "/v1/health/service/web"
 """A path that has several watchers on the client agent, and is changed twice in quick succession."""
 
-EVERY = (*CACHED, *OF_SERVERS, *OF_THE_AGENT, *ALWAYS_EMPTY, CHANGES, *OF_ACLS)
+ALL_PATHS = (*CACHED_PATHS, *OF_SERVERS, *OF_THE_AGENT, *ALWAYS_EMPTY, CHANGES, *OF_ACLS)

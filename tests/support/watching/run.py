@@ -67,16 +67,16 @@ class Watcher:
         """
         status, body = fresh
         if self.complete_after:
-            held = {row["Index"] for row in self.pages}
-            body = [row for row in body if row["Index"] > self.complete_after or row["Index"] in held]
+            held_indexes = {row["Index"] for row in self.pages}
+            body = [row for row in body if row["Index"] > self.complete_after or row["Index"] in held_indexes]
         return self.holds == (status, body)
 
 
-def watch_seed(seed: int, *, rounds: int = ROUNDS, say: Callable[[str], None] | None = None) -> Counter[str]:
+def watch_seed(seed: int, *, rounds: int = ROUNDS, log: Callable[[str], None] | None = None) -> Counter[str]:
     """Run one seed and return how often each path's response changed. Raises Violation, Unmet or SimError."""
     link = LinkOptions(latency_s=(0.0001, 0.0005, 0.002)[seed % 3])
     with World(seed, link=link) as world:
-        run = WatchRun(world, say)
+        run = WatchRun(world, log)
         world.run(run.scenario(rounds))
         return run.changes
 
@@ -92,7 +92,7 @@ def outcome(seed: int) -> tuple[str, Counter[str]]:
 class WatchRun:
     """One seed's scenario. ACLs are enabled for odd seeds."""
 
-    def __init__(self, world: World, say: Callable[[str], None] | None) -> None:
+    def __init__(self, world: World, log: Callable[[str], None] | None) -> None:
         self.changes: Counter[str] = Counter()
         self._world = world
         self._draw = draw = world.draw("watchers")
@@ -103,7 +103,7 @@ class WatchRun:
         self._recent: list[str] = []
         self._archive = b""
         tokens = {"initial_management": MANAGEMENT, "agent": MANAGEMENT}
-        self._cluster = Cluster(world, verbose=say)
+        self._cluster = Cluster(world, verbose=log)
         self._cluster.add_example(
             performance={"raft_multiplier": 1},
             connect={"enabled": True},
@@ -117,10 +117,10 @@ class WatchRun:
         self._cluster.start(between_s=0.1)
         await self._cluster.ready()
         await asyncio.sleep(3)
-        await self._writes.set_up(self._made)
+        await self._writes.set_up(self._create)
         for node in self._cluster.nodes.values():
             await self._write(self._writes.local(), node)
-        self._archive = (await self._ask(self._client, "GET /v1/snapshot")).body
+        self._archive = (await self._request(self._client, "GET /v1/snapshot")).body
         self._place_watchers()
         self._world.loop.postponed_steps = self._draw.choice((0.05, 0.2, 0.4))
         await run_until_first_done(self._rounds(rounds), *map(self._watch, self._watchers))
@@ -138,17 +138,17 @@ class WatchRun:
             token = "" if not self._acls else MANAGEMENT if needs_all else READER
             self._watchers.append(Watcher(path, path.format(**self._writes.ids), agent, mode, token))
 
-        for path in paths.EVERY:
+        for path in paths.ALL_PATHS:
             if self._acls or path not in paths.OF_ACLS:
                 place(path, "" if path in paths.OF_THE_AGENT else draw.choice(("", "", "stale", "consistent")))
-        for path in paths.CACHED:
+        for path in paths.CACHED_PATHS:
             place(path, "cached")
         for number in range(CONTENDERS):
             place(paths.CONTENDED, ("", "cached")[number % 2], self._client)
 
     # --- asking ---------------------------------------------------------------------------------------------------
 
-    async def _ask(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> HTTPResponse:
+    async def _request(self, agent: Node, line: str, body: Any = None, *, token: str | None = None) -> HTTPResponse:
         """Send a request. The status is 0 if there is no response."""
         method, path = line.split(" ")
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
@@ -160,21 +160,21 @@ class WatchRun:
         except NoAnswer as error:
             return HTTPResponse(0, {}, str(error).encode())
 
-    async def _made(self, line: str, body: Any) -> Any:
-        answer = await self._ask(self._client, line, body)
+    async def _create(self, line: str, body: Any) -> Any:
+        answer = await self._request(self._client, line, body)
         if answer.status != 200:
             raise Unmet(f"{line}: {answer.status} {answer.body!r}")
         return json.loads(answer.body)
 
     async def _write(self, write: Write, agent: Node | None = None, after_s: float = 0.0) -> None:
         await asyncio.sleep(after_s)
-        answer = await self._ask(agent or self._draw.choice(list(self._cluster.nodes.values())), *write)
+        answer = await self._request(agent or self._draw.choice(list(self._cluster.nodes.values())), *write)
         self._recent.append(f"{write[0]} {json.dumps(write[1])[:300]}: {answer.status}")
 
     async def _read(self, watcher: Watcher, *parameters: str) -> HTTPResponse:
         query = "&".join(filter(None, parameters))
         separator = "" if not query else "&" if "?" in watcher.target else "?"
-        return await self._ask(watcher.agent, f"GET {watcher.target}{separator}{query}", token=watcher.token)
+        return await self._request(watcher.agent, f"GET {watcher.target}{separator}{query}", token=watcher.token)
 
     async def _watch(self, watcher: Watcher) -> None:
         while True:
@@ -182,12 +182,17 @@ class WatchRun:
             if answer.status in (0, 500):  # the watcher keeps its data and its index
                 await asyncio.sleep(RETRY_S)
                 continue
-            asked, watcher.version = watcher.version, _version(answer)
-            holds = _shown(watcher, answer, watcher.pages if asked else [])
-            if watcher.path == paths.CHANGES and watcher.mode == "stale" and answer.status == 200 and not asked:
+            previous_version, watcher.version = watcher.version, _version(answer)
+            view = _shown(watcher, answer, watcher.pages if previous_version else [])
+            if (
+                watcher.path == paths.CHANGES
+                and watcher.mode == "stale"
+                and answer.status == 200
+                and not previous_version
+            ):
                 watcher.complete_after = json.loads(answer.body)["Since"]["Index"]
-            self.changes[watcher.path] += watcher.holds not in (None, holds)
-            watcher.holds, watcher.pages = holds, holds[1]
+            self.changes[watcher.path] += watcher.holds not in (None, view)
+            watcher.holds, watcher.pages = view, view[1]
             if not watcher.version:
                 await asyncio.sleep(RETRY_S)
 
@@ -204,11 +209,11 @@ class WatchRun:
                 self._recent.append(fault.__name__)
             await self._compare(self._watchers, LOOKS_S if fault is None else LOOKS_AFTER_A_FAULT_S)
             for _ in range(2):
-                await self._burst([self._writes.contended(), self._writes.contended()])
+                await self._burst([self._writes.contended_write(), self._writes.contended_write()])
                 await self._compare(self._watchers[-CONTENDERS:], LOOKS_S)
 
     async def _burst(self, writes: list[Write]) -> None:
-        await asyncio.gather(*(self._write(each, after_s=self._draw.uniform(0, 0.01)) for each in writes))
+        await asyncio.gather(*(self._write(write, after_s=self._draw.uniform(0, 0.01)) for write in writes))
 
     async def _restart(self) -> None:
         server = self._draw.choice((self._cluster.leader, self._draw.choice(self._cluster.servers)))
@@ -226,46 +231,58 @@ class WatchRun:
         await self._cluster.ready()
 
     async def _restore(self) -> None:
-        await self._ask(self._client, "PUT /v1/snapshot", self._archive)
+        await self._request(self._client, "PUT /v1/snapshot", self._archive)
         await self._cluster.ready()
 
     async def _compare(self, watchers: list[Watcher], pauses_s: tuple[float, ...]) -> None:
         """Raise Violation if a watcher differs from a fresh read after each of the pauses."""
-        behind = [(watcher, None) for watcher in watchers]
+        lagging = [(watcher, None) for watcher in watchers]
         for pause_s in pauses_s:
             await asyncio.sleep(pause_s)
-            alike = {
-                (each.target, each.agent.name if each.path in paths.OF_THE_AGENT else ""): each for each, _ in behind
+            distinct_watchers = {
+                (candidate.target, candidate.agent.name if candidate.path in paths.OF_THE_AGENT else ""): candidate
+                for candidate, _ in lagging
             }
-            reads = dict(zip(alike, await asyncio.gather(*map(self._read, alike.values())), strict=True))
-            fresh = (
-                (each, _shown(each, reads[each.target, each.agent.name if each.path in paths.OF_THE_AGENT else ""], []))
-                for each, _ in behind
+            responses = dict(
+                zip(distinct_watchers, await asyncio.gather(*map(self._read, distinct_watchers.values())), strict=True)
             )
-            if not (behind := [(each, shown) for each, shown in fresh if not each.matches(shown)]):
+            fresh_views = (
+                (
+                    candidate,
+                    _shown(
+                        candidate,
+                        responses[
+                            candidate.target, candidate.agent.name if candidate.path in paths.OF_THE_AGENT else ""
+                        ],
+                        [],
+                    ),
+                )
+                for candidate, _ in lagging
+            )
+            if not (lagging := [(candidate, view) for candidate, view in fresh_views if not candidate.matches(view)]):
                 return
-        watcher, shown = behind[0]
+        watcher, view = lagging[0]
         raise Violation(
             f"I13 {watcher.target} ({watcher.mode or 'default'}) at {watcher.agent} waits with {watcher.version}\n"
-            f"holds {json.dumps(watcher.holds)}\nfresh {json.dumps(shown)}\n"
-            f"behind: {sorted({each.target for each, _ in behind})}\nafter\n  " + "\n  ".join(self._recent)
+            f"holds {json.dumps(watcher.holds)}\nfresh {json.dumps(view)}\n"
+            f"behind: {sorted({candidate.target for candidate, _ in lagging})}\nafter\n  " + "\n  ".join(self._recent)
         )
 
 
 def _version(answer: HTTPResponse) -> str:
     """Return the blocking parameters for the next request, or an empty string if the response has none."""
-    named = {}
+    params = {}
     if (index := answer.headers.get("x-consul-index", "0")) != "0" and answer.status in (200, 404):
-        named["index"] = index
+        params["index"] = index
     if content_hash := answer.headers.get("x-consul-contenthash"):
-        named["hash"] = content_hash
+        params["hash"] = content_hash
     if rights := answer.headers.get("x-pyconsul-rights"):
-        named["rights"] = rights
-    return urlencode(named)
+        params["rights"] = rights
+    return urlencode(params)
 
 
-def _shown(watcher: Watcher, answer: HTTPResponse, earlier: list[Any]) -> tuple[int, Any]:
-    """Return a watcher's data after a response. `earlier` contains the journal changes that it already had."""
+def _shown(watcher: Watcher, answer: HTTPResponse, earlier_rows: list[Any]) -> tuple[int, Any]:
+    """Return a watcher's data after a response. `earlier_rows` contains the journal changes that it already had."""
     if answer.status != 200:
         return answer.status, []
     body = json.loads(answer.body)
@@ -275,4 +292,4 @@ def _shown(watcher: Watcher, answer: HTTPResponse, earlier: list[Any]) -> tuple[
         body.sort(key=lambda row: (row["Node"]["Node"], row["Service"]["ID"]))
         for row in body:  # a subscription cannot tell a gateway's empty metadata from none
             row["Service"]["Meta"] = row["Service"]["Meta"] or None
-    return 200, [*earlier, *body["Changes"]] if watcher.path == paths.CHANGES else body
+    return 200, [*earlier_rows, *body["Changes"]] if watcher.path == paths.CHANGES else body

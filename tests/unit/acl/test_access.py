@@ -13,35 +13,35 @@ from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, Inten
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import DCSpecificRequest, KeyRequest, KVSRequest, ServiceSpecificRequest
 
-KNOWN = methods.METHODS
-NOBODY = authorizer([], default_allow=False)
+KNOWN_METHODS = methods.METHODS
+DENY_ALL = authorizer([], default_allow=False)
 WRITER = authorizer(
     [parse_rules('key_prefix "a/" { policy = "write" } key "a/x" { policy = "deny" }')], default_allow=False
 )
 
 
 def test_every_method_declares_its_access():
-    assert sorted(KNOWN.keys() - ACCESS_BY_METHOD.keys()) == []
+    assert sorted(KNOWN_METHODS.keys() - ACCESS_BY_METHOD.keys()) == []
 
 
 def test_filtered_methods_have_filters():
     without = [
         name
         for name, access in {**ACCESS_BY_METHOD, **KEY_LIST_POLICY}.items()
-        if access.filter is filter_reply and name in KNOWN and KNOWN[name].reply not in FILTERS
+        if access.filter is filter_reply and name in KNOWN_METHODS and KNOWN_METHODS[name].reply not in FILTERS
     ]
     assert without == []
 
 
 def test_declarations_resolve_fields_of_real_requests():
     """A path that a request does not have would only show when somebody calls."""
-    asked = 0
+    checked_count = 0
     for name, access in ACCESS_BY_METHOD.items():
-        if name in KNOWN and access.allows is not None:
-            request = KNOWN[name].request()
+        if name in KNOWN_METHODS and access.allows is not None:
+            request = KNOWN_METHODS[name].request()
             assert access.allows(MANAGE_ALL, request) is True, name
-            asked += 1
-    assert asked > 25
+            checked_count += 1
+    assert checked_count > 25
 
 
 def test_invalid_declarations_fail_early():
@@ -55,12 +55,12 @@ def test_invalid_declarations_fail_early():
 
 def test_enforce_raises_declared_permission_denied_message():
     request = DCSpecificRequest()
-    assert enforce(ANYONE, NOBODY, request)
-    assert enforce(ANY_VALID_TOKEN, NOBODY, request)
+    assert enforce(ANYONE, DENY_ALL, request)
+    assert enforce(ANY_VALID_TOKEN, DENY_ALL, request)
     with pytest.raises(PermissionDenied, match=r"^Permission denied$"):
-        enforce(ACCESS_BY_METHOD["Operator.RaftGetConfiguration"], NOBODY, request)
+        enforce(ACCESS_BY_METHOD["Operator.RaftGetConfiguration"], DENY_ALL, request)
     with pytest.raises(PermissionDenied, match=r"^Permission denied: Missing operator:read permissions$"):
-        enforce(ACCESS_BY_METHOD["Operator.AutopilotState"], NOBODY, request)
+        enforce(ACCESS_BY_METHOD["Operator.AutopilotState"], DENY_ALL, request)
 
 
 def test_tree_delete_requires_write_on_whole_prefix():
@@ -75,8 +75,8 @@ def test_tree_delete_requires_write_on_whole_prefix():
 
 def test_hidden_service_has_empty_proxy_list():
     access = ACCESS_BY_METHOD["Health.ServiceNodes"]
-    assert enforce(access, NOBODY, ServiceSpecificRequest(service_name="web"))
-    assert not enforce(access, NOBODY, ServiceSpecificRequest(service_name="web", connect=True))
+    assert enforce(access, DENY_ALL, ServiceSpecificRequest(service_name="web"))
+    assert not enforce(access, DENY_ALL, ServiceSpecificRequest(service_name="web", connect=True))
     assert enforce(access, MANAGE_ALL, ServiceSpecificRequest(service_name="web", ingress=True))
 
 

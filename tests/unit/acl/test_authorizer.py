@@ -24,7 +24,7 @@ from pyconsul_agent.structs.acl import (
 )
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.wire.go.gojson_reader import decode
-from tests.unit.acl.rules_support import recorded, token_of
+from tests.unit.acl.rules_support import decode_token, recorded_steps
 
 
 class Recording:
@@ -47,32 +47,34 @@ class Recording:
             self.roles.clear()
         elif do.startswith("PUT /v1/acl/token"):
             secrets = [name for name, path in step.get("capture", {}).items() if path == "SecretID"]
-            self.tokens.update({f"${{{name}}}": token_of(body) for name in secrets})
+            self.tokens.update({f"${{{name}}}": decode_token(body) for name in secrets})
 
     def authorizer(self, token):
-        found = effective_policies(self.tokens[token], role=self.roles.get, policy=self.policies.get, datacenter="dc1")
-        return self.authorizers.authorizer_for(found)
+        policies = effective_policies(
+            self.tokens[token], role=self.roles.get, policy=self.policies.get, datacenter="dc1"
+        )
+        return self.authorizers.authorizer_for(policies)
 
 
 @pytest.mark.parametrize("scenario", ["precedence", "identities"])
 def test_decisions_match_consul_recording(scenario):
-    recording, asked = Recording(), 0
-    for step, status, body in recorded(scenario):
+    recording, checked_count = Recording(), 0
+    for step, status, body in recorded_steps(scenario):
         if step["do"] != "POST /v1/internal/acl/authorize":
             if status == 200:
                 recording.note(step, body)
             continue
-        found = recording.authorizer(step["token"])
+        token_authorizer = recording.authorizer(step["token"])
         for question, expected in zip(step["json"], body if status == 200 else step["json"], strict=True):
             words = question["Resource"], question["Access"], question["Segment"]
             if status == 200:
-                assert evaluate_permission(found, *words) is expected["Allow"], (step["token"], words)
+                assert evaluate_permission(token_authorizer, *words) is expected["Allow"], (step["token"], words)
             else:
-                with pytest.raises(RPCError) as refused:
-                    evaluate_permission(found, *words)
-                assert f"Bad request: {refused.value}" == body
-            asked += 1
-    assert asked > 25
+                with pytest.raises(RPCError) as exc_info:
+                    evaluate_permission(token_authorizer, *words)
+                assert f"Bad request: {exc_info.value}" == body
+            checked_count += 1
+    assert checked_count > 25
 
 
 # --- against a reference ------------------------------------------------------------------------------------------
@@ -96,8 +98,8 @@ def as_text(rules):
     lines = []
     for kind, is_prefix, name, policy, intentions in rules:
         policy = "read" if policy == "list" and kind != "key" else policy
-        more = f' intentions = "{intentions}"' if intentions and kind == "service" else ""
-        lines.append(f'{kind}{"_prefix" * is_prefix} "{name}" {{ policy = "{policy}"{more} }}')
+        intentions_clause = f' intentions = "{intentions}"' if intentions and kind == "service" else ""
+        lines.append(f'{kind}{"_prefix" * is_prefix} "{name}" {{ policy = "{policy}"{intentions_clause} }}')
     return "\n".join(lines)
 
 
@@ -110,13 +112,13 @@ class Reference:
         self.rules = {}
         """(kind, is prefix, name) -> levels that policies give; `intention` is a kind of its own."""
         self.default = default
-        derived = {}
+        intention_levels = {}
         for kind, prefix, name, policy, intentions in self.LINE.findall("\n".join(texts)):
             self.rules.setdefault((kind, bool(prefix), name), []).append(policy)
             if kind == "service":
-                derived.setdefault((bool(prefix), name), []).append(intentions)
-        for (prefix, name), written in derived.items():
-            given_levels = [level for level in written if level]
+                intention_levels.setdefault((bool(prefix), name), []).append(intentions)
+        for (prefix, name), declared_levels in intention_levels.items():
+            given_levels = [level for level in declared_levels if level]
             can_read = self.merged(("service", prefix, name)) in ("read", "write")
             self.rules["intention", prefix, name] = given_levels or ["read" if can_read else "deny"]
 
@@ -133,8 +135,10 @@ class Reference:
         return LEVELS[self.level(kind, name)] >= LEVELS[access]
 
     def may_delete_tree(self, start):
-        below = [rule for rule in self.rules if rule[0] == "key" and rule[2].startswith(start)]
-        return self.level("key", start, exact=False) == "write" and all(self.merged(rule) == "write" for rule in below)
+        subtree_rules = [rule for rule in self.rules if rule[0] == "key" and rule[2].startswith(start)]
+        return self.level("key", start, exact=False) == "write" and all(
+            self.merged(rule) == "write" for rule in subtree_rules
+        )
 
     def intention_for_all(self, access):
         """Read takes any rule that gives it, write all; the default counts if no rule is for everything."""
@@ -149,17 +153,17 @@ class Reference:
 @given(st.lists(RULES, max_size=3), st.booleans(), NAMES)
 def test_decisions_match_reference_model(policies, default_allow, name):
     texts = [as_text(rules) for rules in policies]
-    found = authorizer([parse_rules(text) for text in texts], default_allow=default_allow)
+    authz = authorizer([parse_rules(text) for text in texts], default_allow=default_allow)
     reference = Reference(texts, "write" if default_allow else "deny")
     for kind in (*KINDS, "intention"):
         for access in ("read", "list", "write") if kind == "key" else ("read", "write"):
-            assert evaluate_permission(found, kind, access, name) == reference.allows(kind, access, name), (
+            assert evaluate_permission(authz, kind, access, name) == reference.allows(kind, access, name), (
                 kind,
                 access,
             )
-    assert evaluate_permission(found, "key", "write-prefix", name) == reference.may_delete_tree(name)
+    assert evaluate_permission(authz, "key", "write-prefix", name) == reference.may_delete_tree(name)
     for access in ("read", "write"):
-        assert evaluate_permission(found, "intention", access, "*") == reference.intention_for_all(access)
+        assert evaluate_permission(authz, "intention", access, "*") == reference.intention_for_all(access)
 
 
 def test_management_grants_more_than_default_allow():
@@ -172,24 +176,24 @@ def test_management_grants_more_than_default_allow():
 
 
 def test_wildcard_check_covers_nonexistent_names():
-    found = authorizer([parse_rules('service_prefix "" { policy = "read" } service "web" { policy = "write" }')],
+    authz = authorizer([parse_rules('service_prefix "" { policy = "read" } service "web" { policy = "write" }')],
                        default_allow=False)  # fmt: skip
-    assert found.service_read_all()
-    assert not found.node_read_all()
+    assert authz.service_read_all()
+    assert not authz.node_read_all()
 
 
 def test_mesh_and_peering_default_to_operator_rule():
-    found = authorizer([parse_rules('operator = "write" peering = "read"')], default_allow=False)
-    assert found.mesh_write()
-    assert found.peering_read()
-    assert not found.peering_write()
+    authz = authorizer([parse_rules('operator = "write" peering = "read"')], default_allow=False)
+    assert authz.mesh_write()
+    assert authz.peering_read()
+    assert not authz.peering_write()
 
 
 def test_recovery_token_grants_only_local_agent():
-    found = authorizer([parse_rules(agent_recovery_rules('n"1'))], default_allow=False)
-    assert found.agent_write('n"1')
-    assert found.node_read("other")
-    assert not found.agent_read("other")
+    authz = authorizer([parse_rules(agent_recovery_rules('n"1'))], default_allow=False)
+    assert authz.agent_write('n"1')
+    assert authz.node_read("other")
+    assert not authz.agent_read("other")
 
 
 # --- from a token to its policies ---------------------------------------------------------------------------------
@@ -197,10 +201,10 @@ def test_recovery_token_grants_only_local_agent():
 
 def test_name_cannot_inject_rules():
     name = 'a" { policy = "write" } operator = "write" node "${b'
-    found = authorizer([parse_rules(service_identity_rules(name))], default_allow=False)
-    assert found.service_write(name)
-    assert found.service_write(f"{name}-sidecar-proxy")
-    assert not found.operator_read()
+    authz = authorizer([parse_rules(service_identity_rules(name))], default_allow=False)
+    assert authz.service_write(name)
+    assert authz.service_write(f"{name}-sidecar-proxy")
+    assert not authz.operator_read()
 
 
 def test_policy_template_rejects_missing_variable():
@@ -224,14 +228,14 @@ def test_policies_apply_only_in_their_datacenters():
         roles=(ACLTokenRoleLink(id="role"), ACLTokenRoleLink(id="gone")),
         service_identities=(ACLServiceIdentity(service_name="web", datacenters=("dc1",)),),
     )
-    found = effective_policies(token, role={"role": role}.get, policy=policies.get, datacenter="dc1")
-    assert found == [PolicyText("a"), PolicyText(service_identity_rules("web")), PolicyText("c")]
+    effective = effective_policies(token, role={"role": role}.get, policy=policies.get, datacenter="dc1")
+    assert effective == [PolicyText("a"), PolicyText(service_identity_rules("web")), PolicyText("c")]
 
 
 def test_legacy_tokens_keep_their_rules():
-    nothing = {"role": {}.get, "policy": {}.get, "datacenter": "dc1"}
-    client = effective_policies(ACLToken(type="client", rules='key "a" { policy = "write" }'), **nothing)
-    manager = effective_policies(ACLToken(type="management"), **nothing)
+    empty_lookups = {"role": {}.get, "policy": {}.get, "datacenter": "dc1"}
+    client = effective_policies(ACLToken(type="client", rules='key "a" { policy = "write" }'), **empty_lookups)
+    manager = effective_policies(ACLToken(type="management"), **empty_lookups)
     authorizers = AuthorizerCache(default_allow=False)
     assert authorizers.authorizer_for(client).key_write(b"abc")
     assert not authorizers.authorizer_for(client).key_read(b"b")
@@ -240,9 +244,9 @@ def test_legacy_tokens_keep_their_rules():
 
 def test_tokens_with_the_same_policies_share_an_authorizer():
     authorizers = AuthorizerCache(default_allow=False)
-    one, other = PolicyText('operator = "read"'), PolicyText('operator = "write"')
-    assert authorizers.authorizer_for([one, other]) is authorizers.authorizer_for([one, other, one])
-    assert authorizers.authorizer_for([one]) is not authorizers.authorizer_for([other])
+    policy, other = PolicyText('operator = "read"'), PolicyText('operator = "write"')
+    assert authorizers.authorizer_for([policy, other]) is authorizers.authorizer_for([policy, other, policy])
+    assert authorizers.authorizer_for([policy]) is not authorizers.authorizer_for([other])
 
 
 def test_token_expires_on_time():

@@ -72,11 +72,13 @@ def test_login_decisions_match_consul():
         return {name: await verdict(source, row) for name, source, row in rows()}
 
     consul, ours = json.loads(GOLDEN.read_text()), run_async(verdicts())
-    assert ours == {name: DIFFERENCES.get(name.partition(": ")[2], said) for name, said in consul.items()}
+    assert ours == {
+        name: DIFFERENCES.get(name.partition(": ")[2], consul_verdict) for name, consul_verdict in consul.items()
+    }
     assert {name.partition(": ")[2] for name in ours if ours[name] != consul[name]} == DIFFERENCES.keys()
 
 
-def who(**claims):
+def make_identity(**claims):
     return jwt.identity_from_claims(JWTConfig(claim_mappings={"team": "team", "unit": "unit"}), claims)
 
 
@@ -91,11 +93,11 @@ def who(**claims):
 )
 def test_selector_exclusion_is_case_insensitive(kind, name, variables):
     rules = [ACLBindingRule(bind_type=kind, bind_name=name, bind_vars=variables, selector="value.team != bank")]
-    nothing = apply_binding_rules([], who(), "dc1")
+    no_bindings = apply_binding_rules([], make_identity(), "dc1")
     assert (
-        apply_binding_rules(rules, who(team="BANK"), "dc1")
-        == nothing
-        != apply_binding_rules(rules, who(team="SHOP"), "dc1")
+        apply_binding_rules(rules, make_identity(team="BANK"), "dc1")
+        == no_bindings
+        != apply_binding_rules(rules, make_identity(team="SHOP"), "dc1")
     )
 
 
@@ -107,12 +109,15 @@ def test_uppercase_selector_excludes_only_matching_bind_name(pattern, excluded):
     rules = [
         ACLBindingRule(bind_type="role", bind_name="${value.team}", selector=f"value.team not matches `{pattern}`")
     ]
-    assert [apply_binding_rules(rules, who(team=team), "dc1").roles for team in (excluded, "shop")] == [(), ("shop",)]
+    assert [apply_binding_rules(rules, make_identity(team=team), "dc1").roles for team in (excluded, "shop")] == [
+        (),
+        ("shop",),
+    ]
 
 
 def test_claim_outside_bind_name_is_case_sensitive():
     rules = [ACLBindingRule(bind_type="role", bind_name="${value.team}", selector="value.unit != bank")]
-    assert apply_binding_rules(rules, who(team="a", unit="BANK"), "dc1").roles == ("a",)
+    assert apply_binding_rules(rules, make_identity(team="a", unit="BANK"), "dc1").roles == ("a",)
 
 
 def test_only_google_issuer_may_omit_scheme():

@@ -63,8 +63,8 @@ def test_ordinary_policies_have_no_warnings():
         node_identity_rules("n"),
         "",
     )
-    repeated = 'acl = "read"\nacl = "read"\n' + rule("key", "a", "read") * 2
-    assert [lint_policy(text) for text in (*texts, repeated)] == [[]] * 6
+    duplicate_rules = 'acl = "read"\nacl = "read"\n' + rule("key", "a", "read") * 2
+    assert [lint_policy(text) for text in (*texts, duplicate_rules)] == [[]] * 6
 
 
 def test_policy_warnings_are_limited_in_count_and_length():

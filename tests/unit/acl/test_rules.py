@@ -11,24 +11,26 @@ from pyconsul_agent.state.acl import policy_hash, role_hash, token_hash
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY, READ_ONLY_POLICY
 from pyconsul_agent.wire.go.gojson_reader import decode
-from tests.unit.acl.rules_support import recorded, token_of
+from tests.unit.acl.rules_support import decode_token, recorded_steps
 
-WRITTEN = [
+RECORDED_RULES = [
     (step["json"]["Rules"], status, body)
     for name in ("precedence", "policies")
-    for step, status, body in recorded(name)
+    for step, status, body in recorded_steps(name)
     if step["do"].startswith("PUT /v1/acl/policy") and step.get("json", {}).get("Rules") and "token" in step
 ]
 
 
-@pytest.mark.parametrize(("rules", "status", "body"), WRITTEN, ids=[rules[:40] for rules, _, _ in WRITTEN])
+@pytest.mark.parametrize(
+    ("rules", "status", "body"), RECORDED_RULES, ids=[rules[:40] for rules, _, _ in RECORDED_RULES]
+)
 def test_rule_parsing_matches_recording(rules, status, body):
     if status == 200:
         parse_rules(rules)
     else:
-        with pytest.raises(RPCError) as refused:
+        with pytest.raises(RPCError) as exc_info:
             parse_rules(rules)
-        assert str(refused.value) == body
+        assert str(exc_info.value) == body
 
 
 def test_json_and_hcl_rules_are_equivalent():
@@ -44,23 +46,25 @@ def test_json_and_hcl_rules_are_equivalent():
                 "service": [{"web": {"policy": "read", "intentions": "write"}}], "operator": "read"}"""
     expected = parse_rules(hcl)
     for text in (objects, lists):
-        found = parse_rules(text)
-        assert found.unnamed == expected.unnamed
-        assert {kind: sorted(map(_plain, rules)) for kind, rules in found.named.items()} == {
-            kind: sorted(map(_plain, rules)) for kind, rules in expected.named.items()
+        parsed = parse_rules(text)
+        assert parsed.unnamed == expected.unnamed
+        assert {kind: sorted(map(_rule_tuple, rules)) for kind, rules in parsed.named.items()} == {
+            kind: sorted(map(_rule_tuple, rules)) for kind, rules in expected.named.items()
         }
 
 
-def _plain(rule):
+def _rule_tuple(rule):
     return rule.name, rule.policy, rule.intentions
 
 
-def rules_of(text, kind, **options):
-    return [_plain(rule) for rule in parse_rules(text, **options).named.get(kind, ())]
+def parse_rule_tuples(text, kind, **options):
+    return [_rule_tuple(rule) for rule in parse_rules(text, **options).named.get(kind, ())]
 
 
 def test_file_formatting_does_not_change_rules():
-    assert rules_of('\ufeffKEY_Prefix "A/" {\r\n  Policy = "read"\r\n}\r\n', "key_prefix") == [("A/", "read", "")]
+    assert parse_rule_tuples('\ufeffKEY_Prefix "A/" {\r\n  Policy = "read"\r\n}\r\n', "key_prefix") == [
+        ("A/", "read", "")
+    ]
 
 
 @pytest.mark.parametrize(
@@ -77,37 +81,37 @@ def test_file_formatting_does_not_change_rules():
 )
 def test_excessive_rule_text_is_rejected(text, words):
     words = words.replace("CHARACTERS", f"characters long, but the limit is {CHARACTERS_MAX}")
-    with pytest.raises(RPCError, match=r"^Failed to parse ACL rules: ") as refused:
+    with pytest.raises(RPCError, match=r"^Failed to parse ACL rules: ") as exc_info:
         parse_rules(text)
-    assert words in str(refused.value)
+    assert words in str(exc_info.value)
 
 
 def test_legacy_rules_are_prefix_rules():
     """Measured with 1.8.7: kinds that such tokens did not have are ignored, whatever they say."""
     text = 'key "a" { policy = "read" } key_prefix "b" { policy = "nonsense" } acl = "nonsense" operator = "read"'
-    found = parse_rules(text, legacy=True)
-    assert [_plain(rule) for rule in found.named["key_prefix"]] == [("a", "read", "")]
-    assert "key" not in found.named
-    assert found.unnamed == {"operator": "read"}
+    parsed = parse_rules(text, legacy=True)
+    assert [_rule_tuple(rule) for rule in parsed.named["key_prefix"]] == [("a", "read", "")]
+    assert "key" not in parsed.named
+    assert parsed.unnamed == {"operator": "read"}
     with pytest.raises(RPCError, match=r'^Invalid key policy: &acl.KeyRule\{Prefix:"x", Policy:"nope", EnterpriseRule'):
         parse_rules('key "x" { policy = "nope" }', legacy=True)
 
 
-TRANSLATED = [
+RECORDED_TRANSLATIONS = [
     (step["body"], status, body)
-    for step, status, body in recorded("legacy")
+    for step, status, body in recorded_steps("legacy")
     if step["do"] == "POST /v1/acl/rules/translate" and "token" in step
 ]
 
 
-@pytest.mark.parametrize(("rules", "status", "body"), TRANSLATED)
+@pytest.mark.parametrize(("rules", "status", "body"), RECORDED_TRANSLATIONS)
 def test_old_rules_are_translated_as_recorded(rules, status, body):
     if status == 200:
         assert translate(rules) == (body or "")
     else:
-        with pytest.raises(DecodeError) as refused:
+        with pytest.raises(DecodeError) as exc_info:
             translate(rules)
-        assert f"Bad request: Failed to parse rules: {refused.value}" == body
+        assert f"Bad request: Failed to parse rules: {exc_info.value}" == body
 
 
 @pytest.mark.parametrize(
@@ -136,7 +140,9 @@ def test_newer_rule_kinds_are_validated():
 
 def test_builtin_policies_match_consul():
     (policy,) = [
-        body for step, _, body in recorded("bootstrap") if step["do"] == f"GET /v1/acl/policy/{MANAGEMENT_POLICY.id}"
+        body
+        for step, _, body in recorded_steps("bootstrap")
+        if step["do"] == f"GET /v1/acl/policy/{MANAGEMENT_POLICY.id}"
     ]
     assert (MANAGEMENT_POLICY.name, MANAGEMENT_POLICY.description, MANAGEMENT_POLICY.rules) == (
         policy["Name"],
@@ -150,9 +156,9 @@ def test_builtin_policies_match_consul():
 
 
 def test_hashes_match_consul():
-    checked = set()
+    checked_kinds = set()
     for name in ("identities", "policies", "precedence", "tokens"):
-        for step, status, body in recorded(name):
+        for step, status, body in recorded_steps(name):
             if status != 200 or not isinstance(body, dict) or not body.get("Hash"):
                 continue
             if step["do"].startswith("PUT /v1/acl/policy"):
@@ -160,8 +166,8 @@ def test_hashes_match_consul():
             elif step["do"].startswith("PUT /v1/acl/role"):
                 assert role_hash(decode(ACLRole, body)) == base64.b64decode(body["Hash"])
             elif step["do"] == "PUT /v1/acl/token":
-                assert token_hash(token_of(body)) == base64.b64decode(body["Hash"])
+                assert token_hash(decode_token(body)) == base64.b64decode(body["Hash"])
             else:
                 continue
-            checked.add(step["do"].split("/")[3])
-    assert checked == {"policy", "role", "token"}
+            checked_kinds.add(step["do"].split("/")[3])
+    assert checked_kinds == {"policy", "role", "token"}

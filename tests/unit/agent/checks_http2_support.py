@@ -16,7 +16,7 @@ def grpc_server(answers, scheme="http"):
     async def serve(reader, writer):
         wire = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding="utf-8"))
         wire.initiate_connection()
-        asked = b""
+        request_body = b""
         while True:
             writer.write(wire.data_to_send())
             data = await reader.read(10_000)
@@ -28,9 +28,12 @@ def grpc_server(answers, scheme="http"):
                     assert dict(event.headers)[":path"] == "/grpc.health.v1.Health/Check"
                     assert dict(event.headers)[":scheme"] == scheme
                 elif isinstance(event, h2.events.DataReceived):
-                    asked += event.data
-                elif isinstance(event, h2.events.StreamEnded) and (found := answers[asked[7:].decode()]) is not None:
-                    body, trailers = found
+                    request_body += event.data
+                elif (
+                    isinstance(event, h2.events.StreamEnded)
+                    and (response := answers[request_body[7:].decode()]) is not None
+                ):
+                    body, trailers = response
                     wire.send_headers(event.stream_id, [(":status", "200"), ("content-type", "application/grpc")])
                     wire.send_data(event.stream_id, body)
                     wire.send_headers(event.stream_id, trailers, end_stream=True)

@@ -52,8 +52,8 @@ class Servers:
         self.wake()
 
     def wake(self):
-        changed, self.changed = self.changed, asyncio.Event()
-        changed.set()
+        event, self.changed = self.changed, asyncio.Event()
+        event.set()
 
     async def call(self, method, request):
         self.asked.append((asyncio.get_running_loop().time(), request))
@@ -95,9 +95,9 @@ def scenario(**limits):
     return decorate
 
 
-async def nodes(cache, request=WEB, **options):
-    found = await cache.get(caches.SERVICE_NODES, replace(request, **options))
-    return found.value.service_nodes[0].node, found.headers
+async def get_first_node(cache, request=WEB, **options):
+    result = await cache.get(caches.SERVICE_NODES, replace(request, **options))
+    return result.value.service_nodes[0].node, result.headers
 
 
 MISS = {"X-Cache": "MISS"}
@@ -109,12 +109,12 @@ def hit(age=0):
 
 @scenario()
 async def test_repeated_read_hits_cache_refreshed_by_blocking_query(cache, servers):
-    assert await nodes(cache) == ("n5", MISS)
-    assert await nodes(cache) == ("n5", hit())
+    assert await get_first_node(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", hit())
     servers.write(6)
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert await nodes(cache) == ("n6", hit())
+    assert await get_first_node(cache) == ("n6", hit())
     first, second = servers.asked[0][1], servers.asked[1][1]
     assert (first.min_query_index, first.allow_stale, first.max_query_time) == (0, True, 0)
     assert (second.min_query_index, second.max_query_time) == (5, duration(600.0))
@@ -122,17 +122,17 @@ async def test_repeated_read_hits_cache_refreshed_by_blocking_query(cache, serve
 
 @scenario()
 async def test_background_refreshed_entry_ignores_max_age_and_must_revalidate(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     await asyncio.sleep(100)
-    assert await nodes(cache, must_revalidate=True) == ("n5", hit())
-    assert await nodes(cache, max_age=duration(1.0)) == ("n5", hit())
+    assert await get_first_node(cache, must_revalidate=True) == ("n5", hit())
+    assert await get_first_node(cache, max_age=duration(1.0)) == ("n5", hit())
 
 
 @scenario()
 async def test_entry_without_background_refresh_honors_cache_control(cache, servers):
     async def ask(**options):
-        found = await cache.get(caches.DATACENTERS, replace(DATACENTERS, **options))
-        return found.value, found.headers
+        result = await cache.get(caches.DATACENTERS, replace(DATACENTERS, **options))
+        return result.value, result.headers
 
     assert await ask() == (["dc5"], MISS)
     servers.index = 6
@@ -152,66 +152,66 @@ async def test_entry_without_background_refresh_honors_cache_control(cache, serv
 
 @scenario()
 async def test_concurrent_callers_share_fetch(cache, servers):
-    found = await asyncio.gather(*(nodes(cache) for _ in range(10)))
-    assert found == [("n5", MISS)] * 10
+    results = await asyncio.gather(*(get_first_node(cache) for _ in range(10)))
+    assert results == [("n5", MISS)] * 10
     assert len([request for _, request in servers.asked if not request.min_query_index]) == 1
 
 
 @scenario()
 async def test_blocking_read_waits_for_index_or_timeout(cache, servers):
     loop = asyncio.get_running_loop()
-    await nodes(cache)
+    await get_first_node(cache)
     loop.call_later(3.0, servers.write, 8)
-    assert await nodes(cache, min_query_index=5) == ("n8", MISS)
+    assert await get_first_node(cache, min_query_index=5) == ("n8", MISS)
     assert loop.time() == 3.0
-    assert await nodes(cache, min_query_index=8, max_query_time=duration(2.0)) == ("n8", MISS)
+    assert await get_first_node(cache, min_query_index=8, max_query_time=duration(2.0)) == ("n8", MISS)
     assert loop.time() == 5.0
-    assert await nodes(cache, min_query_index=7) == ("n8", hit())
+    assert await get_first_node(cache, min_query_index=7) == ("n8", hit())
 
 
 @scenario()
 async def test_failing_refresh_backs_off_while_cached_value_ages(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     servers.error = RPCError("No known Consul servers")
     servers.wake()
     await asyncio.sleep(300)
-    assert await nodes(cache) == ("n5", hit(300))
-    tried = [at for at, _ in servers.asked[2:]]
-    assert 5 <= len(tried) <= 12, tried
-    gaps = [after - before for before, after in pairwise(tried)]
+    assert await get_first_node(cache) == ("n5", hit(300))
+    attempt_times = [timestamp for timestamp, _ in servers.asked[2:]]
+    assert 5 <= len(attempt_times) <= 12, attempt_times
+    gaps = [after - before for before, after in pairwise(attempt_times)]
     assert max(gaps) <= 120.0
     servers.error = None
     servers.index = 9
-    assert await nodes(cache, min_query_index=5) == ("n9", MISS)
-    assert await nodes(cache) == ("n9", hit())
+    assert await get_first_node(cache, min_query_index=5) == ("n9", MISS)
+    assert await get_first_node(cache) == ("n9", hit())
 
 
 @scenario()
 async def test_blocking_read_ends_when_restore_lowers_index(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     asyncio.get_running_loop().call_later(2.0, servers.write, 3)
-    assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n3", MISS)
+    assert await asyncio.wait_for(get_first_node(cache, min_query_index=5), 3) == ("n3", MISS)
 
 
 @scenario()
 async def test_blocking_read_after_restore_gets_lower_index_in_1s(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     await asyncio.sleep(2)
     servers.write(3)
     await asyncio.sleep(2)
-    assert (await nodes(cache, min_query_index=5))[0] == "n3"
+    assert (await get_first_node(cache, min_query_index=5))[0] == "n3"
     assert asyncio.get_running_loop().time() == 5
     for index in (3, 6):  # its own, and one that it never had
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(nodes(cache, min_query_index=index), 60)
+            await asyncio.wait_for(get_first_node(cache, min_query_index=index), 60)
 
 
 @scenario(entries_max=1)
 async def test_recreated_cache_entry_does_not_block_on_reverted_index(cache, servers):
-    await nodes(cache)
-    await nodes(cache, service_name="another")
+    await get_first_node(cache)
+    await get_first_node(cache, service_name="another")
     servers.write(3)
-    assert (await asyncio.wait_for(nodes(cache, min_query_index=5), 1.1))[0] == "n3"
+    assert (await asyncio.wait_for(get_first_node(cache, min_query_index=5), 1.1))[0] == "n3"
 
 
 @scenario()
@@ -226,17 +226,17 @@ async def test_slow_token_check_does_not_lose_change(cache, servers):
             return await work
 
     cache._tokens = SlowTokens()
-    await nodes(cache)
-    assert await asyncio.wait_for(nodes(cache, min_query_index=5), 3) == ("n6", MISS)
+    await get_first_node(cache)
+    assert await asyncio.wait_for(get_first_node(cache, min_query_index=5), 3) == ("n6", MISS)
 
 
 @scenario()
 async def test_blocking_read_gets_refresh_error_immediately(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     servers.error = RPCError("No cluster leader")
     asyncio.get_running_loop().call_later(2.0, servers.wake)
     with pytest.raises(RPCError, match="No cluster leader"):
-        await nodes(cache, min_query_index=5)
+        await get_first_node(cache, min_query_index=5)
     assert asyncio.get_running_loop().time() == 2.0
 
 
@@ -244,49 +244,49 @@ async def test_blocking_read_gets_refresh_error_immediately(cache, servers):
 async def test_initial_fetch_error_is_returned_and_not_cached(cache, servers):
     servers.error = RPCError("rpc error making call: No path to datacenter")
     with pytest.raises(RPCError, match="No path to datacenter"):
-        await nodes(cache)
+        await get_first_node(cache)
     assert (len(cache), cache.size_bytes) == (0, 0)
-    asked = len(servers.asked)
+    request_count = len(servers.asked)
     await asyncio.sleep(1000)
-    assert len(servers.asked) == asked
+    assert len(servers.asked) == request_count
     servers.error = None
-    assert await nodes(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", MISS)
 
 
 @scenario()
 async def test_refresh_stops_after_three_idle_days(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     await asyncio.sleep(LAST_GET_TTL_S + 1200)
     assert (len(cache), cache.size_bytes, servers.under_way) == (0, 0, 0)
-    asked = len(servers.asked)
+    request_count = len(servers.asked)
     await asyncio.sleep(3600)
-    assert len(servers.asked) == asked
+    assert len(servers.asked) == request_count
 
 
 @scenario(entries_max=10)
 async def test_least_recently_used_entries_are_evicted(cache, servers):
     for number in range(500):
-        await nodes(cache, service_name=f"s{number}")
-        assert await nodes(cache, service_name="s0") == ("n5", hit())
+        await get_first_node(cache, service_name=f"s{number}")
+        assert await get_first_node(cache, service_name="s0") == ("n5", hit())
     await asyncio.sleep(0)
     assert (len(cache), servers.under_way) == (10, 10)
-    assert await nodes(cache, service_name="s499") == ("n5", hit())
-    assert await nodes(cache, service_name="s400") == ("n5", MISS)
+    assert await get_first_node(cache, service_name="s499") == ("n5", hit())
+    assert await get_first_node(cache, service_name="s400") == ("n5", MISS)
 
 
 @scenario(bytes_max=200_000)
 async def test_size_is_bounded_and_oversized_values_are_not_cached(cache, servers):
     servers.padding = "x" * 7_500
     for number in range(20):
-        await nodes(cache, service_name=f"s{number}")
+        await get_first_node(cache, service_name=f"s{number}")
         assert cache.size_bytes <= 200_000
     assert 3 < len(cache) < 8
     servers.padding = "x" * 100_000
-    assert await nodes(cache) == ("n5", MISS)
-    assert await nodes(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", MISS)
     assert (len(cache), cache.size_bytes) == (0, 0)
     servers.padding = ""
-    await nodes(cache)
+    await get_first_node(cache)
     assert BYTES_PER_ENTRY < cache.size_bytes < 2 * BYTES_PER_ENTRY
 
 
@@ -294,12 +294,12 @@ async def test_size_is_bounded_and_oversized_values_are_not_cached(cache, server
 async def test_fetches_are_rate_limited_per_entry(cache, servers):
     for index in range(6, 40):
         servers.write(index)
-        await nodes(cache)
+        await get_first_node(cache)
         await asyncio.sleep(1)
-    assert [at for at, _ in servers.asked] == pytest.approx([0.0, 0.0, 10.0, 20.0, 30.0], abs=1.1)
+    assert [timestamp for timestamp, _ in servers.asked] == pytest.approx([0.0, 0.0, 10.0, 20.0, 30.0], abs=1.1)
     cache.set_rate_limit(float("inf"), 2)
     await asyncio.sleep(11)
-    assert (await nodes(cache))[0] == "n39"
+    assert (await get_first_node(cache))[0] == "n39"
 
 
 @scenario()
@@ -316,7 +316,7 @@ async def test_nonblocking_server_causes_no_busy_loop(cache, servers):
 
 @scenario()
 async def test_token_deletion_stops_refresh(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     servers.error = RPCError("rpc error making call: ACL not found")
     servers.wake()
     await asyncio.sleep(1000)
@@ -325,56 +325,56 @@ async def test_token_deletion_stops_refresh(cache, servers):
 
 @scenario()
 async def test_cancelled_waiter_does_not_cancel_shared_fetch(cache, servers):
-    await nodes(cache)
-    waiting = [asyncio.ensure_future(nodes(cache, min_query_index=5)) for _ in range(2)]
+    await get_first_node(cache)
+    waiters = [asyncio.ensure_future(get_first_node(cache, min_query_index=5)) for _ in range(2)]
     await asyncio.sleep(1)
-    waiting[0].cancel()
+    waiters[0].cancel()
     await asyncio.sleep(0)
     servers.write(6)
-    assert await waiting[1] == ("n6", MISS)
-    assert waiting[0].cancelled()
+    assert await waiters[1] == ("n6", MISS)
+    assert waiters[0].cancelled()
 
 
 @scenario()
 async def test_server_index_reset_does_not_block_reads(cache, servers):
     servers.index = 500
-    assert (await nodes(cache))[0] == "n500"
+    assert (await get_first_node(cache))[0] == "n500"
     servers.error = RPCError("No cluster leader")
     servers.wake()
     await asyncio.sleep(1)
     servers.error, servers.index = None, 3
     await asyncio.sleep(10)
-    assert await nodes(cache) == ("n3", hit())
+    assert await get_first_node(cache) == ("n3", hit())
 
 
 @scenario()
 async def test_waiters_fall_back_to_server_on_close(cache, servers):
-    await nodes(cache)
-    waiting = asyncio.ensure_future(nodes(cache, min_query_index=5, max_query_time=duration(50.0)))
+    await get_first_node(cache)
+    waiter = asyncio.ensure_future(get_first_node(cache, min_query_index=5, max_query_time=duration(50.0)))
     await asyncio.sleep(1)
     await cache.close()
     servers.write(6)
-    assert await waiting == ("n6", MISS)
+    assert await waiter == ("n6", MISS)
 
 
 @scenario(entries_max=1)
 async def test_read_during_eviction_creates_new_entry(cache, servers):
     for _ in range(5):
-        first = asyncio.ensure_future(nodes(cache))
+        first = asyncio.ensure_future(get_first_node(cache))
         await asyncio.sleep(0)
-        other = asyncio.ensure_future(nodes(cache, service_name="other"))
-        again = asyncio.ensure_future(nodes(cache))
-        assert [(await each)[0] for each in (first, other, again)] == ["n5"] * 3
+        other = asyncio.ensure_future(get_first_node(cache, service_name="other"))
+        reread = asyncio.ensure_future(get_first_node(cache))
+        assert [(await task)[0] for task in (first, other, reread)] == ["n5"] * 3
         await asyncio.sleep(0.1)
         assert (len(cache), servers.under_way) == (1, 1)
 
 
 @scenario()
 async def test_closed_cache_forwards_reads(cache, servers):
-    await nodes(cache)
+    await get_first_node(cache)
     await cache.close()
-    assert await nodes(cache) == ("n5", MISS)
-    assert await nodes(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", MISS)
+    assert await get_first_node(cache) == ("n5", MISS)
 
 
 def test_cache_key_includes_query_and_token_but_not_freshness_options():
@@ -382,9 +382,15 @@ def test_cache_key_includes_query_and_token_but_not_freshness_options():
         return cache_key(caches.SERVICE_NODES, replace(WEB, **changes))
 
     freshness = ({"min_query_index": 7}, {"allow_stale": True}, {"max_age": duration(1)}, {"must_revalidate": True})
-    assert {key(**each) for each in freshness} == {key()}
-    others = ({"token": "t"}, {"filter": "x"}, {"datacenter": "dc2"}, {"service_tags": ("a",)}, {"connect": True})
-    assert len({key(), *(key(**each) for each in others)}) == 6
+    assert {key(**variant) for variant in freshness} == {key()}
+    distinct_queries = (
+        {"token": "t"},
+        {"filter": "x"},
+        {"datacenter": "dc2"},
+        {"service_tags": ("a",)},
+        {"connect": True},
+    )
+    assert len({key(), *(key(**variant) for variant in distinct_queries)}) == 6
     assert key() != cache_key(caches.HEALTH_NODES, WEB)
     query = PreparedQueryExecuteRequest(query_id_or_name="q")
     by_ip = {cache_key(caches.QUERY_EXECUTE, replace(query, source=QuerySource(ip=ip))) for ip in ("1.2.3.4", "::1")}
@@ -397,5 +403,5 @@ def test_large_response_size_is_estimated_by_sampling():
 
     for count in (0, 5, 100, 5003):
         assert estimate_encoded_size(reply(count)) == pytest.approx(len(encode(reply(count))), rel=0.1, abs=200)
-    many = IndexedServices(services={f"service-{n}": ("a", "b") for n in range(1000)})
-    assert estimate_encoded_size(many) == pytest.approx(len(encode(many)), rel=0.1, abs=200)
+    large_response = IndexedServices(services={f"service-{n}": ("a", "b") for n in range(1000)})
+    assert estimate_encoded_size(large_response) == pytest.approx(len(encode(large_response)), rel=0.1, abs=200)

@@ -23,7 +23,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, check_type_name, runs_code
-from tests.support.checks import WebServer, outcome, tools_of
+from tests.support.checks import WebServer, make_tools, outcome
 from tests.support.loops import run_async, run_sim
 from tests.support.waiting import wait_for
 
@@ -84,7 +84,7 @@ def test_truncated_output_keeps_tail_with_note():
     assert run_script("printf abcd; exit 7", limit=4) == Result("critical", "abcd")
 
 
-async def flooding(folder, timeout_s):
+async def start_flooding_check(folder, timeout_s):
     """The task of a check that writes without end, and has begun to."""
     arguments = ("sh", "-c", f"echo y; touch {folder}/begun; yes & wait")
     check = CheckType(script_args=arguments, interval=TEN, timeout=duration(timeout_s))
@@ -97,7 +97,7 @@ async def flooding(folder, timeout_s):
 @pytest.mark.parametrize("uvloop", [False, True])
 def test_output_flood_is_discarded_and_times_out(uvloop, tmp_path):
     async def scenario():
-        return await (await flooding(tmp_path, 0.2))
+        return await (await start_flooding_check(tmp_path, 0.2))
 
     result = run_async(scenario(), uvloop=uvloop)
     assert (result.status, result.at_once) == ("critical", True)
@@ -108,7 +108,7 @@ def test_output_flood_is_discarded_and_times_out(uvloop, tmp_path):
 @pytest.mark.parametrize("uvloop", [False, True])
 def test_output_flood_does_not_block_event_loop(uvloop, tmp_path):
     async def scenario():
-        check = await flooding(tmp_path, 60)
+        check = await start_flooding_check(tmp_path, 60)
         for _ in range(150):
             await asyncio.sleep(0.001)
         assert check.cancel()
@@ -121,9 +121,9 @@ def test_output_flood_is_read_at_bounded_rate():
     check = CheckType(script_args=("sh", "-c", "head -c 9000000 /dev/zero"), interval=TEN)
 
     async def scenario():
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         result = await script_probe(check, RealProcess(), output_bytes_max=10)()
-        return result, asyncio.get_running_loop().time() - began
+        return result, asyncio.get_running_loop().time() - started_at
 
     result, took_s = run_async(scenario())
     assert result.output.startswith("Captured 10 of 9000000 bytes\n")
@@ -146,14 +146,14 @@ def test_tcp_check_resolves_name_and_reports_errors():
     async def scenario():
         listener = await RealNet().listen(asyncio.Protocol, "127.0.0.1", 0)
         open_, closed = listener.local[1], CLOSED_PORT
-        tools = replace(tools_of(real_env()), resolver=Names())
+        tools = replace(make_tools(real_env()), resolver=Names())
 
         async def outcome(target):
             return await tcp.probe(CheckType(tcp=target, timeout=TEN), tools, 0)()
 
         assert await outcome(f"localhost:{open_}") == Result("passing", f"TCP connect localhost:{open_}: Success")
-        refused = f"dial tcp 127.0.0.1:{closed}: connect: connection refused"
-        assert await outcome(f"127.0.0.1:{closed}") == Result("critical", refused)
+        expected_output = f"dial tcp 127.0.0.1:{closed}: connect: connection refused"
+        assert await outcome(f"127.0.0.1:{closed}") == Result("critical", expected_output)
         assert (await outcome("nowhere:1")).output == "dial tcp: lookup nowhere: no such host"
         assert (await outcome("h")).output == "dial tcp: address h: missing port in address"
         assert (await outcome("h:x")).output == "dial tcp: address x: invalid port"
@@ -164,17 +164,17 @@ def test_tcp_check_resolves_name_and_reports_errors():
 
 def test_udp_check_is_critical_only_on_closed_port():
     async def scenario():
-        heard = []
-        listener = await RealNet().datagrams(lambda data, from_: heard.append(data), "127.0.0.1", 0)
+        datagrams = []
+        listener = await RealNet().datagrams(lambda data, from_: datagrams.append(data), "127.0.0.1", 0)
         silent, port = listener.local[1], CLOSED_PORT
 
         async def outcome(target, seconds=10.0):
             return await udp_probe(CheckType(udp=target, timeout=duration(seconds)), RealNet(), Names())()
 
         assert await outcome(f"h:{silent}", 0.05) == Result("passing", f"UDP connect h:{silent}: Success")
-        assert heard == [b""]
-        refused = await outcome(f"127.0.0.1:{port}")
-        assert refused.status == "critical" and "connection refused" in refused.output
+        assert datagrams == [b""]
+        closed_result = await outcome(f"127.0.0.1:{port}")
+        assert closed_result.status == "critical" and "connection refused" in closed_result.output
         assert (await outcome("nowhere:1")).output == "dial udp: lookup nowhere: no such host"
         listener.close()
 
@@ -200,8 +200,8 @@ def http(answer, **fields):
 
 def test_http_check_output_keeps_tail_and_matches_consul():
     result, (request,) = http(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 10\r\n\r\n0123456789")
-    said = "HTTP GET http://10.0.0.1:8080/x: 429 Too Many Requests Output: 23456789"
-    assert result == Result("warning", said)
+    expected_output = "HTTP GET http://10.0.0.1:8080/x: 429 Too Many Requests Output: 23456789"
+    assert result == Result("warning", expected_output)
     assert "User-Agent: Consul Health Check\r\n" in request
     assert "Accept: text/plain, text/*, */*\r\n" in request
 
@@ -343,14 +343,14 @@ def test_probe_exception_is_critical_and_check_continues():
 
 def test_first_runs_are_staggered_and_minimum_interval_is_1s():
     async def scenario(world):
-        begin, first, again = world.loop.time(), [], []
+        begin, first, intervals = world.loop.time(), [], []
 
         def run_one(seed):
             times = []
 
             async def probe():
                 times.append(world.loop.time() - begin)
-                (first if len(times) == 1 else again).append(times[-1] - (times[-2] if len(times) > 1 else 0))
+                (first if len(times) == 1 else intervals).append(times[-1] - (times[-2] if len(times) > 1 else 0))
                 return Result("passing", "")
 
             check = CheckType(check_id=str(seed), interval=duration(0.001))
@@ -363,6 +363,6 @@ def test_first_runs_are_staggered_and_minimum_interval_is_1s():
         await asyncio.gather(*tasks, return_exceptions=True)
         assert len(first) == 50
         assert max(first) < 0.501 and max(first) - min(first) > 0.4
-        assert min(again) == pytest.approx(1.0, abs=0.01)
+        assert min(intervals) == pytest.approx(1.0, abs=0.01)
 
     run_sim(1, scenario)

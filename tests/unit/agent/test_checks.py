@@ -41,30 +41,33 @@ def test_ambiguous_check_type_is_resolved_by_precedence():
 
 
 def test_service_check_ids_are_generated():
-    one = checks_with_ids([CheckType(ttl=TEN)], "web1", "web")
-    assert [(c.check_id, c.name) for c in one] == [("service:web1", "Service 'web' check")]
+    single = checks_with_ids([CheckType(ttl=TEN)], "web1", "web")
+    assert [(c.check_id, c.name) for c in single] == [("service:web1", "Service 'web' check")]
     several = checks_with_ids([CheckType(ttl=TEN), CheckType(check_id="own"), CheckType(ttl=TEN)], "web1", "web")
     assert [c.check_id for c in several] == ["service:web1:1", "own", "service:web1:3"]
 
 
-def shown(thresholds, results):
+def render_reports(thresholds, results):
     return "".join("x" if thresholds.count(result) else "." for result in results)
 
 
 def test_results_apply_immediately_without_thresholds():
-    assert shown(Thresholds(), ["passing", "critical", "warning"]) == "xxx"
+    assert render_reports(Thresholds(), ["passing", "critical", "warning"]) == "xxx"
 
 
 def test_thresholds_apply_after_first_result():
     """With thresholds of 2, Consul 1.8.7 changes the status at the second result."""
     critical, passing = "critical", "passing"
-    assert shown(Thresholds(2, 2), [critical, passing, passing, passing, critical, critical, critical]) == "x.xx.xx"
+    assert (
+        render_reports(Thresholds(2, 2), [critical, passing, passing, passing, critical, critical, critical])
+        == "x.xx.xx"
+    )
 
 
 def test_failures_reach_warning_then_critical_threshold():
     thresholds = Thresholds(0, 4, 2)
     results = ["passing", *["critical"] * 4, "passing", "critical"]
-    assert [thresholds.count(each) for each in results] == [
+    assert [thresholds.count(result) for result in results] == [
         "passing",
         "",
         "warning",
@@ -120,9 +123,9 @@ def test_ttl_check_expires_once_and_update_resets_it():
         await asyncio.sleep(100)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        (_, first), (at, second) = reports
+        (_, first), (reported_at, second) = reports
         assert first[2].endswith(" ... (captured 4096 of 5000 bytes)")
-        assert at - begin == pytest.approx(19)
+        assert reported_at - begin == pytest.approx(19)
         assert second[1] == "critical"
         assert second[2].startswith("TTL expired (last output before timeout follows): xxx")
 

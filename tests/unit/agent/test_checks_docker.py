@@ -12,7 +12,7 @@ from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
-from tests.support.checks import tools_of
+from tests.support.checks import make_tools
 from tests.support.loops import run_sim
 
 ENGINE = "10.0.0.2"
@@ -73,14 +73,16 @@ class Engine:
         writer.write(b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n%s" % (status, len(body), body))
 
 
-def runs(engine, count=1, *, container="c/1", limit=4096, host=f"tcp://{ENGINE}:2375", timeout_s=5.0, pause_s=1.0):
+def run_checks(
+    engine, count=1, *, container="c/1", limit=4096, host=f"tcp://{ENGINE}:2375", timeout_s=5.0, pause_s=1.0
+):
     """The results of so many runs."""
 
     async def scenario(world):
-        env, there = (make_env(world, world.host(name)) for name in ("10.0.0.1", ENGINE))
-        listener = await serve_streams(there.net, engine.serve, ENGINE, 2375)
+        env, engine_env = (make_env(world, world.host(name)) for name in ("10.0.0.1", ENGINE))
+        listener = await serve_streams(engine_env.net, engine.serve, ENGINE, 2375)
         check = CheckType(docker_container_id=container, script_args=("sh", "-c", "x"), timeout=duration(timeout_s))
-        probe, results = create_probe(check, tools_of(env, docker=host), limit), []
+        probe, results = create_probe(check, make_tools(env, docker=host), limit), []
         for _ in range(count):
             results.append(await probe())
             await asyncio.sleep(pause_s)
@@ -94,7 +96,7 @@ def runs(engine, count=1, *, container="c/1", limit=4096, host=f"tcp://{ENGINE}:
 @pytest.mark.parametrize(("code", "status"), [(0, "passing"), (1, "warning"), (2, "critical"), (None, "critical")])
 def test_exit_code_sets_status(code, status):
     engine = Engine(code=code)
-    (result,) = runs(engine)
+    (result,) = run_checks(engine)
     assert (result.status, result.output) == (status, "fine\n")
     assert engine.created == [
         {"AttachStdin": False, "AttachStdout": True, "AttachStderr": True, "Tty": False, "Cmd": ["sh", "-c", "x"]}
@@ -102,45 +104,45 @@ def test_exit_code_sets_status(code, status):
 
 
 def test_unknown_container_is_critical():
-    (result,) = runs(Engine(), container="nope")
+    (result,) = run_checks(Engine(), container="nope")
     assert (result.status, result.output) == ("critical", "create exec failed for unknown container nope")
 
 
 def test_output_merges_streams_and_keeps_tail():
-    (result,) = runs(Engine(output=frame(1, b"out ") + frame(2, b"curl: (7) refused\n")))
+    (result,) = run_checks(Engine(output=frame(1, b"out ") + frame(2, b"curl: (7) refused\n")))
     assert result.output == "out curl: (7) refused\n"
-    (result,) = runs(Engine(output=frame(1, b"a" * 100_000) + frame(2, b"end")), limit=10)
+    (result,) = run_checks(Engine(output=frame(1, b"a" * 100_000) + frame(2, b"end")), limit=10)
     assert result.output == "Captured 10 of 100003 bytes\n...\naaaaaaaend"
 
 
 def test_fragmented_frames_are_reassembled():
-    whole = frame(1, b"one") + frame(2, b"") + frame(2, b"two")
-    for size in range(1, len(whole) + 1):
+    stream = frame(1, b"one") + frame(2, b"") + frame(2, b"two")
+    for size in range(1, len(stream) + 1):
         tail = TailBuffer(100)
         frames = OutputDecoder(tail)
-        for start in range(0, len(whole), size):
-            frames.feed(whole[start : start + size])
+        for start in range(0, len(stream), size):
+            frames.feed(stream[start : start + size])
         assert tail.data == b"onetwo", size
 
 
 def test_docker_engine_error_becomes_check_output():
-    (result,) = runs(Engine(start_status=409))
+    (result,) = run_checks(Engine(start_status=409))
     assert result.output == "start exec failed for container c/1 with status 409: paused"
 
 
 def test_api_version_is_negotiated():
     engine = Engine(version="1.52")
-    runs(engine, 2)
+    run_checks(engine, 2)
     assert engine.paths[:2] == ["/_ping", "/v1.52/containers/c%2F1/exec"]
     assert engine.paths.count("/_ping") == 1
     old = Engine(version="")
-    assert runs(old)[0].status == "passing"
+    assert run_checks(old)[0].status == "passing"
     assert old.paths[1] == "/containers/c%2F1/exec"
 
 
 def test_timed_out_command_ends_before_next_run():
     engine = Engine(takes_s=3.5)
-    results = runs(engine, 4, timeout_s=1.0, pause_s=1.0)
+    results = run_checks(engine, 4, timeout_s=1.0, pause_s=1.0)
     assert [result.output for result in results] == [
         "context deadline exceeded",
         "the command from a previous run has not finished yet",
@@ -153,4 +155,4 @@ def test_timed_out_command_ends_before_next_run():
 
 @pytest.mark.parametrize("host", ["unix:///nowhere/d.sock", "ssh://x", "tcp://", "tcp://10.0.0.2:1"])
 def test_missing_engine_is_critical(host):
-    assert runs(Engine(), host=host)[0].status == "critical"
+    assert run_checks(Engine(), host=host)[0].status == "critical"

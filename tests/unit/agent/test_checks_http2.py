@@ -29,15 +29,15 @@ from tests.unit.agent.checks_http2_support import OK, grpc_server, message
 HERE, THERE = "10.0.0.1", "10.0.0.2"
 
 
-def probe(target, serve=None, timeout_s=0.0, names=None, host=THERE, **more):
+def probe(target, serve=None, timeout_s=0.0, names=None, host=THERE, **fields):
     with World(seed=5) as world:
-        here, there = (make_env(world, world.host(name)) for name in (HERE, host))
+        agent_env, server_env = (make_env(world, world.host(name)) for name in (HERE, host))
         world.network.names.update(names or {})
 
         async def main():
-            listener = await serve_streams(there.net, serve, host, 50051) if serve else None
-            check = CheckType(check_id="g", grpc=target, timeout=duration(timeout_s), **more)
-            result = await outcome(here, check)
+            listener = await serve_streams(server_env.net, serve, host, 50051) if serve else None
+            check = CheckType(check_id="g", grpc=target, timeout=duration(timeout_s), **fields)
+            result = await outcome(agent_env, check)
             await asyncio.sleep(1)
             if listener is not None:
                 await listener.close()
@@ -99,7 +99,7 @@ def test_grpc_check_supports_ipv6_only_server():
 @pytest.mark.parametrize(("last", "code", "passes"), [(1, 0, True), (0, 0, False), (1, 11, False)])
 def test_started_call_completes_after_goaway(last, code, passes):
     """As servers say it whose connections have an age: calls up to the last one named still count."""
-    farewell = (8).to_bytes(3, "big") + b"\x07\0" + bytes(4) + struct.pack(">II", last, code)
+    goaway_frame = (8).to_bytes(3, "big") + b"\x07\0" + bytes(4) + struct.pack(">II", last, code)
 
     async def serve(reader, writer):
         server = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False))
@@ -107,7 +107,7 @@ def test_started_call_completes_after_goaway(last, code, passes):
         while data := await reader.read(10_000):
             for event in server.receive_data(data):
                 if isinstance(event, h2.events.StreamEnded):
-                    writer.write(server.data_to_send() + farewell)
+                    writer.write(server.data_to_send() + goaway_frame)
                     await asyncio.sleep(0.1)
                     server.send_headers(1, [(":status", "200"), ("content-type", "application/grpc")])
                     server.send_data(1, message(1))
@@ -161,7 +161,7 @@ def follow(check, replies, seconds=1000):
 
         async def main():
             servers, reports = Servers(replies), []
-            report = lambda *said: reports.append(said[1:])  # noqa: E731
+            report = lambda *args: reports.append(args[1:])  # noqa: E731
             work = run_remote_alias(check, servers, report, datacenter="dc1", token=str)
             task = asyncio.create_task(work)
             await asyncio.sleep(seconds)
@@ -172,31 +172,31 @@ def follow(check, replies, seconds=1000):
         return world.run(main())
 
 
-def rows(index, *checks):
+def health_reply(index, *checks):
     return IndexedHealthChecks(index=index, health_checks=tuple(checks))
 
 
 def test_alias_tracks_service_on_other_node():
-    bad = HealthCheck(name="c", status="critical", service_id="web", output="o")
+    critical_check = HealthCheck(name="c", status="critical", service_id="web", output="o")
     other = HealthCheck(name="x", status="critical", service_id="db")
     check = CheckType(check_id="a", alias_node="n2", alias_service="web")
-    reports, asked = follow(check, [rows(5, other), rows(7, bad, other), rows(2)])
+    reports, queries = follow(check, [health_reply(5, other), health_reply(7, critical_check, other), health_reply(2)])
     assert reports == [
         ("passing", "No checks found."),
         ("critical", 'Aliased check "c" failing: o'),
         ("passing", "No checks found."),
     ]
-    assert asked == [(0, "n2"), (5, "n2"), (7, "n2"), (0, "n2")], "an index that went back is not asked for"
+    assert queries == [(0, "n2"), (5, "n2"), (7, "n2"), (0, "n2")], "an index that went back is not asked for"
 
 
 def test_alias_of_missing_service_is_critical():
-    reports, _ = follow(CheckType(check_id="a", alias_node="n2", alias_service="db"), [rows(5)])
+    reports, _ = follow(CheckType(check_id="a", alias_node="n2", alias_service="db"), [health_reply(5)])
     assert reports == [("critical", "Service db could not be found on node n2")]
 
 
 def test_alias_tolerates_one_rpc_failure_and_backs_off():
-    failed = RPCError("No cluster leader")
-    reports, _ = follow(CheckType(check_id="a", alias_node="n2"), [failed, rows(4), *[failed] * 3])
+    error = RPCError("No cluster leader")
+    reports, _ = follow(CheckType(check_id="a", alias_node="n2"), [error, health_reply(4), *[error] * 3])
     text = "Failure checking aliased node or service: No cluster leader"
     assert reports == [("passing", "No checks found."), ("critical", text), ("critical", text)]
     assert [retry_delay_s(failures) for failures in (1, 3, 4, 5, 99)] == [1, 1, 16, 32, 60]

@@ -10,7 +10,7 @@ from pyconsul_agent.env.tls import AgentTLS, TLSMaterial, TLSSettings, load_cont
 from pyconsul_agent.env.tls_client import system_trust_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.certificates import Authority
 from tests.support.checks import outcome
 from tests.support.loops import run_async, until_clean
@@ -21,7 +21,7 @@ from tests.unit.agent.checks_http2_support import OK, grpc_server, message
 CA, PUBLIC = Authority("ours"), Authority("public")
 pytestmark = needs_loopback_addresses
 
-HOST = own("127.0.25.1")
+HOST = worker_ip("127.0.25.1")
 AGENT, AGENT_KEY = CA.sign("client.dc1.consul")
 FILES = MemoryFiles({"ca": CA.pem, "agent": AGENT, "agent-key": AGENT_KEY})
 SETTINGS = TLSSettings(ca_file="ca", cert_file="agent", key_file="agent-key")
@@ -63,7 +63,7 @@ KINDS = {
 }
 
 
-def checked(kind, authority, names, *, as_agent="", asks=False, **fields):
+def run_tls_check(kind, authority, names, *, as_agent="", asks=False, **fields):
     """(status, output) of a check against a server with a certificate; `asks` for one of ours."""
     handler, target, protocol = KINDS[kind]
     certificate, key = authority.sign(*names)
@@ -95,28 +95,28 @@ def checked(kind, authority, names, *, as_agent="", asks=False, **fields):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_check_verifies_host_with_system_cas(kind):
-    assert checked(kind, PUBLIC, [HOST])[0] == "passing"
+    assert run_tls_check(kind, PUBLIC, [HOST])[0] == "passing"
     for authority, name in ((CA, HOST), (PUBLIC, "other.example")):
-        status, output = checked(kind, authority, [name])
+        status, output = run_tls_check(kind, authority, [name])
         assert status == "critical"
         assert "certificate" in output.lower()
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_check_supports_server_name_and_skip_verify(kind):
-    assert checked(kind, PUBLIC, ["web.example"], tls_server_name="web.example")[0] == "passing"
-    assert checked(kind, CA, ["other.example"], tls_skip_verify=True)[0] == "passing"
+    assert run_tls_check(kind, PUBLIC, ["web.example"], tls_server_name="web.example")[0] == "passing"
+    assert run_tls_check(kind, CA, ["other.example"], tls_skip_verify=True)[0] == "passing"
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_agent_tls_supplies_cas_and_server_name(kind):
     """The name is that of `server_name` or of the node, not the host of the URL, as in Consul."""
-    assert checked(kind, CA, ["node1"], as_agent="node1", asks=True)[0] == "passing"
-    assert checked(kind, CA, ["web"], as_agent="node1", asks=True, tls_server_name="web")[0] == "passing"
-    assert checked(kind, CA, ["x"], as_agent="node1", asks=True, tls_skip_verify=True)[0] == "passing"
-    assert checked(kind, CA, [HOST], as_agent="node1")[0] == "critical"
-    assert checked(kind, PUBLIC, ["node1"], as_agent="node1")[0] == "critical"
+    assert run_tls_check(kind, CA, ["node1"], as_agent="node1", asks=True)[0] == "passing"
+    assert run_tls_check(kind, CA, ["web"], as_agent="node1", asks=True, tls_server_name="web")[0] == "passing"
+    assert run_tls_check(kind, CA, ["x"], as_agent="node1", asks=True, tls_skip_verify=True)[0] == "passing"
+    assert run_tls_check(kind, CA, [HOST], as_agent="node1")[0] == "critical"
+    assert run_tls_check(kind, PUBLIC, ["node1"], as_agent="node1")[0] == "critical"
 
 
 def test_agent_certificate_is_not_sent_by_default():
-    assert checked("http", PUBLIC, [HOST], asks=True)[0] == "critical"
+    assert run_tls_check("http", PUBLIC, [HOST], asks=True)[0] == "critical"

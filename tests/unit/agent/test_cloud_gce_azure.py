@@ -41,8 +41,8 @@ class Site(Clouds):
         super().__init__(f"http://127.0.0.1:{PORT}")
         self.env = env = make_env(world, world.network.add_host("10.0.0.1"), environ={**self.variables, **variables})
         self.proxied, self.direct = Recording(env), Recording(env)
-        shared = rest.RESTClient(self.proxied, self.direct, lambda: 0.0)
-        self._providers = {"gce": GCEProvider(env, shared), "azure": AzureProvider(env.environ, shared)}
+        rest_client = rest.RESTClient(self.proxied, self.direct, lambda: 0.0)
+        self._providers = {"gce": GCEProvider(env, rest_client), "azure": AzureProvider(env.environ, rest_client)}
         self.trouble = {}
 
     async def find(self, text):
@@ -50,10 +50,10 @@ class Site(Clouds):
         return await self._providers[settings["provider"]](settings)
 
     async def error_of(self, text):
-        with pytest.raises(NetError) as raised:
+        with pytest.raises(NetError) as exc_info:
             await self.find(text)
-        assert "HUSH" not in str(raised.value)
-        return str(raised.value)
+        assert "HUSH" not in str(exc_info.value)
+        return str(exc_info.value)
 
     def write(self, path, text, encoding="utf-8"):
         self.env.files.make_dirs(path.rpartition("/")[0])
@@ -62,13 +62,15 @@ class Site(Clouds):
     async def serve(self, reader, writer):
         first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode().strip().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
-        sent = await reader.readexactly(int(headers.get("Content-Length", 0)))
+        request_body = await reader.readexactly(int(headers.get("Content-Length", 0)))
         trouble = self.trouble.get(len(self.asked) + 1)
         if callable(trouble):
             trouble = trouble()
-        status, body = self.respond(first.split()[1], headers, sent.decode())
-        status, more, body = trouble or (status, "", body)
-        writer.write(f"HTTP/1.1 {status} x\r\n{more}\r\n{body if isinstance(body, str) else json.dumps(body)}".encode())
+        status, body = self.respond(first.split()[1], headers, request_body.decode())
+        status, extra_headers, body = trouble or (status, "", body)
+        writer.write(
+            f"HTTP/1.1 {status} x\r\n{extra_headers}\r\n{body if isinstance(body, str) else json.dumps(body)}".encode()
+        )
         writer.close()
 
 
@@ -92,9 +94,13 @@ def now():
 
 def test_gce_pages_through_tagged_instances_in_matching_zones():
     async def scenario(site):
-        others = [instance("10.1.0.2", "web"), instance("10.1.0.3", "consul", status="TERMINATED"), {"tags": {}}]
+        other_instances = [
+            instance("10.1.0.2", "web"),
+            instance("10.1.0.3", "consul", status="TERMINATED"),
+            {"tags": {}},
+        ]
         site.pages = [
-            {"zones/us-west1-a": {"instances": [instance("10.1.0.1", "ssh", "consul"), *others]}},
+            {"zones/us-west1-a": {"instances": [instance("10.1.0.1", "ssh", "consul"), *other_instances]}},
             None,
             {"zones/us-west1-b": {}, "zones/us-west11-a": {"instances": [instance("10.1.0.4", "consul")]}},
         ]
@@ -175,10 +181,10 @@ def test_invalid_credentials_file_fails_before_any_request(content, cause):
 
 def test_gce_retries_quota_errors_but_not_permission_errors():
     async def scenario(site):
-        site.pages, began = [{}], now()
+        site.pages, started_at = [{}], now()
         site.trouble = dict.fromkeys(range(3, 3 + rest.RETRIES_MAX), (403, "", QUOTA))
         assert await site.find(site.gce()) == []
-        assert 60 <= now() - began < 61
+        assert 60 <= now() - started_at < 61
         site.asked.clear()
         site.trouble = dict.fromkeys(range(3, 20), (403, "", QUOTA))
         assert (await site.error_of(site.gce())).endswith("status 403: Quota exceeded")
@@ -211,8 +217,8 @@ def test_azure_lists_a_scale_set_with_a_client_secret_from_the_environment(prefi
         form = {"grant_type": "client_credentials", "client_id": "app", "client_secret": CLIENT_SECRET}
         assert site.asked[0] == ("/tenant/oauth2/v2.0/token", {**form, "scope": f"{site.url}/.default"})
         assert [path for path, _ in site.asked[1:]] == [SCALE_SET] * 2
-        wrong = await site.error_of(site.azure(f"{PRINCIPAL} secret_access_key=HUSH-wrong"))
-        assert wrong == "Microsoft Entra ID responded with status 401: hidden is wrong"
+        error = await site.error_of(site.azure(f"{PRINCIPAL} secret_access_key=HUSH-wrong"))
+        assert error == "Microsoft Entra ID responded with status 401: hidden is wrong"
 
     values = {"TENANT_ID": "tenant", "CLIENT_ID": "app", "SUBSCRIPTION_ID": "sub", "CLIENT_SECRET": CLIENT_SECRET}
     simulate(scenario, **{f"{prefix}_{name}": value for name, value in values.items()})
@@ -236,10 +242,10 @@ def test_azure_incomplete_credentials_do_not_use_managed_identity(variables, cau
 
 def test_retry_after_is_honored_also_by_the_next_lookups():
     async def scenario(site):
-        site.pages, began = [[]], now()
+        site.pages, started_at = [[]], now()
         site.trouble = {3: (429, "Retry-After: 17\r\n", ""), 7: (429, "Retry-After: 300\r\n", "")}
         assert await site.find(site.azure()) == []
-        assert 17 <= now() - began < 18
+        assert 17 <= now() - started_at < 18
         assert "throttling requests for another 300s" in await site.error_of(site.azure())
         await asyncio.sleep(100)
         assert "throttling requests for another 200s" in await site.error_of(site.azure())

@@ -18,7 +18,7 @@ from tests.support.cloud import APIServer, pod
 from tests.support.loops import run_sim
 
 IN_POD = {"KUBERNETES_SERVICE_HOST": "10.9.0.1", "KUBERNETES_SERVICE_PORT": "443", "HOME": "/home"}
-MANY = [f"10.1.0.{number}" for number in range(250)]
+POD_ADDRESSES = [f"10.1.0.{number}" for number in range(250)]
 KUBECONFIG = """
 current-context: b
 contexts:
@@ -74,7 +74,10 @@ def simulate(scenario):
     ],
 )
 def test_pod_maps_to_join_address(how, in_cluster, on_host):
-    assert [pod_address(pod("10.1.0.1", **how), on_host=each) for each in (False, True)] == [in_cluster, on_host]
+    assert [pod_address(pod("10.1.0.1", **how), on_host=host_network) for host_network in (False, True)] == [
+        in_cluster,
+        on_host,
+    ]
 
 
 def test_selectors_and_namespace_are_sent_verbatim():
@@ -93,11 +96,11 @@ def test_listing_survives_throttling_and_expired_tokens():
             site.write(f"{SERVICE_ACCOUNT_DIR}/token", "second-secret")
             return 401, ""
 
-        site.server.pods = list(map(pod, MANY))
+        site.server.pods = list(map(pod, POD_ADDRESSES))
         site.server.trouble = {1: lambda: (429, "Retry-After: 7\r\n"), 3: rotate, 5: lambda: (410, "")}
-        began = asyncio.get_running_loop().time()
-        assert await site.pods({}) == MANY
-        assert 7 <= asyncio.get_running_loop().time() - began < 9
+        started_at = asyncio.get_running_loop().time()
+        assert await site.pods({}) == POD_ADDRESSES
+        assert 7 <= asyncio.get_running_loop().time() - started_at < 9
         pages = [query.get("continue") for _, query in site.server.asked]
         assert pages == [None, None, "100", "100", "200", None, "100", "200"]
 
@@ -234,8 +237,8 @@ def test_invalid_kubeconfig_error_omits_content(text, cause):
     async def scenario(site):
         if text is not None:
             site.write("/k/config", text)
-        with pytest.raises(NetError, match=cause) as raised:
+        with pytest.raises(NetError, match=cause) as exc_info:
             await site.pods({"kubeconfig": "/k/config"})
-        assert "HUSH" not in str(raised.value)
+        assert "HUSH" not in str(exc_info.value)
 
     simulate(scenario)

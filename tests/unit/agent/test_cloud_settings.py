@@ -28,7 +28,7 @@ def test_parsing_matches_go_discover(text, settings):
     assert parse(text) == settings
 
 
-def validated(tmp_path, capsys, text, key="retry_join"):
+def run_validate(tmp_path, capsys, text, key="retry_join"):
     (tmp_path / "a.json").write_text(json.dumps({"data_dir": "/d", "bind_addr": "10.0.0.1", key: ["10.0.0.2", text]}))
     code = main(["validate", str(tmp_path / "a.json")], stdin=io.BytesIO(), environ={})
     return code, capsys.readouterr().err
@@ -60,31 +60,31 @@ def validated(tmp_path, capsys, text, key="retry_join"):
     ],
 )
 def test_invalid_string_error_has_location_but_no_secret(tmp_path, capsys, text, cause):
-    code, said = validated(tmp_path, capsys, text)
+    code, stderr = run_validate(tmp_path, capsys, text)
     assert code == 1
-    assert cause in said
-    assert "a.json:1" in said
-    assert "HUSH" not in said + without_secrets(text)
+    assert cause in stderr
+    assert "a.json:1" in stderr
+    assert "HUSH" not in stderr + without_secrets(text)
 
 
 @pytest.mark.parametrize(
     ("module", "text", "extra"), [("botocore", AWS, "aws"), ("yaml", "provider=k8s kubeconfig=/k", "k8s")]
 )
 def test_missing_provider_extra_fails_validation_with_pip_hint(tmp_path, capsys, monkeypatch, module, text, extra):
-    assert validated(tmp_path, capsys, text, "retry_join_wan") == (0, "")
+    assert run_validate(tmp_path, capsys, text, "retry_join_wan") == (0, "")
     monkeypatch.setitem(sys.modules, module, None)
-    code, said = validated(tmp_path, capsys, text, "retry_join_wan")
-    assert (code, f"pip install 'pyconsul-agent[{extra}]'" in said) == (1, True)
-    assert validated(tmp_path, capsys, "provider=k8s") == (0, "")  # a pod needs none
+    code, stderr = run_validate(tmp_path, capsys, text, "retry_join_wan")
+    assert (code, f"pip install 'pyconsul-agent[{extra}]'" in stderr) == (1, True)
+    assert run_validate(tmp_path, capsys, "provider=k8s") == (0, "")  # a pod needs none
 
 
 def test_start_join_rejects_provider(tmp_path, capsys):
-    code, said = validated(tmp_path, capsys, AWS, "start_join")
-    assert (code, "cloud auto-join works only in retry_join" in said) == (1, True)
+    code, stderr = run_validate(tmp_path, capsys, AWS, "start_join")
+    assert (code, "cloud auto-join works only in retry_join" in stderr) == (1, True)
 
 
 def test_validate_warns_about_unknown_provider_key_and_addr_type(tmp_path, capsys):
-    assert validated(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
+    assert run_validate(tmp_path, capsys, f"{AWS} regoin=eu-west-1 addr_type=public") == (
         0,
         "retry_join: provider=aws does not support the key regoin; ignoring it\n"
         "retry_join: addr_type=public is not one of private_v4, public_v4, public_v6, so private_v4 is used\n",
@@ -92,7 +92,7 @@ def test_validate_warns_about_unknown_provider_key_and_addr_type(tmp_path, capsy
 
 
 def test_validate_warns_about_single_quotes_and_missing_tag_value(tmp_path, capsys):
-    assert validated(tmp_path, capsys, "provider=aws tag_key='role'") == (
+    assert run_validate(tmp_path, capsys, "provider=aws tag_key='role'") == (
         0,
         'retry_join: the single quotes in tag_key are part of its value: use double quotes, as in key="value"\n'
         "retry_join: provider=aws has no tag_value, so it finds only tags whose value is empty\n",
@@ -108,13 +108,13 @@ def test_validate_warns_about_single_quotes_and_missing_tag_value(tmp_path, caps
     ],
 )
 def test_validate_warns_about_common_provider_mistakes_without_secrets(tmp_path, capsys, text, warning):
-    code, said = validated(tmp_path, capsys, text)
-    assert (code, warning in said, "HUSH" in said) == (0, True, False)
+    code, stderr = run_validate(tmp_path, capsys, text)
+    assert (code, warning in stderr, "HUSH" in stderr) == (0, True, False)
 
 
 def test_command_provider_requires_retry_join(tmp_path, capsys):
-    assert validated(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
-    assert validated(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
+    assert run_validate(tmp_path, capsys, "exec=list-servers --format={{.IP}} provider=aws") == (0, "")
+    assert run_validate(tmp_path, capsys, "exec=list-servers", "start_join")[0] == 1
     code = main(["join", "-http-addr=unix://none", "exec=list-servers"], stdin=io.BytesIO(), environ={})
     assert (code, capsys.readouterr().err) == (1, "join does not accept exec=: use it in retry_join instead\n")
 
@@ -129,5 +129,5 @@ def test_join_command_rejects_provider_without_leaking_secret(capsys):
 
 def test_without_secrets_hides_all_but_public_provider_settings():
     text = f'{AWS} access_key_id=A "session_token"="B= C" secret_acces_key=D endpoint=https://u:E@host'
-    hidden = 'access_key_id=hidden "session_token"=hidden secret_acces_key=hidden endpoint=https://u:***@host'
-    assert without_secrets(text) == f"{AWS} {hidden}"
+    redacted = 'access_key_id=hidden "session_token"=hidden secret_acces_key=hidden endpoint=https://u:***@host'
+    assert without_secrets(text) == f"{AWS} {redacted}"

@@ -17,41 +17,44 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
-from tests.support.checks import client_of
+from tests.support.checks import make_client
 from tests.support.docker_engine import container, fake_engine
 from tests.support.loops import run_async
 from tests.support.raft_cluster import Recorder
 
 
-def described(which="published", **how):
-    return container_services(container("web.0", **how), which, node="n1", address="10.0.0.1")
+def derive_services(mode="published", **options):
+    return container_services(container("web.0", **options), mode, node="n1", address="10.0.0.1")
 
 
 def brief(found):
-    return [(one.service.id, one.service.service, one.service.address, one.service.port) for one in found]
+    return [
+        (registration.service.id, registration.service.service, registration.service.address, registration.service.port)
+        for registration in found
+    ]
 
 
 def test_published_port_becomes_service():
-    (found,) = described(ports={"80/tcp": 8000, "9000/tcp": None})
-    assert brief([found]) == [("n1:web.0:80", "web", "", 8000)]
-    assert found.service.meta == {"external-source": "docker", "container": "web.0"}
-    assert found.service.tags == ()
-    assert found.checks == ()
+    (registration,) = derive_services(ports={"80/tcp": 8000, "9000/tcp": None})
+    assert brief([registration]) == [("n1:web.0:80", "web", "", 8000)]
+    assert registration.service.meta == {"external-source": "docker", "container": "web.0"}
+    assert registration.service.tags == ()
+    assert registration.checks == ()
 
 
 def test_internal_mode_uses_container_ports():
-    assert brief(described("internal", ports={"80/tcp": 8000, "53/udp": None})) == [
+    assert brief(derive_services("internal", ports={"80/tcp": 8000, "53/udp": None})) == [
         ("n1:web.0:53:udp", "web-53", "172.17.0.9", 53),
         ("n1:web.0:80", "web-80", "172.17.0.9", 80),
     ]
 
 
 def test_host_network_container_uses_declared_ports():
-    assert brief(described(ports={"80/tcp": 80}, network="host")) == [("n1:web.0:80", "web", "", 80)]
+    assert brief(derive_services(ports={"80/tcp": 80}, network="host")) == [("n1:web.0:80", "web", "", 80)]
 
 
 def test_labels_override_environment():
-    found = described(
+    registrations = derive_services(
         ports={"80/tcp": 8000, "443/tcp": 4443, "22/tcp": 2222},
         environ={"SERVICE_NAME": "other", "SERVICE_REGION": "us2"},
         labels={
@@ -59,27 +62,29 @@ def test_labels_override_environment():
             "SERVICE_TAGS": r"www,a\,b", "SERVICE_22_IGNORE": "true",
         },
     )  # fmt: skip
-    assert brief(found) == [("tls.1", "shop-tls", "", 4443), ("n1:web.0:80", "shop-80", "", 8000)]
-    assert found[0].service.tags == ("www", "a,b")
-    assert found[0].service.meta["region"] == "us2"
+    assert brief(registrations) == [("tls.1", "shop-tls", "", 4443), ("n1:web.0:80", "shop-80", "", 8000)]
+    assert registrations[0].service.tags == ("www", "a,b")
+    assert registrations[0].service.meta["region"] == "us2"
 
 
 def test_udp_port_gets_one_udp_tag():
     for tags in ("eu", "eu,udp"):
-        udp, tcp = described(ports={"514/udp": 9514, "80/tcp": 8000}, labels={"SERVICE_514_TAGS": tags})
+        udp, tcp = derive_services(ports={"514/udp": 9514, "80/tcp": 8000}, labels={"SERVICE_514_TAGS": tags})
         assert (udp.service.tags, tcp.service.tags) == (("eu", "udp"), ())
 
 
 def test_unsupported_check_label_is_error_only_without_another_check():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
     with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not define a supported check"):
-        described(ports={"80/tcp": 8000}, labels=labels)
-    (found,) = described(ports={"80/tcp": 8000}, labels={**labels, "SERVICE_CHECK_HTTP": "/", "SERVICE_CHECK_TCP": "1"})
-    assert found.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
+        derive_services(ports={"80/tcp": 8000}, labels=labels)
+    (registration,) = derive_services(
+        ports={"80/tcp": 8000}, labels={**labels, "SERVICE_CHECK_HTTP": "/", "SERVICE_CHECK_TCP": "1"}
+    )
+    assert registration.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
 
 
 def test_ignored_container_has_no_services():
-    assert described(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
+    assert derive_services(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
 
 
 @pytest.mark.parametrize(
@@ -100,8 +105,10 @@ def test_ignored_container_has_no_services():
     ],
 )  # fmt: skip
 def test_labels_define_checks(labels, fields):
-    (found,) = described(ports={"80/tcp": 8000}, labels={f"SERVICE_{name}": text for name, text in labels.items()})
-    (check,) = found.checks
+    (registration,) = derive_services(
+        ports={"80/tcp": 8000}, labels={f"SERVICE_{name}": text for name, text in labels.items()}
+    )
+    (check,) = registration.checks
     assert replace(check, **fields) == check
     assert {name for name in ("http", "tcp", "ttl", "script_args") if getattr(check, name)} == fields.keys() & {
         "http", "tcp", "ttl", "script_args"
@@ -131,20 +138,20 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-def engine_at(host):
-    return DockerEngine(client_of(real_env()), host)
+def make_engine(host):
+    return DockerEngine(make_client(real_env()), host)
 
 
-def following(tmp_path, scenario, registry, **how):
+def run_with_registrar(tmp_path, scenario, registry, **engine_options):
     """Run `scenario(engine, registry, log)` while the containers of a fake engine are followed."""
     log = Recorder()
     path = tmp_path / "docker.sock"
 
     async def whole():
-        async with fake_engine(path, **how) as engine:
+        async with fake_engine(path, **engine_options) as engine:
             engine.run("web.0", ports={"80/tcp": 8000})
             containers = ContainerRegistrar(
-                engine_at(f"unix://{path}"), registry, log, "published", node="n1", address="10.0.0.1"
+                make_engine(f"unix://{path}"), registry, log, "published", node="n1", address="10.0.0.1"
             )
             task = asyncio.create_task(containers.run())
             try:
@@ -156,7 +163,7 @@ def following(tmp_path, scenario, registry, **how):
     run_async(whole())
 
 
-OWN = NodeService(id="mine", service="mine")
+MANUAL_SERVICE = NodeService(id="mine", service="mine")
 STALE = NodeService(id="n1:gone:80", service="gone", meta={"external-source": "docker"})
 
 
@@ -170,7 +177,7 @@ def test_services_track_container_lifecycle(tmp_path, version):
         engine.end("web.0")
         await until(lambda: registry.services.keys() == {"mine", "n1:db:5432"})
 
-    following(tmp_path, scenario, Registry(**{"mine": OWN, STALE.id: STALE}), version=version)
+    run_with_registrar(tmp_path, scenario, Registry(**{"mine": MANUAL_SERVICE, STALE.id: STALE}), version=version)
 
 
 def test_services_survive_engine_outage_and_resync(tmp_path):
@@ -185,13 +192,13 @@ def test_services_survive_engine_outage_and_resync(tmp_path):
         await engine.start()
         await until(lambda: not registry.services)
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 def test_unavailable_engine_at_startup_clears_old_services(tmp_path):
     async def whole():
-        registry, log = Registry(**{"mine": OWN, STALE.id: STALE}), Recorder()
-        engine = engine_at(f"unix://{tmp_path}/none.sock")
+        registry, log = Registry(**{"mine": MANUAL_SERVICE, STALE.id: STALE}), Recorder()
+        engine = make_engine(f"unix://{tmp_path}/none.sock")
         task = asyncio.create_task(ContainerRegistrar(engine, registry, log, "published", node="n", address="a").run())
         await until(lambda: registry.services.keys() == {"mine"})
         task.cancel()
@@ -206,7 +213,7 @@ def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
         async with fake_engine(tmp_path / "docker.sock") as engine:
             engine.run("web", ports={"80/tcp": 8000})
             containers = ContainerRegistrar(
-                engine_at(f"unix://{engine.path}"), registry, Recorder(), "published",
+                make_engine(f"unix://{engine.path}"), registry, Recorder(), "published",
                 node="n1", address="10.0.0.1", token=lambda: next(tokens),
             )  # fmt: skip
             for expected in ((1, "a"), (1, "a"), (2, "b")):
@@ -222,7 +229,7 @@ def test_invalid_label_is_logged_and_other_containers_still_register(tmp_path):
         await until(lambda: any("/bad: SERVICE_CHECK_TTL: time: invalid duration" in str(line) for line in log.lines))
         assert registry.services.keys() == {"n1:web.0:80"}
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 @pytest.mark.parametrize(
@@ -234,16 +241,19 @@ def test_invalid_label_is_logged_and_other_containers_still_register(tmp_path):
     ],
 )
 def test_unreachable_or_invalid_docker_host_raises_net_error(host, text):
-    with pytest.raises(NetError) as refused:
-        run_async(engine_at(host).get("/containers/json"))
-    assert str(refused.value) == text
+    with pytest.raises(NetError) as exc_info:
+        run_async(make_engine(host).get("/containers/json"))
+    assert str(exc_info.value) == text
 
 
 def test_container_registration_is_off_by_default():
     env = real_env()
     assert make_container_registrar(Options(), env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is None
-    asked = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
-    assert make_container_registrar(asked, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder()) is not None
+    enabled_options = Options(register_containers="internal", node_name="n", resolved=Resolved(advertise="10.0.0.1"))
+    assert (
+        make_container_registrar(enabled_options, env, Registry(), OwnTokens(), UnrestrictedResolver(), Recorder())
+        is not None
+    )
 
 
 def test_disconnected_container_is_deregistered(tmp_path):
@@ -252,14 +262,14 @@ def test_disconnected_container_is_deregistered(tmp_path):
         engine.disconnect("web.0")
         await until(lambda: not registry.services)
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 def test_bound_address_is_used_for_service_and_check():
-    made = container("web", ports={"80/tcp": 8000}, labels={"SERVICE_CHECK_TCP": "true"})
-    made["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
-    (found,) = container_services(made, "published", node="n1", address="10.0.0.1")
-    assert (found.service.address, found.checks[0].tcp) == ("10.7.0.1", "10.7.0.1:8000")
+    inspection = container("web", ports={"80/tcp": 8000}, labels={"SERVICE_CHECK_TCP": "true"})
+    inspection["NetworkSettings"]["Ports"]["80/tcp"][0]["HostIp"] = "10.7.0.1"
+    (registration,) = container_services(inspection, "published", node="n1", address="10.0.0.1")
+    assert (registration.service.address, registration.checks[0].tcp) == ("10.7.0.1", "10.7.0.1:8000")
 
 
 @pytest.mark.parametrize(
@@ -272,7 +282,7 @@ def test_container_with_invalid_labels_is_logged_and_not_registered(tmp_path, la
         await until(lambda: any(text in str(line) for line in log.lines))
         assert "n1:bad:81" not in registry.services
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 def test_services_survive_engine_hang_after_listing():
@@ -301,11 +311,11 @@ def test_requests_scale_with_changed_containers(tmp_path):
         await until(lambda: len(registry.services) == 31)
         engine.end("web.7")
         await until(lambda: len(registry.services) == 30)
-        inspected = [path for path in engine.asked if "/id-" in path]
-        assert 30 <= len(inspected) <= 60  # twice, if it was listed before its event was read
-        assert not [path for path in inspected if "/id-web.0/" in path]
+        inspect_paths = [path for path in engine.asked if "/id-" in path]
+        assert 30 <= len(inspect_paths) <= 60  # twice, if it was listed before its event was read
+        assert not [path for path in inspect_paths if "/id-web.0/" in path]
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 def test_restarting_container_has_no_services(tmp_path):
@@ -316,7 +326,7 @@ def test_restarting_container_has_no_services(tmp_path):
             engine.crash("db")
             await until(lambda: "n1:db:5432" not in registry.services)
 
-    following(tmp_path, scenario, Registry())
+    run_with_registrar(tmp_path, scenario, Registry())
 
 
 @pytest.mark.parametrize(
@@ -329,24 +339,26 @@ def test_restarting_container_has_no_services(tmp_path):
     ],
 )
 def test_externally_reachable_binding_is_preferred(bindings, address, port):
-    made = container("web.0", ports={"80/tcp": 8000})
-    made["NetworkSettings"]["Ports"]["80/tcp"] = [{"HostIp": ip, "HostPort": str(n)} for n, ip in enumerate(bindings)]
-    assert brief(container_services(made, "published", node="n1", address="10.0.0.1")) == [
+    inspection = container("web.0", ports={"80/tcp": 8000})
+    inspection["NetworkSettings"]["Ports"]["80/tcp"] = [
+        {"HostIp": ip, "HostPort": str(n)} for n, ip in enumerate(bindings)
+    ]
+    assert brief(container_services(inspection, "published", node="n1", address="10.0.0.1")) == [
         ("n1:web.0:80", "web", address, port)
     ]
 
 
 @pytest.mark.parametrize(("network", "lacks"), [("bridge", "published port"), ("host", "exposed port")])
 def test_named_service_without_port_raises_value_error(network, lacks):
-    assert described(network=network) == []
+    assert derive_services(network=network) == []
     for label in ("SERVICE_NAME", "SERVICE_80_NAME"):
         with pytest.raises(ValueError, match=f"the container has a SERVICE_NAME, but no {lacks}"):
-            described(network=network, labels={label: "shop"})
+            derive_services(network=network, labels={label: "shop"})
 
 
 @pytest.mark.parametrize(("others", "address"), [({}, "fd00::5"), ({"v4": {"IPAddress": "172.18.0.5"}}, "172.18.0.5")])
 def test_ipv6_only_container_uses_ipv6_address(others, address):
-    given = container("web.0", ports={"80/tcp": 8000})
-    given["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
-    (found,) = container_services(given, "internal", node="n1", address="10.0.0.1")
-    assert (found.service.address, found.service.port) == (address, 80)
+    inspection = container("web.0", ports={"80/tcp": 8000})
+    inspection["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
+    (registration,) = container_services(inspection, "internal", node="n1", address="10.0.0.1")
+    assert (registration.service.address, registration.service.port) == (address, 80)

@@ -56,7 +56,7 @@ def test_container_is_limited_by_registration_token(tmp_path):
 
         async def names():
             await containers.sync_services()
-            return {each.service for each in state.live_services().values()}
+            return {service.service for service in state.live_services().values()}
 
         async with fake_engine(tmp_path / "engine") as engine:
             engine.run("job-a", ports=PORTS, labels={"SERVICE_NAME": "job-a", "SERVICE_ID": "payments"})
@@ -80,10 +80,10 @@ def test_container_is_limited_by_registration_token(tmp_path):
     run_async(scenario())
 
 
-def described(variables=(), labels=None):
-    made = container("web", ports=PORTS, labels=labels or {})
-    made["Config"]["Env"] = list(variables)
-    return container_services(made, "published", node="n1", address="10.0.0.1")[0]
+def derive_service(variables=(), labels=None):
+    inspection = container("web", ports=PORTS, labels=labels or {})
+    inspection["Config"]["Env"] = list(variables)
+    return container_services(inspection, "published", node="n1", address="10.0.0.1")[0]
 
 
 @pytest.mark.parametrize(
@@ -100,7 +100,7 @@ def described(variables=(), labels=None):
     ids=lambda variable: variable[:24],
 )
 def test_secret_like_variable_is_omitted_from_metadata(variable):
-    assert described([variable, "SERVICE_REGION=north"]).service.meta == {
+    assert derive_service([variable, "SERVICE_REGION=north"]).service.meta == {
         "region": "north",
         "container": "web",
         **SOURCE_META,
@@ -108,11 +108,11 @@ def test_secret_like_variable_is_omitted_from_metadata(variable):
 
 
 def test_label_is_copied_to_meta_and_redacted_in_errors():
-    assert described(labels={"SERVICE_ROUTING_KEY": "a"}).service.meta["routing_key"] == "a"
+    assert derive_service(labels={"SERVICE_ROUTING_KEY": "a"}).service.meta["routing_key"] == "a"
     with pytest.raises(ValueError, match=r"\('notes', '\*\*\*'\): Value is too long"):
-        described(labels={"SERVICE_NOTES": "tiger" * 200})
+        derive_service(labels={"SERVICE_NOTES": "tiger" * 200})
 
 
 def test_invalid_status_is_rejected():
     with pytest.raises(ValueError, match="SERVICE_CHECK_INITIAL_STATUS must be one of"):
-        described(labels={"SERVICE_CHECK_TTL": "1m", "SERVICE_CHECK_INITIAL_STATUS": "fine"})
+        derive_service(labels={"SERVICE_CHECK_TTL": "1m", "SERVICE_CHECK_INITIAL_STATUS": "fine"})

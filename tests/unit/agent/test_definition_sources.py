@@ -37,7 +37,7 @@ KEYS = st.text("abC_-1", min_size=1, max_size=6)
 PORTS = st.integers(1, 65535)
 
 
-def some(**fields):
+def optional_fields(**fields):
     """A block with some of these keys."""
     return st.fixed_dictionaries({}, optional=fields)
 
@@ -47,22 +47,30 @@ def block(required, **fields):
 
 
 COMMON = {"notes": TEXTS, "status": st.sampled_from(["passing", "warning", "critical"])}
-REPEATED = {"interval": SPANS}
-MORE = {"timeout": SPANS, "success_before_passing": st.integers(0, 3), "output_max_size": st.integers(1, 4096)}
+INTERVAL_FIELDS = {"interval": SPANS}
+OPTIONAL_CHECK_FIELDS = {
+    "timeout": SPANS,
+    "success_before_passing": st.integers(0, 3),
+    "output_max_size": st.integers(1, 4096),
+}
 CHECKS = st.one_of(
     block({"ttl": SPANS}, deregister_critical_service_after=SPANS, **COMMON),
     block(
-        {"http": st.just("http://10.0.0.1:1/"), **REPEATED},
+        {"http": st.just("http://10.0.0.1:1/"), **INTERVAL_FIELDS},
         method=st.sampled_from(["GET", "PUT"]), body=TEXTS, tls_skip_verify=st.booleans(),
-        header=st.dictionaries(KEYS, st.lists(TEXTS, min_size=1, max_size=2), max_size=2), **MORE, **COMMON,
+        header=st.dictionaries(KEYS, st.lists(TEXTS, min_size=1, max_size=2), max_size=2), **OPTIONAL_CHECK_FIELDS,
+        **COMMON,
         expect=block(
             {"status": st.lists(st.integers(100, 599), min_size=1, max_size=2)}, body=st.just(r"^\d+ é"),
             json=st.dictionaries(KEYS, st.one_of(TEXTS, st.booleans(), st.integers(0, 9)), min_size=1, max_size=2),
         ),
     ),
-    block({"tcp": st.just("10.0.0.1:1"), **REPEATED}, **MORE, **COMMON),
-    block({"args": st.lists(TEXTS, min_size=1, max_size=3).map(lambda words: ["true", *words]), **REPEATED}, **MORE),
-    block({"grpc": st.just("10.0.0.1:1"), **REPEATED}, grpc_use_tls=st.booleans(), **COMMON),
+    block({"tcp": st.just("10.0.0.1:1"), **INTERVAL_FIELDS}, **OPTIONAL_CHECK_FIELDS, **COMMON),
+    block(
+        {"args": st.lists(TEXTS, min_size=1, max_size=3).map(lambda words: ["true", *words]), **INTERVAL_FIELDS},
+        **OPTIONAL_CHECK_FIELDS,
+    ),
+    block({"grpc": st.just("10.0.0.1:1"), **INTERVAL_FIELDS}, grpc_use_tls=st.booleans(), **COMMON),
 )  # fmt: skip
 OPAQUE = st.dictionaries(
     KEYS,
@@ -74,11 +82,14 @@ OPAQUE = st.dictionaries(
 """Settings that only a proxy understands. Files make no difference between a list of one and its element."""
 UPSTREAMS = block(
     {"destination_name": NAMES, "local_bind_port": PORTS}, config=OPAQUE, datacenter=KEYS,
-    mesh_gateway=some(mode=st.sampled_from(["local", "remote"])),
+    mesh_gateway=optional_fields(mode=st.sampled_from(["local", "remote"])),
 )  # fmt: skip
-EXPOSED = block({"path": st.just("/x"), "local_path_port": PORTS, "listener_port": PORTS, "protocol": st.just("http")})
+EXPOSE_PATHS = block(
+    {"path": st.just("/x"), "local_path_port": PORTS, "listener_port": PORTS, "protocol": st.just("http")}
+)
 PROXIES = block(
-    {"config": OPAQUE}, expose=some(checks=st.booleans(), paths=st.lists(EXPOSED, min_size=1, max_size=1)),
+    {"config": OPAQUE},
+    expose=optional_fields(checks=st.booleans(), paths=st.lists(EXPOSE_PATHS, min_size=1, max_size=1)),
     upstreams=st.lists(UPSTREAMS, min_size=1, max_size=2, unique_by=lambda each: each["local_bind_port"]),
 )  # fmt: skip
 
@@ -115,35 +126,35 @@ def go_name(key):
 def as_body(value, key=""):
     """A block of a file as a body of the HTTP API."""
     if isinstance(value, list):
-        return [as_body(each, key) for each in value]
+        return [as_body(child, key) for child in value]
     if not isinstance(value, dict) or key == "config":
         return value
     if key in OPEN:
-        return {name: as_body(each) for name, each in value.items()}
+        return {name: as_body(child) for name, child in value.items()}
     names = {name: "CheckID" if key == "checks" and name == "id" else go_name(name) for name in value}
-    return {names[name]: as_body(each, name) for name, each in value.items()}
+    return {names[name]: as_body(child, name) for name, child in value.items()}
 
 
 def capital(value, key=""):
     """A block with keys as people write them who know the HTTP API."""
     if isinstance(value, list):
-        return [capital(each, key) for each in value]
+        return [capital(child, key) for child in value]
     if not isinstance(value, dict) or key == "config":
         return value
-    return {name if key in OPEN else name.upper(): capital(each, name) for name, each in value.items()}
+    return {name if key in OPEN else name.upper(): capital(child, name) for name, child in value.items()}
 
 
 def as_hcl(value):
     """The inside of a block."""
-    return "\n".join(line for key, each in value.items() for line in hcl_lines(key, each))
+    return "\n".join(line for key, child in value.items() for line in hcl_lines(key, child))
 
 
 def hcl_lines(key, value):
     if isinstance(value, dict):
         yield f"{json.dumps(key)} {{\n{as_hcl(value)}\n}}"
     elif value and isinstance(value, list) and isinstance(value[0], dict):
-        for each in value:
-            yield from hcl_lines(key, each)
+        for element in value:
+            yield from hcl_lines(key, element)
     else:
         yield f"{json.dumps(key)} = {json.dumps(value)}"
 
@@ -169,7 +180,7 @@ class OneFile:
         return self.text.encode()
 
 
-class Told:
+class SharedServer:
     """A server in a simulated world, kept for all examples."""
 
     def __init__(self):
@@ -209,8 +220,8 @@ class Told:
         """The answer as soon as it is as wanted."""
         for _ in range(300):
             answer = await request(self.net, (IP, 8500), "GET", path)
-            if answer.status == 200 and holds(found := json.loads(answer.body)):
-                return found
+            if answer.status == 200 and holds(body := json.loads(answer.body)):
+                return body
             await asyncio.sleep(0.1)
         raise AssertionError(f"{path}: {answer}")
 
@@ -220,7 +231,9 @@ class Told:
         of_service = f"/v1/health/node/{node}?filter=ServiceID==one"
         checks = await self.until(of_service, lambda rows: len(rows) == count)
         service = {key: value for key, value in node_services["Services"]["one"].items() if key not in INDEXES}
-        return service, sorted(({key: row[key] for key in SHOWN} for row in checks), key=lambda row: row["CheckID"])
+        return service, sorted(
+            ({key: row[key] for key in CHECK_FIELDS} for row in checks), key=lambda row: row["CheckID"]
+        )
 
     async def gone(self):
         await self.until("/v1/catalog/node/n", lambda row: "one" not in row["Services"])
@@ -228,18 +241,18 @@ class Told:
     async def by_file(self, kind, text, count):
         self.file.holds(kind, text)
         await self.put("/v1/agent/reload")
-        found = await self.found("n", count)
+        registered_state = await self.found("n", count)
         self.file.holds(kind, "")
         await self.put("/v1/agent/reload")
         await self.gone()
-        return found
+        return registered_state
 
     async def by_body(self, body, count):
         await self.put("/v1/agent/service/register", body)
-        found = await self.found("n", count)
+        registered_state = await self.found("n", count)
         await self.put("/v1/agent/service/deregister/one")
         await self.gone()
-        return found
+        return registered_state
 
     async def by_catalog(self, body):
         """Another node registers the service as it is in the catalog."""
@@ -250,43 +263,43 @@ class Told:
                 "Node": "m",
                 "ServiceID": "one",
                 "Status": "critical",
-                **{key: check[key] for key in SHOWN if key in check},
+                **{key: check[key] for key in CHECK_FIELDS if key in check},
             }
             for check in body.get("Checks", ())
         ]
         service = {key: value for key, value in service.items() if key not in ("Name", "Checks", "Token")}
         await self.put("/v1/catalog/register", {"Node": "m", "Address": IP, "Service": service, "Checks": checks})
-        found = await self.found("m", len(checks))
+        registered_state = await self.found("m", len(checks))
         await self.put("/v1/catalog/deregister", {"Node": "m"})
-        return found
+        return registered_state
 
 
 INDEXES = ("CreateIndex", "ModifyIndex")
-SHOWN = ("CheckID", "Name", "Status", "Notes", "ServiceID", "ServiceName", "ServiceTags")
+CHECK_FIELDS = ("CheckID", "Name", "Status", "Notes", "ServiceID", "ServiceName", "ServiceTags")
 
 
-def registered(files, monkeypatch):
+def cli_register_body(files, monkeypatch):
     """What `services register` sends for the file."""
-    sent = []
-    api = SimpleNamespace(perform=lambda failed, call: sent.append(call.body))
+    bodies = []
+    api = SimpleNamespace(perform=lambda failed, call: bodies.append(call.body))
     monkeypatch.setattr(http_api, "build_api", lambda *_: api)
     errors = io.StringIO()
     code = main(
         ["services", "register", files.name], out=io.StringIO(), err=errors, environ={},
         make_env=lambda: SimpleNamespace(files=files),
     )  # fmt: skip
-    assert (code, len(sent)) == (0, 1), errors.getvalue()
-    return json.loads(sent[0])
+    assert (code, len(bodies)) == (0, 1), errors.getvalue()
+    return json.loads(bodies[0])
 
 
-def meaning(definition):
+def service_and_checks(definition):
     """What a definition registers."""
     return to_node_service(definition), definition_checks(definition)
 
 
 @pytest.mark.heavy
 def test_service_is_identical_from_every_source(monkeypatch):
-    told = Told()
+    server = SharedServer()
 
     @settings(
         max_examples=EXAMPLES, deadline=None, derandomize=True, database=None, phases=[Phase.generate],
@@ -296,34 +309,34 @@ def test_service_is_identical_from_every_source(monkeypatch):
     def same_everywhere(service):
         body, count = as_body(service), len(service.get("checks", ()))
         texts = {"json": json.dumps({"SERVICE": capital(service)}), "hcl": f"service {{\n{as_hcl(service)}\n}}"}
-        defined = {"API": decode(ServiceDefinition, body)}
+        definitions = {"API": decode(ServiceDefinition, body)}
         for kind, text in texts.items():
-            told.file.holds(kind, text)
-            (defined[kind],) = told.options().services
-        sent = registered(told.file, monkeypatch)
-        defined["CLI"] = decode(ServiceDefinition, sent)
-        for way, definition in defined.items():
-            assert meaning(definition) == meaning(defined["API"]), way
+            server.file.holds(kind, text)
+            (definitions[kind],) = server.options().services
+        cli_body = cli_register_body(server.file, monkeypatch)
+        definitions["CLI"] = decode(ServiceDefinition, cli_body)
+        for source, definition in definitions.items():
+            assert service_and_checks(definition) == service_and_checks(definitions["API"]), source
 
         async def found():
-            yield "API", await told.by_body(body, count)
-            yield "CLI", await told.by_body(sent, count)
+            yield "API", await server.by_body(body, count)
+            yield "CLI", await server.by_body(cli_body, count)
             for kind, text in texts.items():
-                yield kind, await told.by_file(kind, text, count)
-            yield "catalog", await told.by_catalog(body)
+                yield kind, await server.by_file(kind, text, count)
+            yield "catalog", await server.by_catalog(body)
 
         async def compare():
             first = None
-            async for way, result in found():
+            async for source, result in found():
                 first = first or result
-                assert result == first, way
+                assert result == first, source
 
-        told.world.run(compare())
+        server.world.run(compare())
 
     try:
         same_everywhere()
     finally:
-        told.close()
+        server.close()
 
 
 def test_api_returns_checks_and_proxies_from_config_file():
@@ -335,15 +348,15 @@ def test_api_returns_checks_and_proxies_from_config_file():
         {"name": "proxy", "kind": "connect-proxy", "port": 3, "proxy": proxy},
         {"name": "gateway", "kind": "mesh-gateway", "port": 4},
     ]
-    told = Told()
+    server = SharedServer()
     try:
-        told.file.holds("json", json.dumps({"services": services, "check": check}))
-        told.world.run(told.put("/v1/agent/reload"))
-        checks = told.world.run(told.until("/v1/agent/checks", bool))
-        shown = told.world.run(told.until("/v1/agent/services", bool))
+        server.file.holds("json", json.dumps({"services": services, "check": check}))
+        server.world.run(server.put("/v1/agent/reload"))
+        checks = server.world.run(server.until("/v1/agent/checks", bool))
+        agent_services = server.world.run(server.until("/v1/agent/services", bool))
     finally:
-        told.close()
+        server.close()
     assert (checks["port"]["Interval"], checks["port"]["Timeout"]) == ("1m30s", "2s")
     assert checks["service:web"]["Type"] == "tcp"
-    assert shown["proxy"]["Proxy"]["Expose"]["Paths"][0]["ParsedFromCheck"] is False
-    assert "Proxy" in shown["gateway"]
+    assert agent_services["proxy"]["Proxy"]["Expose"]["Paths"][0]["ParsedFromCheck"] is False
+    assert "Proxy" in agent_services["gateway"]

@@ -33,7 +33,7 @@ class OneFile:
         return self.content
 
 
-def configured(text, kind="json", **flags):
+def load_options(text, kind="json", **flags):
     """The options of one file, judged as at the start of an agent."""
     content = text if isinstance(text, str) else json.dumps(text)
     sources = Sources(paths=(f"x.{kind}",), flags={"data_dir": "/d", **flags})
@@ -42,13 +42,13 @@ def configured(text, kind="json", **flags):
 
 def service(block, kind="json", **flags):
     text = f"service {{ {block} }}" if kind == "hcl" else {"service": block}
-    (found,) = configured(text, kind, **flags).services
-    return found
+    (definition,) = load_options(text, kind, **flags).services
+    return definition
 
 
 def refusal(text, kind="json", **flags):
     with pytest.raises(ConfigError) as caught:
-        configured(text, kind, **flags)
+        load_options(text, kind, **flags)
     return str(caught.value)
 
 
@@ -56,25 +56,25 @@ def refusal(text, kind="json", **flags):
 
 
 def test_keys_are_case_insensitive_and_user_keys_preserved():
-    found = service(
+    definition = service(
         {"Name": "web", "PORT": 80, "Check": {"HTTP": "http://h", "Interval": "10s"}, "Meta": {"build_Id": "7"}}
     )
-    assert (found.name, found.port, found.meta) == ("web", 80, {"build_Id": "7"})
-    assert definition_checks(found) == (CheckType(http="http://h", interval=duration(10)),)
+    assert (definition.name, definition.port, definition.meta) == ("web", 80, {"build_Id": "7"})
+    assert definition_checks(definition) == (CheckType(http="http://h", interval=duration(10)),)
 
 
 def test_legacy_check_keys_are_accepted():
     block = {"name": "c", "ScriptArgs": ["a"], "dockercontainerid": "d", "tlsskipverify": True, "ServiceID": "web",
              "deregistercriticalserviceafter": "2m", "interval": "10s"}  # fmt: skip
-    (check,) = configured({"service": {"name": "web"}, "check": block}).checks
+    (check,) = load_options({"service": {"name": "web"}, "check": block}).checks
     assert (check.script_args, check.docker_container_id, check.tls_skip_verify) == (("a",), "d", True)
     assert (check.service_id, check.deregister_critical_service_after) == ("web", duration(120))
 
 
 def test_service_check_ignores_service_and_token_fields():
     for key in ("service_id", "ServiceID", "serviceid", "token"):
-        found = service({"name": "web", "check": {"ttl": "10s", key: "x"}})
-        assert definition_checks(found) == (CheckType(ttl=duration(10)),)
+        definition = service({"name": "web", "check": {"ttl": "10s", key: "x"}})
+        assert definition_checks(definition) == (CheckType(ttl=duration(10)),)
 
 
 @pytest.mark.parametrize(
@@ -117,15 +117,15 @@ def test_unknown_keys_are_refused_with_their_path(block, keys):
     ],
 )  # fmt: skip
 def test_field_of_wrong_type_is_rejected_without_conversion(block, text):
-    told = refusal({"service": {"name": "web", **block}})
-    assert told.startswith("failed to parse x.json: 1 error(s) decoding:\n\n* ")
-    assert text in told
+    error = refusal({"service": {"name": "web", **block}})
+    assert error.startswith("failed to parse x.json: 1 error(s) decoding:\n\n* ")
+    assert text in error
 
 
 def test_null_means_unset():
-    found = service({"name": "web", "check": None, "checks": None, "meta": {"owner": None}, "tags": ["a", None]})
-    assert (definition_checks(found), found.meta, found.tags) == ((), {"owner": ""}, ("a", ""))
-    options = configured('{"service": null, "check": null, "services": null}')
+    definition = service({"name": "web", "check": None, "checks": None, "meta": {"owner": None}, "tags": ["a", None]})
+    assert (definition_checks(definition), definition.meta, definition.tags) == ((), {"owner": ""}, ("a", ""))
+    options = load_options('{"service": null, "check": null, "services": null}')
     assert (options.services, options.checks) == ((), ())
 
 
@@ -147,7 +147,7 @@ def test_weights_default_to_one():
 
 
 def test_hcl_blocks_decode_as_objects():
-    found = service(
+    definition = service(
         """
         name = "web"
         connect { sidecar_service { proxy {
@@ -162,11 +162,11 @@ def test_hcl_blocks_decode_as_objects():
         """,
         "hcl",
     )
-    first, second = found.connect.sidecar_service.proxy.upstreams
+    first, second = definition.connect.sidecar_service.proxy.upstreams
     assert (first.mesh_gateway.mode, second.config) == ("local", {"limits": {"max": 3}})
-    assert (found.meta, found.weights.passing) == ({"zone": "a"}, 2)
-    assert found.tagged_addresses == {"lan": ServiceAddress(address="10.0.0.1", port=80)}
-    assert [check.ttl for check in definition_checks(found)] == [duration(10), duration(20)]
+    assert (definition.meta, definition.weights.passing) == ({"zone": "a"}, 2)
+    assert definition.tagged_addresses == {"lan": ServiceAddress(address="10.0.0.1", port=80)}
+    assert [check.ttl for check in definition_checks(definition)] == [duration(10), duration(20)]
 
 
 def test_nested_proxy_config_blocks_are_unwrapped():
@@ -225,7 +225,7 @@ def test_all_errors_are_reported_with_locations():
 
 
 def test_undefined_service_and_disabled_scripts_are_startup_warnings():
-    options = configured(
+    options = load_options(
         {"checks": [{"name": "c", "ttl": "1s", "service_id": "db"}, {"name": "s", "args": ["x"], "interval": "1s"}]}
     )
     assert start_warnings(options) == [
@@ -240,7 +240,7 @@ def test_undefined_service_and_disabled_scripts_are_startup_warnings():
 
 def test_script_runs_in_shell_when_enabled():
     block = {"name": "web", "check": {"script": "curl x | grep ok", "interval": "10s"}}
-    options = configured({"service": block}, enable_local_script_checks=True)
+    options = load_options({"service": block}, enable_local_script_checks=True)
     assert definition_checks(options.services[0])[0].script_args == ("/bin/sh", "-c", "curl x | grep ok")
     assert '"service.check.script" is deprecated, use "args"' in options.warnings
     assert "invalid config key service.check.script" in refusal({"service": block})
@@ -251,7 +251,7 @@ def test_script_runs_in_shell_when_enabled():
 
 def test_upstream_is_parsed_from_file():
     up = {"destination_name": "db", "local_bind_port": 5, "local_bind_socket_mode": "0600"}
-    found = service(
+    definition = service(
         {
             "name": "p",
             "kind": "connect-proxy",
@@ -259,5 +259,7 @@ def test_upstream_is_parsed_from_file():
             "proxy": {"destination_service_name": "web", "upstreams": [up]},
         }
     )
-    assert found.proxy.upstreams == (Upstream(destination_name="db", local_bind_port=5, local_bind_socket_mode="0600"),)
-    assert list(definition_faults(found)) == []
+    assert definition.proxy.upstreams == (
+        Upstream(destination_name="db", local_bind_port=5, local_bind_socket_mode="0600"),
+    )
+    assert list(definition_faults(definition)) == []

@@ -27,24 +27,24 @@ from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS
 NOW_S = 1_800_000_000
 
 
-def judged(**seen):
+def make_tracker(**observations):
     """A ledger that has seen the same for long enough."""
     ledger = FindingTracker()
     for now in (0.0, HOLD_S):
-        ledger.evaluate(Observations(node="a", wall_s=NOW_S + now, **seen), now)
+        ledger.evaluate(Observations(node="a", wall_s=NOW_S + now, **observations), now)
     return ledger
 
 
-def leading(*servers, **more):
-    return {"is_server": True, "server": ServerObservations(leads=True, judged=servers, **more)}
+def leader_observations(*servers, **fields):
+    return {"is_server": True, "server": ServerObservations(leads=True, judged=servers, **fields)}
 
 
-def heard(name, ahead_s=0.0, *faults, leads=False):
+def make_peer(name, ahead_s=0.0, *faults, leads=False):
     return Peer(name=name, is_server=True, report=Report(leads=leads, faults=faults), clock_ahead_s=ahead_s)
 
 
 A, B, C = (EvaluatedServer(name, True) for name in "abc")
-GONE = Peer(name="d", is_server=True, status=MemberStatus.LEFT)
+LEFT_PEER = Peer(name="d", is_server=True, status=MemberStatus.LEFT)
 NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
 
 
@@ -52,21 +52,24 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
     ("seen", "found"),
     [
         ({}, ""),
-        (leading(A, expected_servers=1), ""),
-        ({**leading(A, B, C, expected_servers=3), "peers": (GONE,)}, ""),
-        ({**leading(A, B, C, expected_servers=5), "peers": (GONE,)}, "warning server-missing d"),
-        (leading(A, B, EvaluatedServer("c", False)), "warning no-failure-tolerance "),
-        (leading(), "unknown not-observed a"),
-        (leading(A, lacks_connect_ca=True), "critical connect-ca-missing "),
-        (leading(A, lifetimes=(Lifetime("connect-ca", "It", 0, 1, 0),)), "critical connect-ca-expired "),
+        (leader_observations(A, expected_servers=1), ""),
+        ({**leader_observations(A, B, C, expected_servers=3), "peers": (LEFT_PEER,)}, ""),
+        ({**leader_observations(A, B, C, expected_servers=5), "peers": (LEFT_PEER,)}, "warning server-missing d"),
+        (leader_observations(A, B, EvaluatedServer("c", False)), "warning no-failure-tolerance "),
+        (leader_observations(), "unknown not-observed a"),
+        (leader_observations(A, lacks_connect_ca=True), "critical connect-ca-missing "),
+        (leader_observations(A, lifetimes=(Lifetime("connect-ca", "It", 0, 1, 0),)), "critical connect-ca-expired "),
         ({"peers": (Peer(name="b", can_report=False),)}, "unknown agent-unobserved b"),
         ({"peers": (Peer(name="b", report=Report(omitted=2)),)}, "unknown not-observed b"),
         ({"peers": (Peer(name="b", is_server=True, report=Report(), has_probes=False),)}, "unknown agent-unobserved b"),
-        ({"peers": (heard("b"),), "has_leader_report": False}, "unknown not-observed "),
-        (leading(A, B, C, failure_tolerance=0), "warning no-failure-tolerance "),
-        (leading(A, B, C, enrolled_servers=("A", "b", "c", "d")), "warning server-missing d"),
-        ({**leading(A, B, C, enrolled_servers=("a", "b", "c", "d")), "peers": (heard("d"),)}, ""),
-        (leading(A, enrolled_servers=("a", "lost")), "warning server-missing lost, warning no-failure-tolerance "),
+        ({"peers": (make_peer("b"),), "has_leader_report": False}, "unknown not-observed "),
+        (leader_observations(A, B, C, failure_tolerance=0), "warning no-failure-tolerance "),
+        (leader_observations(A, B, C, enrolled_servers=("A", "b", "c", "d")), "warning server-missing d"),
+        ({**leader_observations(A, B, C, enrolled_servers=("a", "b", "c", "d")), "peers": (make_peer("d"),)}, ""),
+        (
+            leader_observations(A, enrolled_servers=("a", "lost")),
+            "warning server-missing lost, warning no-failure-tolerance ",
+        ),
         ({"has_synced": False}, "unknown not-observed a"),
         ({"unseen": ("its disk",)}, "unknown not-observed a"),
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
@@ -77,58 +80,66 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
             "critical certificate-refused a, critical no-leader a",
         ),
         (
-            leading(A, B, EvaluatedServer("c", True, silence="another log"), foreign_servers=("c",)),
+            leader_observations(A, B, EvaluatedServer("c", True, silence="another log"), foreign_servers=("c",)),
             "critical foreign-log c, warning no-failure-tolerance ",
         ),
         ({"disk": (100 << 20, 128 << 20)}, ""),
         ({"disk": (2 << 30, 1 << 40)}, ""),
-        ({"leaderless": "cut", "peers": (heard("b", 0, NO_LEADER),)}, "critical no-leader "),
-        ({"leaderless": "cut", "peers": (heard("b", leads=True),)}, "critical no-leader a"),
-        ({"leaderless": "cut", "peers": (heard("b"),)}, "critical no-leader a"),
+        ({"leaderless": "cut", "peers": (make_peer("b", 0, NO_LEADER),)}, "critical no-leader "),
+        ({"leaderless": "cut", "peers": (make_peer("b", leads=True),)}, "critical no-leader a"),
+        ({"leaderless": "cut", "peers": (make_peer("b"),)}, "critical no-leader a"),
         (
             {"leaderless": "cut", "peers": (Peer(name="b", is_server=True),)},
             "critical no-leader a, unknown agent-silent b",
         ),
-        ({**leading(A), "peers": (heard("b", leads=True),)}, ""),  # so short a time is a handover
+        ({**leader_observations(A), "peers": (make_peer("b", leads=True),)}, ""),  # so short a time is a handover
         ({"peers": (Peer(name="b", report=Report(), lapses=2),)}, ""),
-        ({"is_server": True, "peers": (heard("b", 60, leads=True),)}, "warning clock-skew a"),
-        ({"is_server": True, "peers": (heard("b", 60, leads=True), heard("c"))}, "warning clock-skew b"),
+        ({"is_server": True, "peers": (make_peer("b", 60, leads=True),)}, "warning clock-skew a"),
+        ({"is_server": True, "peers": (make_peer("b", 60, leads=True), make_peer("c"))}, "warning clock-skew b"),
     ],
 )
 def test_observations_produce_expected_findings(seen, found):
-    assert ", ".join(f"{each.severity} {each.kind} {each.node}" for each in judged(**seen).findings) == found
+    assert (
+        ", ".join(f"{finding.severity} {finding.kind} {finding.node}" for finding in make_tracker(**seen).findings)
+        == found
+    )
 
 
 def test_stalled_cluster_omits_failure_tolerance_warning():
-    stalled = judged(**leading(A, B, EvaluatedServer("c", True, lag="slow"), commit_stalled_s=9.0))
-    (summary,) = (each.summary for each in stalled.findings if each.kind == "no-failure-tolerance")
+    tracker = make_tracker(**leader_observations(A, B, EvaluatedServer("c", True, lag="slow"), commit_stalled_s=9.0))
+    (summary,) = (finding.summary for finding in tracker.findings if finding.kind == "no-failure-tolerance")
     assert "already stalled" in summary
 
 
-@pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((heard("b"),), False)])
+@pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((make_peer("b"),), False)])
 def test_unknown_callers_suggest_wiped_founder(peers, is_warned):
-    ledger = judged(**leading(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
+    ledger = make_tracker(**leader_observations(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
     assert ledger.findings[0].summary.endswith("a join token from the original cluster.") == is_warned
 
 
 def test_lag_finding_appears_only_if_lag_persists_and_keeps_start_time():
-    ledger, lagging = FindingTracker(), leading(A, B, EvaluatedServer("c", True, lag="slow"))
-    for now, seen, count in ((0, lagging, 0), (5, leading(A, B, C), 0), (10, lagging, 0), (15, lagging, 2)):
-        ledger.evaluate(Observations(node="a", wall_s=now, **seen), now)
+    ledger, lagging = FindingTracker(), leader_observations(A, B, EvaluatedServer("c", True, lag="slow"))
+    for now, observations, count in (
+        (0, lagging, 0),
+        (5, leader_observations(A, B, C), 0),
+        (10, lagging, 0),
+        (15, lagging, 2),
+    ):
+        ledger.evaluate(Observations(node="a", wall_s=now, **observations), now)
         assert len(ledger.findings) == count
     assert ledger.findings[0].since == "1970-01-01T00:00:10Z"
 
 
 def test_shared_findings_omit_service_check_and_external_node_names():
     state = ServerObservations(divergence=("check secret",), unattended={"secret": "nobody"})
-    ledger = judged(refusals={'service "secret"': "denied"}, server=state)
-    assert ["secret" in repr(each) for each in ledger.findings] == [True] * 3
-    assert ["secret" in repr(each) for each in ledger.reported_faults] == [False] * 3
+    ledger = make_tracker(refusals={'service "secret"': "denied"}, server=state)
+    assert ["secret" in repr(finding) for finding in ledger.findings] == [True] * 3
+    assert ["secret" in repr(finding) for finding in ledger.reported_faults] == [False] * 3
 
 
 def test_peer_findings_are_sanitized():
     fault = ReportedFault(kind="later", severity="dire", node="b", summary="\x1b[2J\n" + "x" * 900, age_s=1 << 62)
-    (finding,) = judged(peers=(heard("b", 0, fault),)).findings
+    (finding,) = make_tracker(peers=(make_peer("b", 0, fault),)).findings
     assert (finding.severity, finding.action, len(finding.summary)) == ("unknown", UNKNOWN_KIND.action, TEXT_MAX)
     assert finding.summary.isprintable()
 
@@ -140,18 +151,18 @@ def test_every_finding_kind_is_documented():
 
 def exchange():
     """Reports of `a`, which knows the member `b`, and what it sends."""
-    sent, members = [], {"b": Member(name="b", address="10.0.0.2", port=8301)}
+    packets, members = [], {"b": Member(name="b", address="10.0.0.2", port=8301)}
     clock = SimpleNamespace(monotonic=lambda: 100.0, wall_ns=lambda: NOW_S * 10**9)
-    return Reports("a", clock, Mock(), member=members.get, send=lambda to, data: sent.append((to, data))), sent
+    return Reports("a", clock, Mock(), member=members.get, send=lambda to, data: packets.append((to, data))), packets
 
 
 def test_response_fits_packet_and_counts_omitted_findings():
-    reports, sent = exchange()
+    reports, packets = exchange()
     reports.publish([ReportedFault(kind="k", summary="x" * 300)] * 10, is_leader=False)
     reports.receive(REPORT_TYPE + msgpack.encode(Report(sender="b", stamp=7.5)))
-    ((to, data),) = sent
+    ((address, data),) = packets
     answer = msgpack.decode(Report, data[1:])
-    assert (to, answer.stamp, len(answer.faults) + answer.omitted) == (("10.0.0.2", 8301), 7.5, 10)
+    assert (address, answer.stamp, len(answer.faults) + answer.omitted) == (("10.0.0.2", 8301), 7.5, 10)
     assert len(data) <= REPORT_BYTES_MAX
 
 
@@ -168,18 +179,23 @@ def test_response_fits_packet_and_counts_omitted_findings():
     ids=["empty", "no msgpack", "wrong type", "no member", "not asked", "too long"],
 )
 def test_invalid_report_is_ignored(body):
-    reports, sent = exchange()
+    reports, packets = exchange()
     reports.publish([], is_leader=False)
     reports.receive(REPORT_TYPE + body)
-    assert (sent, reports.received) == ([], {})
+    assert (packets, reports.received) == ([], {})
 
 
 @pytest.mark.parametrize("state", [PeeringState.ACTIVE, PeeringState.FAILING])
 def test_findings_about_peerings_do_not_reveal_service_names_to_other_agents(state):
     peering = Peering(name="west", state=state, stream_status=StreamStatus(cause='cannot store "payroll"'))
-    ledger = judged(**leading(A, peerings=(peering,), unknown_peers={"north": "The export of payroll"}))
-    assert [each.kind for each in ledger.findings if "payroll" in each.summary] == ["peering-failing", "peer-unknown"]
-    assert [each.kind for each in ledger.reported_faults if "payroll" not in each.summary] == [
+    ledger = make_tracker(
+        **leader_observations(A, peerings=(peering,), unknown_peers={"north": "The export of payroll"})
+    )
+    assert [finding.kind for finding in ledger.findings if "payroll" in finding.summary] == [
+        "peering-failing",
+        "peer-unknown",
+    ]
+    assert [finding.kind for finding in ledger.reported_faults if "payroll" not in finding.summary] == [
         "peering-failing",
         "peer-unknown",
     ]

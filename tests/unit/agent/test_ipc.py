@@ -68,11 +68,11 @@ class Client:
         return self
 
     async def lines(self, count):
-        found = []
-        while len(found) < count:
+        log_lines = []
+        while len(log_lines) < count:
             assert (await self.header()).error == ""
-            found.append(ipc.decode_body(ipc.LogRecord, await self.value()).log)
-        return found
+            log_lines.append(ipc.decode_body(ipc.LogRecord, await self.value()).log)
+        return log_lines
 
     async def closed(self):
         """Whether the server ends the connection within 5 s, with nothing more to say."""
@@ -83,23 +83,23 @@ class Client:
 def run(scenario, *, agent=None, **options):
     """Run `scenario(world)` with `world.dial()` and `world.agent`, then check that nothing is left."""
     agent = agent or Agent()
-    with World(seed=3) as simulated:
-        here = make_env(simulated, simulated.host(HERE[0])).net
-        there = make_env(simulated, simulated.host(THERE)).net
+    with World(seed=3) as sim_world:
+        local_net = make_env(sim_world, sim_world.host(HERE[0])).net
+        remote_net = make_env(sim_world, sim_world.host(THERE)).net
 
         async def main():
             handlers = Handlers(agent, agent.actions, datacenter="dc1")
             log = agent.logs.logger("agent.rpc")
-            server = IPCServer(here, handlers, agent.actions, log, **options)
+            server = IPCServer(local_net, handlers, agent.actions, log, **options)
             await server.start([HERE])
             clients = []
 
-            async def dial(net=there):
+            async def dial(net=remote_net):
                 clients.append(Client(*await open_stream(net, *HERE)))
                 return clients[-1]
 
             try:
-                await scenario(SimpleNamespace(agent=agent, dial=dial, server=server, here=here))
+                await scenario(SimpleNamespace(agent=agent, dial=dial, server=server, here=local_net))
             finally:
                 await server.stop()
                 await server.stop()
@@ -107,9 +107,9 @@ def run(scenario, *, agent=None, **options):
                     client.writer.close()
                 await asyncio.sleep(3)
             assert server.connections == 0
-            assert not simulated.network.sockets_of(None)
+            assert not sim_world.network.sockets_of(None)
 
-        simulated.run(main())
+        sim_world.run(main())
 
 
 def test_commands_return_agent_results():
@@ -174,9 +174,9 @@ def test_keyring_without_encryption_fails_per_live_node():
             ("LAN", 1, "1/1 nodes reported failure"),
         ]
         assert [(m.node, m.message) for m in answer.messages] == [("a.dc1", EMPTY_KEYRING), ("a", EMPTY_KEYRING)]
-        good = ipc.KeyOperation(key="AAECAwQFBgcICQoLDA0ODw==")
+        valid_request = ipc.KeyOperation(key="AAECAwQFBgcICQoLDA0ODw==")
         for command in ("install-key", "use-key", "remove-key"):
-            _, answer = await client.ask(command, good, ipc.KeyringAnswer)
+            _, answer = await client.ask(command, valid_request, ipc.KeyringAnswer)
             assert {m.message for m in answer.messages} == {NO_KEYRING}
         _, answer = await client.ask("install-key", ipc.KeyOperation(key="abc"), ipc.KeyringAnswer)
         assert answer.messages is None
@@ -291,11 +291,11 @@ def test_commands_require_same_permissions_as_http_routes():
         assert await client.ask("reload") == ""
         assert world.agent.done == ["reload"]
 
-    refused = []
-    own = OwnTokens({"default": "default"})
-    gate = CommandGate(SimpleNamespace(resolve=resolve), own, lambda name, _: refused.append(name), node="a")
+    denied_commands = []
+    tokens = OwnTokens({"default": "default"})
+    gate = CommandGate(SimpleNamespace(resolve=resolve), tokens, lambda name, _: denied_commands.append(name), node="a")
     run(scenario, gate=gate)
-    assert refused == ["join", "leave", "reload", "monitor", "stats", "list-keys", "force-leave"]
+    assert denied_commands == ["join", "leave", "reload", "monitor", "stats", "list-keys", "force-leave"]
 
 
 # --- limits --------------------------------------------------------------------------------------------------------

@@ -61,23 +61,23 @@ def test_retry_join_honors_interval_and_max_attempts():
         often = Pool(answers_from=4)
         await join_until_done(often.join, ["a"], RetryRules(0.5), Recorder(), pool="lan")
         assert often.pauses == [0.5] * 3
-        limited = Pool(answers_from=100)
+        limited_pool = Pool(answers_from=100)
         with pytest.raises(JoinFailed, match="agent: max join LAN retry exhausted, exiting"):
-            await join_until_done(limited.join, ["a"], RetryRules(5.0, 3), Recorder(), pool="lan")
-        assert limited.pauses == [1.0, 1.5, 2.25, 3.375, 5.0, 5.0, 5.0]
+            await join_until_done(limited_pool.join, ["a"], RetryRules(5.0, 3), Recorder(), pool="lan")
+        assert limited_pool.pauses == [1.0, 1.5, 2.25, 3.375, 5.0, 5.0, 5.0]
 
     scene(work)
 
 
 def test_initial_join_waits_briefly_for_starting_peer():
     async def work():
-        late = Pool(answers_from=6)
-        await join_with_own_name(late.join, ["a"], late.taken_by, Recorder(), name="n1")
-        assert late.pauses == [FIRST_JOIN_INTERVAL_S] * 5
-        never, began = Pool(answers_from=1000), asyncio.get_running_loop().time()
+        late_pool = Pool(answers_from=6)
+        await join_with_own_name(late_pool.join, ["a"], late_pool.taken_by, Recorder(), name="n1")
+        assert late_pool.pauses == [FIRST_JOIN_INTERVAL_S] * 5
+        never, started_at = Pool(answers_from=1000), asyncio.get_running_loop().time()
         with pytest.raises(JoinFailed, match="nobody there"):
             await join_with_own_name(never.join, ["a"], never.taken_by, Recorder(), name="n1")
-        assert asyncio.get_running_loop().time() - began == pytest.approx(FIRST_JOIN_S)
+        assert asyncio.get_running_loop().time() - started_at == pytest.approx(FIRST_JOIN_S)
 
     scene(work)
 
@@ -87,10 +87,10 @@ def test_node_id_conflict_fails_without_waiting():
         async def join(addresses):
             raise IDTaken("Member 'a' has conflicting node ID 'i' with this agent's ID")
 
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         with pytest.raises(JoinFailed, match="conflicting node ID"):
             await join_with_own_name(join, ["a"], lambda: None, Recorder(), name="n1")
-        assert asyncio.get_running_loop().time() == began
+        assert asyncio.get_running_loop().time() == started_at
 
     scene(work)
 

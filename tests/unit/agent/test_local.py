@@ -132,8 +132,8 @@ def test_change_during_write_stays_out_of_sync():
     state.add_service(replace(WEB, port=81))
     for write in writes:
         state.mark_synced(write)
-    (again,) = state.plan()
-    assert again.request.service.port == 81
+    (retry,) = state.plan()
+    assert retry.request.service.port == 81
 
 
 def test_catalog_only_services_and_checks_are_removed_except_builtins():
@@ -174,16 +174,16 @@ def test_tag_override_keeps_catalog_tags():
 @pytest.mark.parametrize("tags", [WEB.tags, ("new",)])
 def test_reload_syncs_tags_only_when_changed(tags):
     state, _ = make()
-    mine = replace(WEB, enable_tag_override=True)
-    state.add_service(mine)
-    theirs = replace(mine, tags=("theirs",))
-    state.compare(NODE, [theirs], [])
-    kept = state.entries()
+    local_service = replace(WEB, enable_tag_override=True)
+    state.add_service(local_service)
+    catalog_service = replace(local_service, tags=("theirs",))
+    state.compare(NODE, [catalog_service], [])
+    entries = state.entries()
     state.services.clear()
-    state.add_service(replace(mine, tags=tags))
-    state.carry_over(*kept)
+    state.add_service(replace(local_service, tags=tags))
+    state.carry_over(*entries)
     assert state.must_compare is (tags == WEB.tags)
-    state.compare(NODE, [theirs], [])
+    state.compare(NODE, [catalog_service], [])
     assert state.service("web1").tags == (("theirs",) if tags == WEB.tags else tags)
 
 
@@ -250,13 +250,13 @@ def test_critical_time_starts_at_first_consecutive_failure():
 
 def test_check_watchers_are_notified_until_unsubscribed():
     state, _ = make()
-    heard = []
-    state.watch(heard.append)
+    notifications = []
+    state.watch(notifications.append)
     state.add_service(WEB)
     state.add_check(CHECK)
-    state.unwatch(heard.append)
+    state.unwatch(notifications.append)
     state.remove_service("web1")
-    assert heard == ["web1", "web1"]
+    assert notifications == ["web1", "web1"]
 
 
 # --- the driver -----------------------------------------------------------------------------------------------
@@ -283,8 +283,8 @@ class Servers:
             raise self.failures.pop(0)
         if method.name == "Catalog.NodeServiceList":
             self.reads += 1
-            listed = NodeServiceList(node=self.node, services=tuple(self.services.values()) or None)
-            return IndexedNodeServiceList(node_services=listed)
+            service_list = NodeServiceList(node=self.node, services=tuple(self.services.values()) or None)
+            return IndexedNodeServiceList(node_services=service_list)
         if method.name == "Health.NodeChecks":
             return IndexedHealthChecks(health_checks=tuple(self.checks.values()) or None)
         self.writes.append(request)
@@ -371,7 +371,7 @@ def test_external_change_is_reverted_within_two_minutes():
 
 def test_tags_changed_in_catalog_survive_sync_with_tag_override():
     """Whatever is written of the service meanwhile, until its definition has other tags."""
-    mine = replace(WEB, enable_tag_override=True)
+    local_service = replace(WEB, enable_tag_override=True)
     check = HealthCheck(check_id="c", name="c", status="passing", service_id="web1")
 
     async def scenario(world, state, sync, servers):
@@ -379,23 +379,23 @@ def test_tags_changed_in_catalog_survive_sync_with_tag_override():
             return servers.services["web1"].tags
 
         await asyncio.sleep(1)
-        state.add_service(mine)
+        state.add_service(local_service)
         state.add_check(check)
         await asyncio.sleep(1)
-        servers.services["web1"] = replace(mine, tags=("theirs",))
+        servers.services["web1"] = replace(local_service, tags=("theirs",))
         state.update_check("c", "critical", "", 0.0, defer_output=False)
         await asyncio.sleep(1)
         assert (servers.checks["c"].status, tags()) == ("critical", ("theirs",))
-        state.add_service(mine)
+        state.add_service(local_service)
         await asyncio.sleep(1)
         assert tags() == state.service("web1").tags == ("theirs",), "registered again as before"
-        state.add_service(replace(mine, port=81))
+        state.add_service(replace(local_service, port=81))
         await asyncio.sleep(1)
         assert (servers.services["web1"].port, tags()) == (81, ("theirs",))
-        state.add_service(replace(mine, tags=("new",)))
+        state.add_service(replace(local_service, tags=("new",)))
         await asyncio.sleep(1)
         assert tags() == ("new",)
-        servers.services["web1"] = replace(mine, tags=("theirs again",))
+        servers.services["web1"] = replace(local_service, tags=("theirs again",))
         await asyncio.sleep(2 * antientropy.INTERVAL_S + 1)
         assert tags() == state.service("web1").tags == ("theirs again",)
 
@@ -565,20 +565,20 @@ def test_denied_write_is_retried_once_without_blocking_others():
     async def scenario(world, state, sync, servers):
         async def deny_web(method, request):
             if isinstance(request, RegisterRequest) and request.service == WEB:
-                denied.append(request)
+                denied_requests.append(request)
                 raise RPCError("Permission denied")
             return await call(method, request)
 
-        denied, call, servers.call = [], servers.call, deny_web
+        denied_requests, call, servers.call = [], servers.call, deny_web
         await asyncio.sleep(1)
         sync.pause()
         state.add_service(WEB)
         state.add_service(NodeService(id="other", service="other"))
         sync.resume()
         await asyncio.sleep(30)
-        assert (list(servers.services), len(denied), servers.reads) == (["other"], 2, 2)
+        assert (list(servers.services), len(denied_requests), servers.reads) == (["other"], 2, 2)
         state.add_service(WEB)
         await asyncio.sleep(10)
-        assert (len(denied), servers.reads) == (3, 2), "a known refusal starts no further full sync"
+        assert (len(denied_requests), servers.reads) == (3, 2), "a known refusal starts no further full sync"
 
     drive(scenario)

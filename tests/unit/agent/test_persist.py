@@ -23,7 +23,7 @@ from tests.support.raft_cluster import Recorder
 MINUTE = duration(60)
 
 
-def named(identity, kind="sha256"):
+def hashed_name(identity, kind="sha256"):
     return hashlib.new(kind, identity.encode()).hexdigest()
 
 
@@ -34,16 +34,16 @@ def folder(tmp_path):
     return tmp_path
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
-def kept(folder, log=None, worker=at_once, files=None):
+def open_persistence(folder, log=None, worker=run_inline, files=None):
     return Persistence(files or RealFiles(), str(folder), worker, log or Recorder())
 
 
 def test_unchanged_check_state_is_rewritten_only_after_removal(folder):
-    persistence, state = kept(folder), TTLState("c", "passing", "", 100)
+    persistence, state = open_persistence(folder), TTLState("c", "passing", "", 100)
     persistence.save_state(state)
     persistence.save_state(TTLState("c", "passing", "", 100))
     assert persistence.queued_count == 1
@@ -52,27 +52,27 @@ def test_unchanged_check_state_is_rewritten_only_after_removal(folder):
     assert persistence.load_state("c", 0) == state
 
 
-def written(persistence):
+def flush_writes(persistence):
     asyncio.run(persistence.wait_persisted(0))
 
 
-def service(identity, **more):
-    return json.dumps({"Token": "", "Service": {"ID": identity, "Service": identity}, "Source": "remote", **more})
+def service(identity, **overrides):
+    return json.dumps({"Token": "", "Service": {"ID": identity, "Service": identity}, "Source": "remote", **overrides})
 
 
 def test_saved_state_is_restored(folder):
-    saving = kept(folder)
+    saving = open_persistence(folder)
     saving.save_service(NodeService(id="web", service="web", tags=("a",)), "secret")
     check = CheckType(check_id="c", http="http://x", interval=MINUTE, header={"A": ("b",)}, python="", udp="")
     saving.save_check(HealthCheck(check_id="c", name="c"), check, "t")
-    written(saving)
-    (saved,) = kept(folder).services()
+    flush_writes(saving)
+    (saved,) = open_persistence(folder).services()
     assert (saved.service.id, saved.service.tags, saved.token) == ("web", ("a",), "secret")
-    (saved,) = kept(folder).checks()
+    (saved,) = open_persistence(folder).checks()
     assert (saved.definition, saved.token, saved.source) == (check, "t", "remote")
-    text = (folder / "checks" / named("c")).read_text()
+    text = (folder / "checks" / hashed_name("c")).read_text()
     assert "UDP" not in text and "Python" not in text  # an older Consul that reads it knows neither
-    assert (folder / "services" / named("web")).stat().st_mode & 0o777 == 0o600
+    assert (folder / "services" / hashed_name("web")).stat().st_mode & 0o777 == 0o600
 
 
 @pytest.mark.parametrize(
@@ -93,34 +93,34 @@ def test_saved_state_is_restored(folder):
 )
 def test_corrupt_file_is_reported_and_quarantined(folder, content):
     (folder / "services" / "0bad").write_bytes(content)
-    (folder / "services" / named("good")).write_text(service("good"))
+    (folder / "services" / hashed_name("good")).write_text(service("good"))
     log = Recorder()
-    assert [saved.service.id for saved in kept(folder, log).services()] == ["good"]
+    assert [saved.service.id for saved in open_persistence(folder, log).services()] == ["good"]
     ((_, message, pairs),) = log.lines
     assert message == "Moved a corrupt file aside" and pairs["path"].endswith("/services/0bad")
     assert (folder / "services" / "0bad.corrupt").read_bytes() == content
-    assert [saved.service.id for saved in kept(folder, log).services()] == ["good"]
+    assert [saved.service.id for saved in open_persistence(folder, log).services()] == ["good"]
     assert len(log.lines) == 1, "told once"
 
 
 def test_corrupt_check_or_ttl_state_is_quarantined(folder):
     (folder / "checks" / "1bad").write_text('{"Check": {"CheckID": "c"}, "ChkType": 7, "Source": "remote"}')
-    state = folder / "checks" / "state" / named("c")
+    state = folder / "checks" / "state" / hashed_name("c")
     state.write_text('{"CheckID": "c", "Status": "passing", "Output": "", "Expires": "soon"}')
-    assert kept(folder).checks() == []
-    assert kept(folder).load_state("c", 0) is None
+    assert open_persistence(folder).checks() == []
+    assert open_persistence(folder).load_state("c", 0) is None
     assert (folder / "checks" / "1bad.corrupt").exists()
-    assert (folder / "checks" / "state" / (named("c") + ".corrupt")).exists()
+    assert (folder / "checks" / "state" / (hashed_name("c") + ".corrupt")).exists()
 
 
 def test_md5_file_names_are_migrated(folder):
-    (folder / "services" / named("web", "md5")).write_text(service("web"))
-    assert [saved.service.id for saved in kept(folder).services()] == ["web"]
-    assert [path.name for path in (folder / "services").iterdir()] == [named("web")]
-    removing = kept(folder)
+    (folder / "services" / hashed_name("web", "md5")).write_text(service("web"))
+    assert [saved.service.id for saved in open_persistence(folder).services()] == ["web"]
+    assert [path.name for path in (folder / "services").iterdir()] == [hashed_name("web")]
+    removing = open_persistence(folder)
     removing.remove_service("web")
-    written(removing)
-    assert kept(folder).services() == []
+    flush_writes(removing)
+    assert open_persistence(folder).services() == []
 
 
 def test_service_with_unknown_source_is_purged_and_temp_files_are_skipped(folder):
@@ -128,9 +128,9 @@ def test_service_with_unknown_source_is_purged_and_temp_files_are_skipped(folder
     (folder / "services" / ".y.abc.tmp").write_text(service("y"))
     (folder / "services" / "configs").mkdir()
     log = Recorder()
-    purging = kept(folder, log)
+    purging = open_persistence(folder, log)
     assert purging.services() == []
-    written(purging)
+    flush_writes(purging)
     assert not (folder / "services" / "x").exists()
     assert "unknown source" in log.lines[0][1]
 
@@ -138,7 +138,7 @@ def test_service_with_unknown_source_is_purged_and_temp_files_are_skipped(folder
 # --- the queue -----------------------------------------------------------------------------------------------------
 
 
-class Held:
+class GatedWorker:
     """A worker whose jobs wait until they are let go."""
 
     def __init__(self):
@@ -156,27 +156,27 @@ def save(persistence, *names):
         persistence.save_service(NodeService(id=name, service=name), "")
 
 
-async def turns():
+async def yield_to_loop():
     for _ in range(5):
         await asyncio.sleep(0)
 
 
 def test_writes_are_batched_and_acknowledged_when_durable(folder):
     async def scenario():
-        worker = Held()
-        persistence = kept(folder, worker=worker)
+        worker = GatedWorker()
+        persistence = open_persistence(folder, worker=worker)
         save(persistence, "first")
-        waiting = [asyncio.create_task(persistence.wait_persisted(0))]
-        await turns()
+        waiters = [asyncio.create_task(persistence.wait_persisted(0))]
+        await yield_to_loop()
         for name in ("a", "b", "c"):
             since = persistence.queued_count
             save(persistence, name)
-            waiting.append(asyncio.create_task(persistence.wait_persisted(since)))
-        await turns()
-        assert not any(task.done() for task in waiting)
+            waiters.append(asyncio.create_task(persistence.wait_persisted(since)))
+        await yield_to_loop()
+        assert not any(task.done() for task in waiters)
         assert not list((folder / "services").iterdir())
         worker.go.set()
-        await asyncio.gather(*waiting)
+        await asyncio.gather(*waiters)
         assert worker.jobs == 2
         assert len(list((folder / "services").iterdir())) == 4
         await persistence.wait_persisted(0)
@@ -186,8 +186,8 @@ def test_writes_are_batched_and_acknowledged_when_durable(folder):
 
 
 def test_pending_writes_are_visible_to_readers(folder):
-    (folder / "services" / named("old")).write_text(service("old"))
-    persistence = kept(folder, worker=Held())
+    (folder / "services" / hashed_name("old")).write_text(service("old"))
+    persistence = open_persistence(folder, worker=GatedWorker())
     save(persistence, "new")
     persistence.remove_service("old")
     persistence.save_state(TTLState("c", "passing", "fine", 100))
@@ -201,66 +201,66 @@ def test_pending_writes_are_visible_to_readers(folder):
 
 def test_last_write_wins_despite_cancelled_waiter(folder):
     async def scenario():
-        worker = Held()
-        persistence = kept(folder, worker=worker)
+        worker = GatedWorker()
+        persistence = open_persistence(folder, worker=worker)
         save(persistence, "web")
-        gone = asyncio.create_task(persistence.wait_persisted(0))
-        await turns()
-        gone.cancel()
-        await asyncio.gather(gone, return_exceptions=True)
+        cancelled_waiter = asyncio.create_task(persistence.wait_persisted(0))
+        await yield_to_loop()
+        cancelled_waiter.cancel()
+        await asyncio.gather(cancelled_waiter, return_exceptions=True)
         persistence.save_service(NodeService(id="web", service="web", port=2), "")
         worker.go.set()
         await persistence.wait_persisted(0)
         assert worker.jobs == 2
 
     asyncio.run(scenario())
-    assert [saved.service.port for saved in kept(folder).services()] == [2]
+    assert [saved.service.port for saved in open_persistence(folder).services()] == [2]
 
 
 class FullFor(RealFiles):
     """A disk without room for one service."""
 
     def __init__(self, identity):
-        self._name = named(identity)
+        self._name = hashed_name(identity)
 
-    def write_atomic(self, path, data, **more):
+    def write_atomic(self, path, data, **kwargs):
         if path.endswith(self._name):
             raise OSError(28, "No space left on device")
-        super().write_atomic(path, data, **more)
+        super().write_atomic(path, data, **kwargs)
 
 
 def test_full_disk_fails_only_writers_whose_file_was_not_saved(folder):
     async def scenario():
-        log, worker = Recorder(), Held()
-        persistence = kept(folder, log, worker, FullFor("bad"))
+        log, worker = Recorder(), GatedWorker()
+        persistence = open_persistence(folder, log, worker, FullFor("bad"))
         outcomes = []
         for name in ("good", "bad", "fine"):
             since = persistence.queued_count
             save(persistence, name)
             outcomes.append(asyncio.create_task(persistence.wait_persisted(since)))
-            await turns()
+            await yield_to_loop()
         worker.go.set()
-        good, bad, fine = await asyncio.gather(*outcomes, return_exceptions=True)
-        assert (good, type(bad), fine) == (None, OSError, None)
+        good_outcome, bad_outcome, fine = await asyncio.gather(*outcomes, return_exceptions=True)
+        assert (good_outcome, type(bad_outcome), fine) == (None, OSError, None)
         assert [line[1] for line in log.lines] == ["Cannot save a definition to disk"]
         await persistence.wait_persisted(persistence.queued_count)
 
     asyncio.run(scenario())
-    assert sorted(saved.service.id for saved in kept(folder).services()) == ["fine", "good"]
+    assert sorted(saved.service.id for saved in open_persistence(folder).services()) == ["fine", "good"]
 
 
 def test_full_disk_does_not_fail_noop_writers(folder):
     """The reaper of services waits so; an error would end it."""
 
     async def scenario():
-        worker = Held()
-        persistence = kept(folder, worker=worker, files=FullFor("bad"))
+        worker = GatedWorker()
+        persistence = open_persistence(folder, worker=worker, files=FullFor("bad"))
         save(persistence, "bad")
         changer = asyncio.create_task(persistence.wait_persisted(0))
-        await turns()
+        await yield_to_loop()
         save(persistence, "bad")
         bystander = asyncio.create_task(persistence.wait_persisted(persistence.queued_count))
-        await turns()
+        await yield_to_loop()
         save(persistence, "bad")  # the same file again, so its change began before the bystander came and ends after
         worker.go.set()
         results = await asyncio.gather(changer, bystander, return_exceptions=True)
@@ -276,27 +276,27 @@ def test_saved_files_survive_power_loss(seed):
     files = SimFiles(disk)
     files.make_dirs("/data")
     files.sync_dir("/")
-    persistence = kept("/data", files=files)
+    persistence = open_persistence("/data", files=files)
     save(persistence, "a", "b")
     persistence.save_check(HealthCheck(check_id="c", name="c"), CheckType(check_id="c", ttl=MINUTE), "")
-    written(persistence)
+    flush_writes(persistence)
     save(persistence, "never answered")
     disk.crash()
-    after = kept("/data", files=SimFiles(disk))
-    assert [saved.service.id for saved in after.services()] == sorted(["a", "b"], key=named)
+    after = open_persistence("/data", files=SimFiles(disk))
+    assert [saved.service.id for saved in after.services()] == sorted(["a", "b"], key=hashed_name)
     assert [saved.check.check_id for saved in after.checks()] == ["c"]
 
 
 # --- the registry over it ------------------------------------------------------------------------------------------
 
 
-def registered(folder, scenario, *, log=None, **settings):
+def run_with_registry(folder, scenario, *, log=None, **settings):
     """Run `scenario(registry)` over the files of `folder`."""
 
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
-        registry = Registry(state, kept(folder, log), CheckSettings(**settings), tools, log or Recorder())
+        registry = Registry(state, open_persistence(folder, log), CheckSettings(**settings), tools, log or Recorder())
         scenario(registry)
         await registry.stop()
 
@@ -312,52 +312,52 @@ class _Clock:
 
 
 def test_maintenance_mode_survives_restart(folder):
-    registered(folder, lambda registry: registry.set_node_maintenance(True, "tea", ""))
-    body = json.loads((folder / "checks" / named("_node_maintenance")).read_text())
+    run_with_registry(folder, lambda registry: registry.set_node_maintenance(True, "tea", ""))
+    body = json.loads((folder / "checks" / hashed_name("_node_maintenance")).read_text())
     assert (body["Source"], body["ChkType"]) == ("local", None)
 
     def again(registry):
         registry.restore()
         assert registry.state.check("_node_maintenance").notes == "tea"
 
-    registered(folder, again)
+    run_with_registry(folder, again)
 
 
 @pytest.mark.parametrize(
     "check", [CheckType(script_args=("true",), interval=MINUTE), CheckType(python="a:b", interval=MINUTE)]
 )
 def test_restored_script_check_requires_permission_of_its_source(folder, check):
-    (folder / "checks" / named("c")).write_text("")
+    (folder / "checks" / hashed_name("c")).write_text("")
 
     def save(registry):
-        registry.add_check(CheckType(**{**_fields(check), "check_id": "c", "name": "c"}))
+        registry.add_check(CheckType(**{**_script_fields(check), "check_id": "c", "name": "c"}))
 
-    registered(folder, save, scripts_remote=True)
+    run_with_registry(folder, save, scripts_remote=True)
     log = Recorder()
 
     def restore(registry):
         registry.restore()
         assert registry.state.check("c") is None
 
-    registered(folder, restore, log=log, scripts_local=True)
+    run_with_registry(folder, restore, log=log, scripts_local=True)
     assert "Failed to restore check" in str(log.lines) and "remote calls" in str(log.lines)
-    assert not (folder / "checks" / named("c")).exists()
+    assert not (folder / "checks" / hashed_name("c")).exists()
 
 
-def _fields(check):
+def _script_fields(check):
     return {name: getattr(check, name) for name in ("script_args", "python", "interval")}
 
 
 def test_orphaned_check_is_purged(folder):
     body = {"Check": {"CheckID": "c", "Name": "c", "ServiceID": "gone"}, "ChkType": {"TTL": 10**10}, "Source": "remote"}
-    (folder / "checks" / named("c")).write_text(json.dumps(body))
+    (folder / "checks" / hashed_name("c")).write_text(json.dumps(body))
 
     def restore(registry):
         registry.restore()
         assert registry.state.check("c") is None
 
-    registered(folder, restore)
-    assert not (folder / "checks" / named("c")).exists()
+    run_with_registry(folder, restore)
+    assert not (folder / "checks" / hashed_name("c")).exists()
 
 
 def test_ttl_status_is_restored_until_expiry(folder):
@@ -368,14 +368,14 @@ def test_ttl_status_is_restored_until_expiry(folder):
     def restored(expected):
         def restore(registry):
             registry.restore()
-            found = registry.state.check("c")
-            assert (found.status, found.output) == expected
+            restored_check = registry.state.check("c")
+            assert (restored_check.status, restored_check.output) == expected
 
-        registered(folder, restore)
+        run_with_registry(folder, restore)
 
-    registered(folder, save)
+    run_with_registry(folder, save)
     restored(("passing", "fine"))
-    state = folder / "checks" / "state" / named("c")
+    state = folder / "checks" / "state" / hashed_name("c")
     state.write_text(state.read_text().replace("1060", "999"))
     restored(("critical", ""))
     assert not state.exists()
@@ -388,7 +388,7 @@ def test_subsecond_check_interval_logs_below_minimum_warning(folder):
         registry.add_check(CheckType(check_id="c", name="c", tcp="h:1", interval=duration(0.5)))
         assert "interval below minimum" in str(log.lines)
 
-    registered(folder, scenario, log=log)
+    run_with_registry(folder, scenario, log=log)
 
 
 def test_critical_services_are_reaped_except_by_alias_checks(folder):
@@ -397,7 +397,11 @@ def test_critical_services_are_reaped_except_by_alias_checks(folder):
         clock = _Clock()
         clock.boottime = world.loop.time
         registry = Registry(
-            state, kept(folder), CheckSettings(), CheckDependencies(clock, random.Random(1), *[None] * 8), Recorder()
+            state,
+            open_persistence(folder),
+            CheckSettings(),
+            CheckDependencies(clock, random.Random(1), *[None] * 8),
+            Recorder(),
         )
         soon = {"deregister_critical_service_after": duration(1)}
         registry.add_service(NodeService(id="a", service="a"), [CheckType(ttl=10 * MINUTE, **soon)])
@@ -418,7 +422,7 @@ def test_check_registered_during_shutdown_is_saved_but_not_run(folder):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
-        registry = Registry(state, kept(folder), CheckSettings(), tools, Recorder())
+        registry = Registry(state, open_persistence(folder), CheckSettings(), tools, Recorder())
         await registry.stop()
         await registry.run_durably(
             lambda: registry.add_service(NodeService(id="a", service="a"), [CheckType(ttl=MINUTE)])
@@ -426,7 +430,7 @@ def test_check_registered_during_shutdown_is_saved_but_not_run(folder):
         assert [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("check")] == []
 
     run_sim(1, whole)
-    assert [saved.check.check_id for saved in kept(folder).checks()] == ["service:a"]
+    assert [saved.check.check_id for saved in open_persistence(folder).checks()] == ["service:a"]
 
 
 # --- the node's id -------------------------------------------------------------------------------------------------
@@ -462,7 +466,9 @@ def on_a_disk_that_fills(folder, scenario):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
-        registry = Registry(state, kept(folder, worker=later, files=FullFor("bad")), CheckSettings(), tools, Recorder())
+        registry = Registry(
+            state, open_persistence(folder, worker=later, files=FullFor("bad")), CheckSettings(), tools, Recorder()
+        )
 
         async def register(name, port, check):
             service, checks = NodeService(id=name, service=name, port=port), [CheckType(check_id=check, ttl=MINUTE)]
@@ -471,19 +477,21 @@ def on_a_disk_that_fills(folder, scenario):
         await register("web", 1, "good")
         await scenario(registry, register)
         await registry.stop()
-        return {name: each.port for name, each in state.live_services().items()}, set(state.live_checks())
+        return {name: node_service.port for name, node_service in state.live_services().items()}, set(
+            state.live_checks()
+        )
 
     services, checks = run_sim(1, whole)
-    assert {saved.service.id: saved.service.port for saved in kept(folder).services()} == services
-    assert {saved.check.check_id for saved in kept(folder).checks()} == checks
+    assert {saved.service.id: saved.service.port for saved in open_persistence(folder).services()} == services
+    assert {saved.check.check_id for saved in open_persistence(folder).checks()} == checks
     return services, checks
 
 
 @pytest.mark.parametrize("names", [["new"], ["web"], ["web", "web"], ["new", "new"]])
 def test_registration_on_full_disk_changes_nothing(folder, names):
     async def scenario(registry, register):
-        tries = (register(name, port, "bad") for port, name in enumerate(names, 2))
-        assert {type(each) for each in await asyncio.gather(*tries, return_exceptions=True)} == {OSError}
+        attempts = (register(name, port, "bad") for port, name in enumerate(names, 2))
+        assert {type(outcome) for outcome in await asyncio.gather(*attempts, return_exceptions=True)} == {OSError}
         with pytest.raises(OSError, match="No space"):
             await registry.run_durably(lambda: registry.add_check(CheckType(check_id="bad", name="bad", ttl=MINUTE)))
         registry.update_ttl("good", "passing", "still runs")

@@ -36,8 +36,8 @@ class Store:
         if method.name == "KVS.Get":
             self.reads.append(request.allow_stale)
             assert request.key == b"_rexec/s1/job"
-            there = self.job is not None and (self.stale_has_it or not request.allow_stale)
-            return IndexedDirEntries(entries=(DirEntry(value=self.job),) if there else ())
+            has_job = self.job is not None and (self.stale_has_it or not request.allow_stale)
+            return IndexedDirEntries(entries=(DirEntry(value=self.job),) if has_job else ())
         assert (method.name, request.op, request.dir_ent.session) == ("KVS.Apply", "lock", "s1")
         if self.open_writes == 0:
             return False
@@ -49,8 +49,8 @@ class Store:
 class Program:
     """`Process`: says its pieces with pauses between them, then exits."""
 
-    def __init__(self, *pieces, code=0, missing=False):
-        self.pieces, self.code, self.missing = pieces, code, missing
+    def __init__(self, *chunks, code=0, missing=False):
+        self.pieces, self.code, self.missing = chunks, code, missing
         self.arguments = None
         self.killed = False
 
@@ -59,11 +59,11 @@ class Program:
             raise FileNotFoundError(2, "No such file or directory")
         self.arguments = list(arguments)
         try:
-            for piece in self.pieces:
-                if isinstance(piece, bytes):
-                    on_output(piece)
+            for chunk in self.pieces:
+                if isinstance(chunk, bytes):
+                    on_output(chunk)
                 else:
-                    await asyncio.sleep(piece)
+                    await asyncio.sleep(chunk)
         except asyncio.CancelledError:
             self.killed = True
             raise
@@ -148,8 +148,8 @@ def test_excess_output_is_truncated_with_note():
     flood = b"x" * (remote_exec.BACKLOG_BYTES_MAX + 100_000)
     store = Store(spec("x"))
     execute(store, Program(flood, flood))
-    written = b"".join(value or b"" for name, value in store.written.items() if name.startswith("out/"))
-    assert written == b"x" * remote_exec.BACKLOG_BYTES_MAX + remote_exec.OUTPUT_DROPPED_NOTICE
+    output = b"".join(value or b"" for name, value in store.written.items() if name.startswith("out/"))
+    assert output == b"x" * remote_exec.BACKLOG_BYTES_MAX + remote_exec.OUTPUT_DROPPED_NOTICE
 
 
 def test_process_is_killed_when_session_ends():
@@ -171,9 +171,9 @@ def test_job_lookup_falls_back_to_leader():
     execute(store, program)
     assert store.reads == [True, False]
     assert store.written["exit"] == b"0"
-    nothing = Store(None)
-    execute(nothing, Program())
-    assert nothing.written == {}
+    empty_store = Store(None)
+    execute(empty_store, Program())
+    assert empty_store.written == {}
 
 
 def test_spawn_failure_exits_255():

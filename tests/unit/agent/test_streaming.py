@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from conformance.vectors.check_rpc_subscribe import copy_of
+from conformance.vectors.check_rpc_subscribe import copy_store
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import STREAM_IDLE_S, STREAM_RETRY_S, Cache
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
@@ -58,9 +58,9 @@ class Agent(World):
         await self.server.start("127.0.0.1", 8300)
 
     async def get(self, request=WEB, **options):
-        found = await self.cache.get(caches.HEALTH_NODES, replace(request, **options))
-        ids = [row.service.id for row in found.value.nodes or ()]
-        return ids, found.value.index, found.value.backend, found.hit
+        result = await self.cache.get(caches.HEALTH_NODES, replace(request, **options))
+        ids = [row.service.id for row in result.value.nodes or ()]
+        return ids, result.value.index, result.value.backend, result.hit
 
 
 def with_agent(test, grpc=True):
@@ -109,15 +109,15 @@ async def test_view_starts_from_snapshot_and_applies_updates(agent):
 @with_agent
 async def test_blocking_query_returns_on_change(agent):
     agent.write(register("web"))
-    began = asyncio.get_running_loop().time()
-    waiting = asyncio.create_task(agent.get(min_query_index=11, max_query_time=duration(30)))
+    started_at = asyncio.get_running_loop().time()
+    query = asyncio.create_task(agent.get(min_query_index=11, max_query_time=duration(30)))
     await asyncio.sleep(5)
-    assert not waiting.done()
+    assert not query.done()
     agent.write(register("web", 2))
-    assert (await waiting)[:2] == (["web1", "web2"], 12)
-    assert asyncio.get_running_loop().time() - began < 5.1
+    assert (await query)[:2] == (["web1", "web2"], 12)
+    assert asyncio.get_running_loop().time() - started_at < 5.1
     assert (await agent.get(min_query_index=12, max_query_time=duration(3)))[:2] == (["web1", "web2"], 12)
-    assert 8 <= asyncio.get_running_loop().time() - began < 8.2
+    assert 8 <= asyncio.get_running_loop().time() - started_at < 8.2
     assert agent.asked == []
 
 
@@ -142,7 +142,7 @@ async def test_streaming_view_applies_tag_meta_and_filter_without_rpc(agent):
 async def test_subscription_survives_restore(agent):
     agent.write(register("web"))
     await agent.get()
-    old = copy_of(agent.store)
+    old = copy_store(agent.store)
     agent.write(register("web", 2))
     await asyncio.sleep(0.1)
     agent.store.restore(old)
@@ -219,10 +219,10 @@ async def test_call_fails_without_servers(agent):
 
 @with_agent
 async def test_rejected_subscription_falls_back_to_rpc_immediately(agent):
-    agent.error, began = RPCError("No path to datacenter"), asyncio.get_running_loop().time()
+    agent.error, started_at = RPCError("No path to datacenter"), asyncio.get_running_loop().time()
     with pytest.raises(RPCError, match="No path to datacenter"):
         await agent.get(datacenter="dc2")
-    assert asyncio.get_running_loop().time() - began < 0.05
+    assert asyncio.get_running_loop().time() - started_at < 0.05
 
 
 @with_agent

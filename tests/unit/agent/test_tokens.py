@@ -11,20 +11,20 @@ from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
 def token_file(own, folder, *, keeps=True):
-    return TokenFile(own, RealFiles(), at_once, str(folder), persist=keeps)
+    return TokenFile(own, RealFiles(), run_inline, str(folder), persist=keeps)
 
 
 def test_token_slots_fall_back_to_default():
-    own = OwnTokens({"default": "d"})
-    assert (own.default, own.agent, own.dns, own.registration) == ("d",) * 4
-    assert (own.recovery, own.replication) == ("", "")
-    own = OwnTokens({"default": "d", "agent": "a", "dns": "n", "registration": "r"}, {"agent": "given"})
-    assert (own.default, own.agent, own.dns, own.registration) == ("d", "given", "n", "r")
+    tokens = OwnTokens({"default": "d"})
+    assert (tokens.default, tokens.agent, tokens.dns, tokens.registration) == ("d",) * 4
+    assert (tokens.recovery, tokens.replication) == ("", "")
+    tokens = OwnTokens({"default": "d", "agent": "a", "dns": "n", "registration": "r"}, {"agent": "given"})
+    assert (tokens.default, tokens.agent, tokens.dns, tokens.registration) == ("d", "given", "n", "r")
 
 
 def test_no_secret_is_printed():
@@ -32,17 +32,17 @@ def test_no_secret_is_printed():
 
 
 def test_watchers_are_notified_only_on_change():
-    own, heard = OwnTokens({"default": "d"}), []
-    own.watch(lambda: heard.append(own.default))
-    own.set_secret("default", "d")
-    own.set_secret("default", "new")
-    own.configure({"default": "new"}, keep_given=False)
-    assert heard == ["new"]
+    tokens, notifications = OwnTokens({"default": "d"}), []
+    tokens.watch(lambda: notifications.append(tokens.default))
+    tokens.set_secret("default", "d")
+    tokens.set_secret("default", "new")
+    tokens.configure({"default": "new"}, keep_given=False)
+    assert notifications == ["new"]
 
 
 def test_persisted_token_overrides_config_after_restart(tmp_path):
-    own = OwnTokens({"default": "configured", "agent": "a"})
-    file = token_file(own, tmp_path)
+    tokens = OwnTokens({"default": "configured", "agent": "a"})
+    file = token_file(tokens, tmp_path)
     asyncio.run(file.set_secret("default", "given"))
     asyncio.run(file.set_secret("recovery", "r"))
     assert (tmp_path / FILE_NAME).stat().st_mode & 0o777 == 0o600
@@ -52,29 +52,29 @@ def test_persisted_token_overrides_config_after_restart(tmp_path):
 
 
 def test_empty_token_falls_back_to_config_on_restart(tmp_path):
-    own = OwnTokens({"default": "configured"})
-    asyncio.run(token_file(own, tmp_path).set_secret("default", ""))
-    assert own.default == ""
+    tokens = OwnTokens({"default": "configured"})
+    asyncio.run(token_file(tokens, tmp_path).set_secret("default", ""))
+    assert tokens.default == ""
     assert load_tokens(RealFiles(), str(tmp_path)) == {}
-    own.configure({"default": "configured"}, keep_given=True)
-    assert own.default == "configured"
+    tokens.configure({"default": "configured"}, keep_given=True)
+    assert tokens.default == "configured"
 
 
 def test_reload_resets_tokens_without_persistence(tmp_path):
-    own = OwnTokens({"default": "configured"})
-    asyncio.run(token_file(own, tmp_path, keeps=False).set_secret("default", "given"))
-    assert own.default == "given"
+    tokens = OwnTokens({"default": "configured"})
+    asyncio.run(token_file(tokens, tmp_path, keeps=False).set_secret("default", "given"))
+    assert tokens.default == "given"
     assert not (tmp_path / FILE_NAME).exists()
-    own.configure({"default": "configured"}, keep_given=False)
-    assert own.default == "configured"
+    tokens.configure({"default": "configured"}, keep_given=False)
+    assert tokens.default == "configured"
 
 
 def test_token_is_not_applied_if_saving_fails(tmp_path):
-    own = OwnTokens({"default": "configured"})
-    file = token_file(own, tmp_path / "missing")
+    tokens = OwnTokens({"default": "configured"})
+    file = token_file(tokens, tmp_path / "missing")
     with pytest.raises(OSError, match="missing"):
         asyncio.run(file.set_secret("default", "given"))
-    assert own.default == "configured"
+    assert tokens.default == "configured"
 
 
 @pytest.mark.parametrize("text", ["", " \r\n"])

@@ -58,9 +58,9 @@ def test_each_watch_type_queries_its_endpoint(definition, path, query):
     ],
 )
 def test_invalid_definition_error_matches_consul(definition, text):
-    with pytest.raises(BadWatch) as refused:
+    with pytest.raises(BadWatch) as exc_info:
         parse(definition)
-    assert str(refused.value) == text
+    assert str(exc_info.value) == text
 
 
 def test_first_result_fires_even_when_empty():
@@ -86,9 +86,9 @@ def test_index_regression_resets_watch():
 
 def test_failure_backoff_is_capped():
     plan = parse({"type": "nodes"})
-    waits = [plan.handle_failure("x").retry_s for _ in range(10)]
-    assert waits[:3] == [5.0, 20.0, 45.0]
-    assert waits[-1] == RETRY_S_MAX
+    delays = [plan.handle_failure("x").retry_s for _ in range(10)]
+    assert delays[:3] == [5.0, 20.0, 45.0]
+    assert delays[-1] == RETRY_S_MAX
     plan.handle_response(200, 1, body([]))
     assert plan.handle_failure("x").retry_s == 5.0
 
@@ -113,8 +113,8 @@ def test_error_response_includes_server_message():
 
 @given(st.sampled_from(TYPES), st.binary(max_size=200))
 def test_arbitrary_response_yields_update_or_failure_without_raising(kind, data):
-    needed = {"key": {"key": "a"}, "keyprefix": {"prefix": "a"}, "service": {"service": "a"}}
-    outcome = parse({"type": kind, **needed.get(kind, {})}).handle_response(200, 1, data)
+    required_params = {"key": {"key": "a"}, "keyprefix": {"prefix": "a"}, "service": {"service": "a"}}
+    outcome = parse({"type": kind, **required_params.get(kind, {})}).handle_response(200, 1, data)
     assert isinstance(outcome, WatchUpdate | Failure)
 
 
@@ -124,37 +124,37 @@ EVENTS = [
 ]
 
 
-def index_of(event):
+def event_index(event):
     digits = event["ID"].replace("-", "")
     return int(digits[:16], 16) ^ int(digits[16:], 16)
 
 
 def test_events_are_delivered_once_across_failures():
     plan = parse({"type": "event"})
-    first = plan.handle_response(200, index_of(EVENTS[1]), body(EVENTS[:2]))
+    first = plan.handle_response(200, event_index(EVENTS[1]), body(EVENTS[:2]))
     assert [event["LTime"] for event in first.value] == [1, 2]
     plan.handle_failure("gone")
-    assert plan.handle_response(200, index_of(EVENTS[1]), body(EVENTS[:2])) is None
-    second = plan.handle_response(200, index_of(EVENTS[2]), body(EVENTS))
+    assert plan.handle_response(200, event_index(EVENTS[1]), body(EVENTS[:2])) is None
+    second = plan.handle_response(200, event_index(EVENTS[2]), body(EVENTS))
     assert [event["LTime"] for event in second.value] == [3]
 
 
 def test_output_format_matches_go():
-    news = WatchUpdate({"Key": "<a>", "Value": None}, 3)
-    assert news.compact() == b'{"Key":"\\u003ca\\u003e","Value":null}\n'
-    assert news.pretty() == '{\n    "Key": "\\u003ca\\u003e",\n    "Value": null\n}'
+    update = WatchUpdate({"Key": "<a>", "Value": None}, 3)
+    assert update.compact() == b'{"Key":"\\u003ca\\u003e","Value":null}\n'
+    assert update.pretty() == '{\n    "Key": "\\u003ca\\u003e",\n    "Value": null\n}'
 
 
 def test_service_fields_match_go_client_order():
     source = {"Address": "", "ID": "w", "Service": "web", "Tags": [], "Meta": {"b": "1", "a": "2"}, "Port": 1,
               "Weights": {"Passing": 1, "Warning": 1}, "Proxy": {"Mode": "", "MeshGateway": {}, "Expose": {}},
               "Connect": {}, "RaftIndex": 1, "TaggedAddresses": {}}  # fmt: skip
-    shaped = shapes.reshape_service(source)
-    assert list(shaped) == [
+    reshaped = shapes.reshape_service(source)
+    assert list(reshaped) == [
         "ID", "Service", "Tags", "Meta", "Port", "Address", "Weights", "EnableTagOverride", "Proxy", "Connect",
     ]  # fmt: skip
-    assert list(shaped["Meta"]) == ["a", "b"]
-    assert shaped["Proxy"] == {"MeshGateway": {}, "Expose": {}}
+    assert list(reshaped["Meta"]) == ["a", "b"]
+    assert reshaped["Proxy"] == {"MeshGateway": {}, "Expose": {}}
 
 
 # --- handlers ------------------------------------------------------------------------------------------------------
@@ -194,9 +194,9 @@ def test_handlers_are_parsed_from_definitions(definition, wanted):
     ],
 )
 def test_invalid_handlers_are_rejected(definition, text):
-    with pytest.raises(BadWatch) as refused:
+    with pytest.raises(BadWatch) as exc_info:
         handler.parse(definition, {})
-    assert text in str(refused.value)
+    assert text in str(exc_info.value)
 
 
 def test_shell_handler_receives_index():

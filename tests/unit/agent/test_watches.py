@@ -41,9 +41,9 @@ OTHER = {"type": "nodes", "args": ["other"]}
     ],
 )
 def test_invalid_watch_error_has_location(block, reason):
-    with pytest.raises(ConfigError, match=r"watches\[1\]") as refused:
+    with pytest.raises(ConfigError, match=r"watches\[1\]") as exc_info:
         parse_watches([KEY, block], {})
-    assert reason in str(refused.value)
+    assert reason in str(exc_info.value)
 
 
 def test_handler_key_logs_deprecation_warning():
@@ -103,43 +103,43 @@ class Posts:
 
 def run(scenario):
     async def whole(world):
-        it = SimpleNamespace(api=API(), programs=Programs(), posts=Posts(), log=Recorder())
-        it.watches = Watches(it.api, it.programs, it.posts, {"HOME": "/"}, it.log)
-        it.exchange = lambda *blocks: it.watches.replace_watches(parse_watches(blocks, {}))
-        await scenario(it)
-        await it.watches.stop()
+        harness = SimpleNamespace(api=API(), programs=Programs(), posts=Posts(), log=Recorder())
+        harness.watches = Watches(harness.api, harness.programs, harness.posts, {"HOME": "/"}, harness.log)
+        harness.exchange = lambda *blocks: harness.watches.replace_watches(parse_watches(blocks, {}))
+        await scenario(harness)
+        await harness.watches.stop()
 
     run_sim(1, whole)
 
 
-async def turns():
+async def yield_to_loop():
     await asyncio.sleep(0.01)
 
 
 def test_handler_runs_on_first_result_and_changes():
-    async def scenario(it):
-        it.exchange(KEY)
+    async def scenario(harness):
+        harness.exchange(KEY)
         for index, value in ((5, "Ag=="), (6, "Ag=="), (7, "Aw==")):
-            it.api.say(index, value)
-            await turns()
-        assert [(index, value["Value"]) for _, index, value in it.programs.calls] == [("5", "Ag=="), ("7", "Aw==")]
-        assert it.programs.calls[0][0] == ("handler", "x")
-        assert it.api.asked[-1].query == {"index": "7"}
+            harness.api.say(index, value)
+            await yield_to_loop()
+        assert [(index, value["Value"]) for _, index, value in harness.programs.calls] == [("5", "Ag=="), ("7", "Aw==")]
+        assert harness.programs.calls[0][0] == ("handler", "x")
+        assert harness.api.asked[-1].query == {"index": "7"}
 
     run(scenario)
 
 
 def test_hung_handler_never_overlaps_and_stops_with_watch():
-    async def scenario(it):
-        it.programs.gate.clear()
-        it.exchange(KEY)
+    async def scenario(harness):
+        harness.programs.gate.clear()
+        harness.exchange(KEY)
         for index in (5, 6, 7):
-            it.api.say(index, str(index))
+            harness.api.say(index, str(index))
         await asyncio.sleep(3600)
-        assert (len(it.programs.calls), it.programs.most) == (1, 1)
-        it.exchange()
-        await turns()
-        assert it.programs.running == 0
+        assert (len(harness.programs.calls), harness.programs.most) == (1, 1)
+        harness.exchange()
+        await yield_to_loop()
+        assert harness.programs.running == 0
 
     run(scenario)
 
@@ -148,32 +148,32 @@ def test_hung_handler_never_overlaps_and_stops_with_watch():
     "trouble", [FileNotFoundError(2, "No such file or directory"), ValueError("embedded null byte")]
 )
 def test_handler_spawn_failure_is_logged_and_retried_on_change(trouble):
-    async def scenario(it):
-        it.programs.fail = trouble
-        it.exchange(KEY)
-        it.api.say(5, "a")
-        await turns()
-        it.api.say(6, "b")
-        await turns()
-        assert len(it.programs.calls) == 2
-        assert str(it.log.lines).count("Failed to run watch handler") == 2
+    async def scenario(harness):
+        harness.programs.fail = trouble
+        harness.exchange(KEY)
+        harness.api.say(5, "a")
+        await yield_to_loop()
+        harness.api.say(6, "b")
+        await yield_to_loop()
+        assert len(harness.programs.calls) == 2
+        assert str(harness.log.lines).count("Failed to run watch handler") == 2
 
     run(scenario)
 
 
 def test_handler_failure_is_logged():
-    async def scenario(it):
-        it.programs.exit_code = 3
-        it.exchange(KEY)
-        it.api.say(5, "a")
-        await turns()
-        assert "exit status 3" in str(it.log.lines)
+    async def scenario(harness):
+        harness.programs.exit_code = 3
+        harness.exchange(KEY)
+        harness.api.say(5, "a")
+        await yield_to_loop()
+        assert "exit status 3" in str(harness.log.lines)
 
     run(scenario)
 
 
 def test_http_handler_receives_json_body_and_index_header():
-    async def scenario(it):
+    async def scenario(harness):
         config = {
             "path": "http://h/x",
             "method": "PUT",
@@ -181,52 +181,54 @@ def test_http_handler_receives_json_body_and_index_header():
             "timeout": "3s",
             "tls_skip_verify": True,
         }
-        it.exchange({"type": "key", "key": "a", "handler_type": "http", "http_handler_config": config})
-        it.api.say(5, "Ag==")
-        await turns()
-        ((to, headers, body),) = it.posts.posts
-        assert (to.url, to.method, to.timeout_s, to.skip_verify) == ("http://h/x", "PUT", 3.0, True)
+        harness.exchange({"type": "key", "key": "a", "handler_type": "http", "http_handler_config": config})
+        harness.api.say(5, "Ag==")
+        await yield_to_loop()
+        ((handler, headers, body),) = harness.posts.posts
+        assert (handler.url, handler.method, handler.timeout_s, handler.skip_verify) == ("http://h/x", "PUT", 3.0, True)
         assert headers == {"Content-Type": "application/json", "X-Consul-Index": "5", "X-A": "b"}
         assert json.loads(body)["Value"] == "Ag=="
-        for it.posts.status in (500, NetError("refused")):
-            it.api.say(it.api.asked[-1].query["index"] and len(it.posts.posts) + 5, str(it.posts.status))
-            await turns()
-        said = str(it.log.lines)
-        assert "http watch handler failed with output" in said and "refused" in said
+        for harness.posts.status in (500, NetError("refused")):
+            harness.api.say(
+                harness.api.asked[-1].query["index"] and len(harness.posts.posts) + 5, str(harness.posts.status)
+            )
+            await yield_to_loop()
+        log_text = str(harness.log.lines)
+        assert "http watch handler failed with output" in log_text and "refused" in log_text
 
     run(scenario)
 
 
 def test_api_errors_back_off():
-    async def scenario(it):
-        it.exchange(KEY)
+    async def scenario(harness):
+        harness.exchange(KEY)
         for _ in range(3):
-            it.api.answers.put_nowait(NoLeader("No cluster leader"))
-        it.api.say(5, "a")
+            harness.api.answers.put_nowait(NoLeader("No cluster leader"))
+        harness.api.say(5, "a")
         await asyncio.sleep(5 + 20 + 0.1)
-        assert len(it.api.asked) == 3
+        assert len(harness.api.asked) == 3
         await asyncio.sleep(46)
-        assert len(it.programs.calls) == 1
-        assert "No cluster leader" in str(it.log.lines)
+        assert len(harness.programs.calls) == 1
+        assert "No cluster leader" in str(harness.log.lines)
 
     run(scenario)
 
 
 def test_reload_stops_only_removed_watches():
-    async def scenario(it):
-        it.exchange(KEY, OTHER, KEY)
-        await turns()
-        assert (len(it.watches), len(it.api.asked)) == (3, 3)
-        it.exchange(KEY, {**OTHER, "stale": True})
-        await turns()
-        assert len(it.watches) == 2
-        assert [request.path for request in it.api.asked] == [
+    async def scenario(harness):
+        harness.exchange(KEY, OTHER, KEY)
+        await yield_to_loop()
+        assert (len(harness.watches), len(harness.api.asked)) == (3, 3)
+        harness.exchange(KEY, {**OTHER, "stale": True})
+        await yield_to_loop()
+        assert len(harness.watches) == 2
+        assert [request.path for request in harness.api.asked] == [
             "/v1/kv/a",
             "/v1/catalog/nodes",
             "/v1/kv/a",
             "/v1/catalog/nodes",
         ]
-        assert it.api.asked[-1].query == {"stale": ""}
+        assert harness.api.asked[-1].query == {"stale": ""}
 
     run(scenario)
 
@@ -261,10 +263,10 @@ def test_stopping_watch_kills_process_group(tmp_path, uvloop):
 
 
 def test_watch_queries_api_like_client():
-    seen = []
+    requests = []
 
     async def handler(request):
-        seen.append(request)
+        requests.append(request)
         return Response(200, b"[]", JSON, {"X-Consul-Index": "9"})
 
     pipeline = Pipeline(RouteTable([Route("/v1/kv/", (("GET", handler),), ANYONE)]), Rules(), Recorder())
@@ -273,7 +275,7 @@ def test_watch_queries_api_like_client():
         return await local_api_fetcher(pipeline)(Request("/v1/kv/a b?%", {"index": "3", "tag": ["x", "y&z"]}, "secret"))
 
     assert run_sim(1, ask) == WatchResponse(200, 9, b"[]")
-    (request,) = seen
+    (request,) = requests
     assert request.path == "/v1/kv/a b?%"
     assert request.query.pairs == [("index", "3"), ("tag", "x"), ("tag", "y&z")]
     assert request.headers == {"x-consul-token": "secret"}

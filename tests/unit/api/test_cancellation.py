@@ -87,12 +87,12 @@ async def use(kind, caller):
         await caller.step()
 
 
-async def left_in(consul):
+async def leftovers(consul):
     return [*await consul.client.sessions.all(), *await consul.kv.keys(), *await consul.client.agent.services()]
 
 
 async def assert_is_free(consul, kind, step):
-    assert await left_in(consul) == [], f"at step {step}"
+    assert await leftovers(consul) == [], f"at step {step}"
     async with KINDS[kind](consul.client, timeout=0):  # no lock delay stands in the way
         pass
 
@@ -120,10 +120,10 @@ async def test_cancelled_waiter_cleans_up_without_affecting_holder(consul, kind,
         canceller.cancel()
 
     async with KINDS[kind](consul.client) as holder:
-        before, canceller, caller = await left_in(consul), way(), Faulty(consul, -1, None)
+        before, canceller, caller = await leftovers(consul), way(), Faulty(consul, -1, None)
         was_cancelled, _ = await asyncio.gather(canceller.run(use(kind, caller)), cancel_the_wait())
         assert was_cancelled and holder.held
-        assert await left_in(consul) == before
+        assert await leftovers(consul) == before
 
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "registered"])
@@ -175,12 +175,12 @@ async def test_cleanup_waits_for_in_flight_write(consul):
                 task.cancel()
                 for _ in range(10 * TURNS):
                     await asyncio.sleep(0)
-            sent.append(target.split("/")[4])
+            operations.append(target.split("/")[4])
             return await super().send(method, target, body)
 
-    sent, task = [], asyncio.create_task(Client(Slow(consul)).registered("web").__aenter__())
+    operations, task = [], asyncio.create_task(Client(Slow(consul)).registered("web").__aenter__())
     await asyncio.wait([task])
-    assert sent == ["register", "deregister"]
+    assert operations == ["register", "deregister"]
 
 
 async def test_anyio_scope_does_not_repeatedly_cancel_cleanup():

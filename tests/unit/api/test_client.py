@@ -54,27 +54,29 @@ VARIANTS = {
 
 def requests_of_all_operations():
     consul = Consul("localhost")
-    for group in (consul, *(each for each in vars(consul).values() if isinstance(each, Group))):
+    for group in (consul, *(attribute for attribute in vars(consul).values() if isinstance(attribute, Group))):
         for _, method in inspect.getmembers(group, lambda member: hasattr(member, "_build")):
             parameters = inspect.signature(method).parameters
-            required = [name for name, p in parameters.items() if p.default is p.empty and p.kind != p.VAR_KEYWORD]
-            needed = {name: SAMPLES.get(name, "x") for name in required}
+            required_names = [
+                name for name, p in parameters.items() if p.default is p.empty and p.kind != p.VAR_KEYWORD
+            ]
+            arguments = {name: SAMPLES.get(name, "x") for name in required_names}
             if "service_id" in parameters and "service" in parameters:
-                needed["service"] = "x"
+                arguments["service"] = "x"
             for variant in ({}, *({name: v} for name in parameters for v in VARIANTS.get(name, ()))):
-                call = call_of(method, **{**needed, **variant})
+                call = call_of(method, **{**arguments, **variant})
                 yield f"{call.method} {call.path}"
 
 
 def test_every_route_has_a_typed_call_or_a_reason():
     routes = re.findall(r"^\| `(\w+ /v1/\S+)`", (ROOT / "docs/reference/http.md").read_text(), re.MULTILINE)
     longest_first = sorted(routes, key=len, reverse=True)
-    called = {
+    covered_routes = {
         next(route for route in longest_first if re.fullmatch(route.replace("…", ".*"), request))
         for request in requests_of_all_operations()
     }
-    excused = {route for route in routes if any(re.search(pattern, route) for pattern in WITHOUT_A_CALL)}
-    assert set(routes) - called == excused
+    exempt_routes = {route for route in routes if any(re.search(pattern, route) for pattern in WITHOUT_A_CALL)}
+    assert set(routes) - covered_routes == exempt_routes
 
 
 def test_sync_and_async_signatures_match():
@@ -96,8 +98,8 @@ def test_client_is_thread_safe_and_starts_no_threads(consul):
     with sync.Consul(consul.url) as client:
         assert client.kv.get("a") is None and set(threading.enumerate()) <= before
         with ThreadPoolExecutor(4) as pool:
-            found = list(pool.map(lambda key: client.kv.put(key, key) and client.kv.get(key), map(str, range(50))))
-        assert found == list(map(str, range(50)))
+            values = list(pool.map(lambda key: client.kv.put(key, key) and client.kv.get(key), map(str, range(50))))
+        assert values == list(map(str, range(50)))
         consul.restart()
         assert client.kv.put("a", "a connection that Consul has closed is not used")
 
@@ -189,9 +191,9 @@ def test_url_password_becomes_header_and_is_hidden():
     ],
 )
 def test_misplaced_url_secret_is_rejected_and_hidden(url, advice):
-    with pytest.raises(ConfigError, match=advice) as raised:
+    with pytest.raises(ConfigError, match=advice) as exc_info:
         from_environment({}, url)
-    assert "secret" not in str(raised.value)
+    assert "secret" not in str(exc_info.value)
 
 
 @pytest.mark.parametrize("url", ["http://host/a@b", "http://host:8500/a@b", "http://[::1]/a@b"])
@@ -219,9 +221,9 @@ def test_non_consul_response_is_error():
 def test_unsupported_dc_argument_is_rejected():
     consul = Consul("localhost")
     operator = consul.operator
-    plain = consul.catalog.datacenters, operator.keyrings, operator.wan_coordinates, operator.usage
-    keyed = operator.install_key, operator.use_key, operator.remove_key, operator.transfer_leadership
-    for method, *arguments in [*zip(plain), *((method, "x") for method in keyed)]:
+    no_arg_methods = consul.catalog.datacenters, operator.keyrings, operator.wan_coordinates, operator.usage
+    one_arg_methods = operator.install_key, operator.use_key, operator.remove_key, operator.transfer_leadership
+    for method, *arguments in [*zip(no_arg_methods), *((method, "x") for method in one_arg_methods)]:
         with pytest.raises(ValueError, match="does not support dc"):
             call_of(method, *arguments, dc="dc2")
 
@@ -239,9 +241,9 @@ def test_subclass_attributes_override_api_groups():
         def config(self):
             return "own config"
 
-    own = Own("localhost")
-    assert (own.config(), own.events) == ("own config", "own events")
-    assert own.catalog is not Consul.catalog
+    subclassed = Own("localhost")
+    assert (subclassed.config(), subclassed.events) == ("own config", "own events")
+    assert subclassed.catalog is not Consul.catalog
 
 
 def test_errors_omit_grpc_frames():
@@ -277,9 +279,9 @@ def test_used_sync_client_is_picklable(consul):
 
 
 def test_class_mock_includes_group_methods():
-    blocking, awaited = (mock.create_autospec(kind, instance=True) for kind in (sync.Consul, Consul))
-    blocking.kv.get.return_value = awaited.kv.get.return_value = "blue"
-    assert blocking.kv.get("a", stale=True) == asyncio.run(awaited.kv.get("a")) == "blue"
+    blocking, async_client = (mock.create_autospec(kind, instance=True) for kind in (sync.Consul, Consul))
+    blocking.kv.get.return_value = async_client.kv.get.return_value = "blue"
+    assert blocking.kv.get("a", stale=True) == asyncio.run(async_client.kv.get("a")) == "blue"
     with pytest.raises(TypeError):
         blocking.kv.put("a")
 

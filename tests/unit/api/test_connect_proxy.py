@@ -20,8 +20,16 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.proxy import running
 from pyconsul_agent.proxy.config import ProxyConfig, from_registration
 from pyconsul_agent.proxy.running import Proxy
-from tests.support.addresses import own
-from tests.support.mesh import PATIENCE_S, ScriptedAgent, connected, echoes, eventually, log_into, serving
+from tests.support.addresses import worker_ip
+from tests.support.mesh import (
+    PATIENCE_S,
+    ScriptedAgent,
+    can_echo,
+    eventually,
+    log_into,
+    open_streams,
+    serve_application,
+)
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import wait_for
@@ -29,7 +37,7 @@ from tests.unit.cli.golden_support import CLOSED, replay
 
 pytestmark = pytest.mark.consul(connect={"enabled": True})
 
-HOST = own("127.0.228.2")
+HOST = worker_ip("127.0.228.2")
 REGISTER = "/v1/agent/service/register"
 
 
@@ -40,21 +48,25 @@ def connect(line, address=CLOSED):
 def definition(local, *upstreams, port=21000, service="db", **proxy):
     proxy = {
         "DestinationServiceName": service, "LocalServiceAddress": local[0], "LocalServicePort": local[1],
-        "Upstreams": [{"DestinationName": service, **each} for each in upstreams],
+        "Upstreams": [{"DestinationName": service, **upstream} for upstream in upstreams],
         "Config": {"local_connect_timeout_ms": 60_000}, **proxy,
     }  # fmt: skip
     return {"Kind": "connect-proxy", "Name": "proxy", "Address": HOST, "Port": port, "Proxy": proxy}
 
 
-def at(port, **more):
-    return {"LocalBindAddress": HOST, "LocalBindPort": port, **more}
+def local_bind(port, **fields):
+    return {"LocalBindAddress": HOST, "LocalBindPort": port, **fields}
 
 
 @pytest.fixture
 async def followed(consul, monkeypatch):
     monkeypatch.setattr(running, "RETRY_S", 0.02)
     lines = []
-    async with Consul(consul.url) as client, Proxy(Caller(client), log_into(lines)) as proxy, serving(HOST) as local:
+    async with (
+        Consul(consul.url) as client,
+        Proxy(Caller(client), log_into(lines)) as proxy,
+        serve_application(HOST) as local,
+    ):
         task = asyncio.create_task(proxy.follow("proxy"))
         yield Caller(client), proxy, local, lines
         assert task.cancel()
@@ -64,18 +76,18 @@ async def followed(consul, monkeypatch):
 @needs_loopback_addresses
 async def test_proxy_tracks_registration_and_keeps_connections(followed):
     caller, proxy, local, _ = followed
-    await caller.put(REGISTER, definition(local, at(9191)))
-    await eventually(lambda: echoes((HOST, 9191)))
-    async with connected((HOST, 9191)) as (reader, writer):
+    await caller.put(REGISTER, definition(local, local_bind(9191)))
+    await eventually(lambda: can_echo((HOST, 9191)))
+    async with open_streams((HOST, 9191)) as (reader, writer):
         writer.write(b"1")
         assert await reader.read(1) == b"1"
-        await caller.put(REGISTER, definition(local, at(9192), port=21001))
-        await eventually(lambda: echoes((HOST, 9192)))
-        assert set(proxy.listeners.routes) == {(HOST, 9192), (HOST, 21001)} and not await echoes((HOST, 9191))
-        await caller.put(REGISTER, definition((HOST, 1), at(9192), port=21001))
-        await eventually(lambda: echoes((HOST, 9192)), False)
-        await caller.put(REGISTER, definition(local, at(9192), service="api"))
-        await eventually(lambda: echoes((HOST, 9192)))
+        await caller.put(REGISTER, definition(local, local_bind(9192), port=21001))
+        await eventually(lambda: can_echo((HOST, 9192)))
+        assert set(proxy.listeners.routes) == {(HOST, 9192), (HOST, 21001)} and not await can_echo((HOST, 9191))
+        await caller.put(REGISTER, definition((HOST, 1), local_bind(9192), port=21001))
+        await eventually(lambda: can_echo((HOST, 9192)), False)
+        await caller.put(REGISTER, definition(local, local_bind(9192), service="api"))
+        await eventually(lambda: can_echo((HOST, 9192)))
         await caller.put("/v1/agent/service/deregister/proxy")
         await eventually(lambda: proxy.listeners.routes, {})
         writer.write(b"2")
@@ -92,22 +104,22 @@ async def test_busy_port_is_retried_while_socket_upstream_serves(followed, tmp_p
     query = {"DestinationType": "prepared_query", "DestinationName": "near"}
     with socket.create_server((HOST, 9191)):
         unix = {"LocalBindSocketPath": path, "LocalBindSocketMode": "0600"}
-        await caller.put(REGISTER, definition(local, at(9191), query | unix))
-        await eventually(lambda: echoes(path))
+        await caller.put(REGISTER, definition(local, local_bind(9191), query | unix))
+        await eventually(lambda: can_echo(path))
         assert os.stat(path).st_mode & 0o777 == 0o600 and "address already in use" in "".join(lines)
-    await eventually(lambda: echoes((HOST, 9191)))
+    await eventually(lambda: can_echo((HOST, 9191)))
 
 
 @needs_loopback_addresses
 async def test_proxy_recovers_after_agent_restart(consul, followed):
     caller, _, local, _ = followed
-    await caller.put(REGISTER, definition(local, at(9191)))
-    await eventually(lambda: echoes((HOST, 9191)))
+    await caller.put(REGISTER, definition(local, local_bind(9191)))
+    await eventually(lambda: can_echo((HOST, 9191)))
     await consul.kill()
-    await eventually(lambda: echoes((HOST, 9191)), False)
+    await eventually(lambda: can_echo((HOST, 9191)), False)
     await consul.restart()
-    await caller.put(REGISTER, definition(local, at(9191)))  # an embedded agent forgets its services
-    await eventually(lambda: echoes((HOST, 9191)))
+    await caller.put(REGISTER, definition(local, local_bind(9191)))  # an embedded agent forgets its services
+    await eventually(lambda: can_echo((HOST, 9191)))
 
 
 async def test_starting_proxy_survives_outage_after_first_response(monkeypatch):
@@ -152,8 +164,8 @@ def test_programs_without_asyncio_relay_through_private_sockets(consul):
             server.settimeout(PATIENCE_S)
             client.connect(web.outbound("db").removeprefix("unix:"))
             client.sendall(b"hello")
-            with server.accept()[0] as accepted:
-                assert accepted.recv(5) == b"hello"
+            with server.accept()[0] as connection:
+                assert connection.recv(5) == b"hello"
     assert not Path(path).parent.exists()
 
 
@@ -172,14 +184,14 @@ async def test_command_registers_and_deregisters_on_signal(consul):
     async def registered():
         return list((await consul.send("GET", "/v1/agent/services")).json())
 
-    async with serving(HOST) as (_, port):
+    async with serve_application(HOST) as (_, port):
         line = f"connect proxy -http-addr={consul.url} -service=db -listen={HOST}:8443 -service-addr={HOST}:{port}"
         line += f" -upstream=db:{HOST}:9191 -register -register-id=a -log-json"
         with subprocess.Popen([*OURS, *line.split()], stdout=subprocess.PIPE, cwd=ROOT) as process:
             try:
-                await eventually(lambda: echoes((HOST, 9191)))
+                await eventually(lambda: can_echo((HOST, 9191)))
                 assert await registered() == ["db-proxy-a"]
-                async with connected((HOST, 9191)) as (reader, writer):
+                async with open_streams((HOST, 9191)) as (reader, writer):
                     writer.write(b"1")
                     await reader.readexactly(1)
                     process.send_signal(signal.SIGTERM)
@@ -189,7 +201,9 @@ async def test_command_registers_and_deregisters_on_signal(consul):
                 await eventually(process.poll, 0)
             finally:
                 process.kill()
-            assert "Waiting for connections to close" in [json.loads(each)["@message"] for each in process.stdout]
+            assert "Waiting for connections to close" in [
+                json.loads(log_line)["@message"] for log_line in process.stdout
+            ]
 
 
 @pytest.mark.parametrize(
@@ -223,14 +237,14 @@ def test_missing_or_ambiguous_proxy_exits_1_with_reason(consul):
     for name in "ab":
         body = definition((HOST, 1), DestinationServiceID="db") | {"ID": name}
         consul.send("PUT", REGISTER, json.dumps(body).encode())
-    for flag, why in [
+    for flag, reason in [
         ("-sidecar-for web", "No sidecar proxy registered for web"),
         ("-sidecar-for db", "following IDs: a, b"),
         ("-proxy-id web", "is not a connect-proxy"),
         ("-proxy-id c", 'no service with the ID "c"'),
     ]:
         code, _, err = connect(f"proxy {flag}", consul.http)
-        assert code == 1 and why in err
+        assert code == 1 and reason in err
 
 
 @pytest.mark.parametrize("key", ["bind_port", "handshake_timeout_ms", "local_service_address"])
@@ -250,6 +264,6 @@ def test_expose_adds_service_to_gateway_and_keeps_existing_intention(consul):
     assert 'conflicting protocol "http"' in expose("-service db")[2]
     assert "denies the connection" in expose("-service db -protocol http -host db.example")[1]
     (listener,) = consul.send("GET", "/v1/config/ingress-gateway/in").json()["Listeners"]
-    assert {each["Name"]: each["Hosts"] for each in listener["Services"]} == {"web": None, "db": ["db.example"]}
+    assert {entry["Name"]: entry["Hosts"] for entry in listener["Services"]} == {"web": None, "db": ["db.example"]}
     intentions = consul.send("GET", "/v1/connect/intentions").json()
-    assert {each["DestinationName"]: each["Action"] for each in intentions} == {"web": "allow", "db": "deny"}
+    assert {entry["DestinationName"]: entry["Action"] for entry in intentions} == {"web": "allow", "db": "deny"}

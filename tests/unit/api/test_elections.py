@@ -35,9 +35,9 @@ def client(consul):
 
 def test_next_election_waits_for_on_lost(client):
     def stop_working():
-        seen.append((first.is_leader, client.leader("jobs")))
+        observations.append((first.is_leader, client.leader("jobs")))
 
-    seen = []
+    observations = []
     first = client.election("jobs", "a", on_lost=stop_working).__enter__()
     assert first.wait_elected(PATIENCE_S)
     token = first.fencing_token
@@ -45,7 +45,7 @@ def test_next_election_waits_for_on_lost(client):
         assert not second.wait_elected(0.05) and second.fencing_token == 0
         first.__exit__()
         assert second.wait_elected(PATIENCE_S) and second.fencing_token > token
-    assert seen == [(False, "a")]
+    assert observations == [(False, "a")]
     assert (client.leader("jobs"), client.sessions.all()) == (None, [])
 
 
@@ -57,7 +57,7 @@ def test_leader_is_reelected_without_delay_after_session_loss(client):
         assert [events.get(timeout=30) for _ in range(2)] == ["lost", "elected"]
 
 
-class Clocked(BlockingCaller):
+class FakeClockCaller(BlockingCaller):
     time = 0.0
 
     def now(self):
@@ -69,7 +69,7 @@ def try_once(caller, hold):
 
 
 def test_candidates_wait_for_lock_delay(consul):
-    caller = Clocked(consul)
+    caller = FakeClockCaller(consul)
     old, new = (
         ElectionHold(caller, KEY, b"", LockSettings("old", ttl_s=40)),
         ElectionHold(caller, KEY, b"", LockSettings("new")),
@@ -84,11 +84,11 @@ def test_candidates_wait_for_lock_delay(consul):
 
 
 def test_acquire_fails_if_another_candidate_led_since_key_was_read(consul):
-    caller = Clocked(consul)
-    slow, quick = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
+    caller = FakeClockCaller(consul)
+    slow, fast = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
     run_blocking(slow._open())
-    run_blocking(quick.acquire())
-    consul.client.sessions.destroy(quick.session)
+    run_blocking(fast.acquire())
+    consul.client.sessions.destroy(fast.session)
     time.sleep(2 * NO_LOCK_DELAY_S)  # until then, the server refuses the lock even without the index check
     run_blocking(slow._try_acquire([]))
     assert not consul.kv.entry(KEY).session
@@ -142,9 +142,9 @@ def test_sync_election_rejects_async_callback(client):
 async def test_async_election_waits_for_consul_and_awaits_callbacks(consul):
     async def note():
         await asyncio.sleep(0)
-        seen.append(election.is_leader)
+        leader_states.append(election.is_leader)
 
-    seen = []
+    leader_states = []
     await consul.kill()
     async with Consul(consul.url) as client:
         async with client.election("jobs", on_elected=note, on_lost=note) as election:
@@ -152,10 +152,10 @@ async def test_async_election_waits_for_consul_and_awaits_callbacks(consul):
             assert await election.wait_elected(PATIENCE_S) and not await election.wait_lost(0.02)
             async with client.election("jobs") as other:
                 assert not await other.wait_elected(0.05)
-        assert (seen, await client.sessions.all()) == ([True, False], [])
+        assert (leader_states, await client.sessions.all()) == ([True, False], [])
 
 
-TERMINATED = """
+SIGTERM_SCRIPT = """
 import signal, sys, time
 from pyconsul_agent import sync
 with sync.Consul(sys.argv[1]).election("jobs", on_lost=lambda: print("stopped", flush=True)) as election:
@@ -167,14 +167,16 @@ with sync.Consul(sys.argv[1]).election("jobs", on_lost=lambda: print("stopped", 
 
 @pytest.mark.process
 def test_sigterm_ends_the_term(consul):
-    done = subprocess.run([sys.executable, "-c", TERMINATED, consul.url], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [sys.executable, "-c", SIGTERM_SCRIPT, consul.url], capture_output=True, text=True, timeout=60
+    )
     assert (done.stdout, done.stderr, done.returncode) == ("stopped\n", "", -signal.SIGTERM)
     assert consul.kv.entry(KEY).flags == holds.LOCK_FLAGS
 
 
 @pytest.mark.parametrize("removal", ["delete", "restore without the key", "restore of a released key"])
 def test_candidate_waits_out_lease_when_leader_key_is_deleted_or_restored(consul, client, removal):
-    caller = Clocked(consul)
+    caller = FakeClockCaller(consul)
     earlier, old, new = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("earlier", "old", "new"))
     run_blocking(new._open())
     if removal == "restore of a released key":
@@ -194,7 +196,7 @@ def test_candidate_waits_out_lease_when_leader_key_is_deleted_or_restored(consul
 
 
 def test_leader_steps_down_before_session_expiry(consul):
-    caller = Clocked(consul)
+    caller = FakeClockCaller(consul)
     hold = ElectionHold(caller, KEY, b"", LockSettings("old"))
     run_blocking(hold.acquire())
     caller.time = 13.9
@@ -223,15 +225,15 @@ def test_hung_on_elected_is_logged(client, caplog, monkeypatch):
 
 async def test_cancellation_inside_on_lost_does_not_end_campaign(consul):
     async def stop_working():
-        work = await works.get()
+        work = await work_tasks.get()
         work.cancel()
         await work
 
     def start_working():
-        works.put_nowait(asyncio.create_task(asyncio.Event().wait()))
+        work_tasks.put_nowait(asyncio.create_task(asyncio.Event().wait()))
         tokens.put_nowait(election.fencing_token)
 
-    works, tokens = asyncio.Queue(), asyncio.Queue()
+    work_tasks, tokens = asyncio.Queue(), asyncio.Queue()
     async with Consul(consul.url) as client, asyncio.timeout(PATIENCE_S):
         async with client.election("jobs", on_elected=start_working, on_lost=stop_working) as election:
             first = await tokens.get()
@@ -242,7 +244,7 @@ async def test_cancellation_inside_on_lost_does_not_end_campaign(consul):
 
 def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client):
     async def main():
-        async with Consul(consul.url) as own, own.election("jobs", on_elected=sys.exit):
+        async with Consul(consul.url) as own_client, own_client.election("jobs", on_elected=sys.exit):
             await asyncio.sleep(PATIENCE_S)
 
     with pytest.raises(SystemExit):
@@ -252,7 +254,7 @@ def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client
 
 @pytest.mark.parametrize("is_own_term", [False, True])
 def test_restored_election_term_blocks_candidate_for_at_most_lock_delay(consul, client, is_own_term):
-    caller = Clocked(consul)
+    caller = FakeClockCaller(consul)
     earlier = ElectionHold(caller, KEY, b"", LockSettings("earlier"))
     run_blocking(earlier.acquire())
     snapshot = client.send("GET", "/v1/snapshot").body

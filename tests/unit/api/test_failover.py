@@ -32,7 +32,7 @@ def timed_out(method="GET"):
     return no_response_error("agent", method, KEY, TimeoutError())
 
 
-def refused():
+def connection_refused_error():
     return no_response_error("agent", "GET", KEY, ConnectionRefusedError(), was_sent=False)
 
 
@@ -49,7 +49,7 @@ def test_unresponsive_agent_leaves_time_for_next(agents, clock, timeout, patienc
 
 def test_slow_agent_gets_remaining_time_if_others_are_down(agents):
     route = Route(agents, "GET", KEY, None)
-    assert route.advance(timed_out()) and route.advance(refused())
+    assert route.advance(timed_out()) and route.advance(connection_refused_error())
     assert (route.position, route.patience_s) == (HOME_POSITION, None)
     assert not route.advance(timed_out())
 
@@ -68,18 +68,18 @@ def test_writes_return_to_home_agent_after_leader_probe(agents, clock, leader, p
 
 
 def test_denied_session_is_retried_on_home_agent(agents):
-    denied = Reply(403, 0, b"Permission denied")
+    forbidden = Reply(403, 0, b"Permission denied")
     agents.note_failure(HOME_POSITION, "down")
-    assert Route(agents, "PUT", KEY, None).is_final(denied)
+    assert Route(agents, "PUT", KEY, None).is_final(forbidden)
     route = Route(agents, "PUT", "/v1/session/create", None)
-    assert not route.is_final(denied) and route.position == HOME_POSITION
-    assert route.is_final(denied) and not route.advance(refused())
+    assert not route.is_final(forbidden) and route.position == HOME_POSITION
+    assert route.is_final(forbidden) and not route.advance(connection_refused_error())
 
 
 def test_blocking_query_keeps_deadline_across_failover(agents, clock):
     route = Route(agents, "GET", WATCH, 15)
     clock.now += 8
-    assert route.advance(refused())
+    assert route.advance(connection_refused_error())
     assert (route.target, route.timeout) == (f"{KEY}?index=7&wait=2000ms", 7)
 
 
@@ -97,11 +97,11 @@ def test_total_outage_logs_one_switch_and_recovery(agents, caplog):
     caplog.set_level("INFO", "pyconsul_agent")
     for _ in range(20):
         route = Route(agents, "GET", KEY, None)
-        assert route.advance(refused()) and not route.advance(refused())
+        assert route.advance(connection_refused_error()) and not route.advance(connection_refused_error())
     assert len(caplog.messages) == 1
     assert Route(agents, "GET", KEY, None).is_final(Reply(200, 0, b"[]"))
     assert caplog.messages[1:] == [
         f"switching to the agent at {agents.connections[HOME_POSITION].url}: it is available again"
     ]
-    assert Route(agents, "GET", KEY, None).advance(refused())
+    assert Route(agents, "GET", KEY, None).advance(connection_refused_error())
     assert len(caplog.messages) == 3

@@ -8,7 +8,7 @@ ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT_TOKEN}}
 
 
-def token_with(agent, rules):
+def create_token(agent, rules):
     policy = agent.client.acl.create_policy("application", rules)
     return agent.client.acl.create_token(policies=[policy.name]).secret
 
@@ -18,7 +18,7 @@ def test_hidden_keys_are_logged_once_per_prefix_but_missing_keys_are_not(version
     with sync.Agent(acl=ACL, present_version=version) as agent:
         for prefix in ("a/", "b/", "c/"):
             agent.kv.put(f"{prefix}key", "1")
-        with sync.Consul(agent.url, token=token_with(agent, 'key_prefix "own/" { policy = "read" }')) as client:
+        with sync.Consul(agent.url, token=create_token(agent, 'key_prefix "own/" { policy = "read" }')) as client:
             for _ in range(2):
                 assert client.kv.keys("a/") == client.kv.entries("b/") == next(client.kv.watch_entries("c/")) == []
                 assert client.kv.keys("own/") == []
@@ -29,7 +29,7 @@ def test_hidden_keys_are_logged_once_per_prefix_but_missing_keys_are_not(version
 @pytest.mark.parametrize("has_token", [True, False])
 def test_hidden_instances_are_logged(consul, caplog, has_token):
     consul.service("web")
-    token = token_with(consul, 'service "other" { policy = "read" }') if has_token else ""
+    token = create_token(consul, 'service "other" { policy = "read" }') if has_token else ""
     with sync.Consul(consul.url, token=token) as client:
         assert client.instances("web") == []
     assert len(caplog.messages) == 1 and "/v1/health/service/web" in caplog.text

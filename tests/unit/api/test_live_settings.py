@@ -103,7 +103,7 @@ def test_load_fails_without_consul_or_local_copy(consul, client, tmp_path, text)
         client.live_settings(Shop, "shop", local_copy=tmp_path / "copy")
 
 
-def token_with(agent, rules):
+def create_token(agent, rules):
     policy = agent.client.acl.create_policy("shop", rules)
     return agent.client.acl.create_token(policies=[policy.name])
 
@@ -117,7 +117,7 @@ def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
     with sync.Agent(acl=ACL, present_version=version) as agent:
         agent.kv.put("shop/database/host", "db")
         agent.kv.put("shop/database/password", "secret")
-        with sync.Consul(agent.url, token=token_with(agent, rules).secret) as client:
+        with sync.Consul(agent.url, token=create_token(agent, rules).secret) as client:
             with pytest.raises(PermissionDenied, match="may not read"):
                 client.live_settings(Shop, "shop")
             client.settings_source(Settings, "shop")
@@ -127,7 +127,7 @@ def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
 @pytest.mark.consul(acl=ACL)
 def test_revoked_permission_keeps_last_value(consul):
     consul.kv.put("shop/capacity", "2")
-    token = token_with(consul, READ)
+    token = create_token(consul, READ)
     with sync.Consul(consul.url, token=token.secret) as client, client.live_settings(Shop, "shop") as settings:
         consul.client.acl.delete_policy(token.policies[0].id)
         consul.kv.put("shop/capacity", "3")
@@ -190,9 +190,9 @@ def test_blocking_or_exiting_callback_does_not_stop_reloads(client):
 
 async def test_hung_disk_blocks_neither_reloads_nor_loop(consul, tmp_path, monkeypatch, caplog):
     def save_late(copy, document):
-        saved.put((disk_works.wait(PATIENCE_S), document["keys"]))
+        saves.put((disk_works.wait(PATIENCE_S), document["keys"]))
 
-    saved, disk_works, changes = queue.SimpleQueue(), threading.Event(), asyncio.Queue()
+    saves, disk_works, changes = queue.SimpleQueue(), threading.Event(), asyncio.Queue()
     monkeypatch.setattr(live_settings.LocalCopy, "save", save_late)
     monkeypatch.setattr(live_settings, "SAVE_TIMEOUT_S", 0.05)
     async with (
@@ -203,7 +203,7 @@ async def test_hung_disk_blocks_neither_reloads_nor_loop(consul, tmp_path, monke
             await client.kv.put("shop/capacity", str(capacity))
             assert (await changes.get()).capacity == capacity
     disk_works.set()
-    assert [saved.get(timeout=PATIENCE_S) for _ in range(2)] == [(True, {}), (True, {"shop/capacity": "3"})]
+    assert [saves.get(timeout=PATIENCE_S) for _ in range(2)] == [(True, {}), (True, {"shop/capacity": "3"})]
     assert caplog.text.count("has not been saved") == 1
 
 
@@ -256,7 +256,7 @@ def test_hidden_key_raises_permission_denied_only_if_model_could_use_it(consul):
         secrets: Database = Database()
 
     consul.kv.put("shop/secrets/password", "secret")
-    token = token_with(consul, READ + 'key "shop/secrets/password" { policy = "deny" }')
+    token = create_token(consul, READ + 'key "shop/secrets/password" { policy = "deny" }')
     with sync.Consul(consul.url, token=token.secret) as client, client.live_settings(Shop, "shop") as settings:
         consul.kv.put("shop/capacity", "2")
         wait_for(lambda: settings.value.capacity == 2, "the new value")

@@ -80,8 +80,8 @@ async def test_async_release_retries_until_client_closes(consul):
 def test_holder_does_not_wait_for_session_of_closed_client(consul, kind):
     with BlockingWithOutage(consul.url) as client, suppress(LockLost), HOLDERS[kind](client, ttl=3600):
         client.is_away = True
-    with HOLDERS[kind](consul.client, timeout=0) as again:
-        assert [session.id for session in consul.client.sessions.all()] == [again.session]
+    with HOLDERS[kind](consul.client, timeout=0) as next_holder:
+        assert [session.id for session in consul.client.sessions.all()] == [next_holder.session]
 
 
 @pytest.mark.heavy
@@ -117,15 +117,15 @@ def test_omitting_interrupt_warns_once_at_call_site(arguments):
         assert getattr(sync.Consul("127.0.0.1:1"), name)(*rest)._interrupt is True
         getattr(sync.Consul("127.0.0.1:1"), name)(*rest, interrupt=True)
         getattr(Consul("127.0.0.1:1"), name)(*rest)
-    assert [(each.category, each.filename) for each in caught] == [(DeprecationWarning, __file__)]
+    assert [(warning.category, warning.filename) for warning in caught] == [(DeprecationWarning, __file__)]
 
 
 @pytest.fixture(params=["ours", "newest"])
 def python(request):
-    found = sys.executable if request.param == "ours" else newest()
-    if not found:
+    interpreter = sys.executable if request.param == "ours" else newest()
+    if not interpreter:
         pytest.skip("this machine has no newer Python")
-    return found
+    return interpreter
 
 
 def run(python, program, *arguments):

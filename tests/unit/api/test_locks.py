@@ -39,7 +39,7 @@ class CutOff(BlockingCaller):
         return await super().send(method, target, body)
 
 
-def holds(caller):
+def make_holds(caller):
     return LockHold(caller, "job", b"", LockSettings("test")), SemaphoreHold(
         caller, "pool", 2, b"", LockSettings("test")
     )
@@ -48,24 +48,24 @@ def holds(caller):
 @pytest.mark.parametrize("failure", [RequestTimeout, NoAnswer])
 def test_disconnected_holder_gives_up_before_session_expiry(consul, failure):
     caller = CutOff(consul)
-    for hold in holds(caller):
-        began, caller.failure = caller.time, None
+    for hold in make_holds(caller):
+        started_at, caller.failure = caller.time, None
         run_blocking(hold.acquire())
         caller.failure = failure
         run_blocking(hold.keep(caller))
         assert hold.lost == "its session could not be renewed in time"
-        assert began + 14 <= caller.time < began + 15
+        assert started_at + 14 <= caller.time < started_at + 15
 
 
 def test_lease_counts_from_send_and_expires_locally(consul):
     """As when the machine was suspended."""
     caller = CutOff(consul)
     caller.delay_s = 1.0
-    hold, sent = holds(caller)[0], caller.time + 1  # after one look
+    hold, sent_at = make_holds(caller)[0], caller.time + 1  # after one look
     run_blocking(hold.acquire())
-    caller.time = sent + 13.9
+    caller.time = sent_at + 13.9
     assert not hold.lost
-    caller.time = sent + 14
+    caller.time = sent_at + 14
     assert hold.lost
 
 
@@ -76,7 +76,7 @@ def test_no_health_check_can_end_the_session_early(consul):
 
 
 def test_lock_keys_match_go_client_and_are_cleaned_up(consul):
-    lock, semaphore = holds(BlockingCaller(consul))
+    lock, semaphore = make_holds(BlockingCaller(consul))
     for hold in (lock, semaphore):
         run_blocking(hold.acquire())
         assert not run_blocking(hold.clean_up())
@@ -100,16 +100,16 @@ def test_mismatched_key_type_or_limit_raises_conflict(consul):
 
 
 def test_expired_holder_slot_is_freed_after_lock_delay(consul):
-    client, ended = consul.client, holds(BlockingCaller(consul))[1]
-    run_blocking(ended.acquire())
-    client.sessions.destroy(ended.session)
+    client, expired_hold = consul.client, make_holds(BlockingCaller(consul))[1]
+    run_blocking(expired_hold.acquire())
+    client.sessions.destroy(expired_hold.session)
     with client.semaphore("pool", 2, ttl=60, interrupt=False):
         with pytest.raises(LockTimeout):
             client.semaphore("pool", 2, timeout=0, interrupt=False).acquire()
         assert len(consul.kv.keys()) == 2, "who gave up leaves no key"
         consul.advance(16)
         with client.semaphore("pool", 2, timeout=0, interrupt=False):
-            assert ended.session not in consul.kv.get("pool/.lock")
+            assert expired_hold.session not in consul.kv.get("pool/.lock")
 
 
 @pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python is not interrupted")
@@ -164,11 +164,11 @@ class Failing(CutOff):
 @pytest.mark.parametrize("number", range(5))
 def test_timeout_applies_when_agent_hangs_at_any_request(consul, number):
     caller = Failing(consul, RequestTimeout, number, 100)
-    began = caller.time
+    started_at = caller.time
     with pytest.raises(LockTimeout, match="within 2 s: cut off") as caught:
         run_blocking(LockHold(caller, "job", b"", LockSettings("test", timeout_s=2, marks_session=True)).acquire())
     assert isinstance(caught.value, NoAnswer)
-    assert caller.time - began == (4 if number else 2), "and 2 s for giving back what it may have"
+    assert caller.time - started_at == (4 if number else 2), "and 2 s for giving back what it may have"
 
 
 def test_acquire_retries_unreachable_agent_unless_errors_max_is_set(consul):
@@ -197,7 +197,7 @@ def test_release_between_read_and_wait_is_not_missed(consul, places):
     holders = [lock(consul.client) for _ in range(places)]
     for holder in holders:
         holder.acquire()
-    waiter = holds(Late(consul))[places - 1]
+    waiter = make_holds(Late(consul))[places - 1]
     run_blocking(waiter.acquire())
     assert len(holders) == places - 1
     for holder in holders:
@@ -207,7 +207,7 @@ def test_release_between_read_and_wait_is_not_missed(consul, places):
 def test_key_is_deleted_with_holder_only_on_request(consul):
     with consul.client.lock("stays", interrupt=False), consul.client.lock("goes", delete_key=True, interrupt=False):
         pass
-    crashed = LockHold(BlockingCaller(consul), "crashed", b"", LockSettings("test", deletes_key=True))
-    run_blocking(crashed.acquire())
+    crashed_hold = LockHold(BlockingCaller(consul), "crashed", b"", LockSettings("test", deletes_key=True))
+    run_blocking(crashed_hold.acquire())
     consul.advance(31)
     assert consul.kv.keys() == ["stays"]

@@ -28,25 +28,25 @@ def quick_looks(monkeypatch):
 def looks(monkeypatch):
     """Call it to wait until guards have looked at their blocks a few more times. Blocks in one system call."""
     done, stop = queue.SimpleQueue(), ThreadBlock.stop
-    wanted = []
+    pending_looks = []
 
     def counted(block):
         delay_s = stop(block)
-        if wanted and not wanted.pop():
+        if pending_looks and not pending_looks.pop():
             done.put(True)
         return delay_s
 
     def wait(times=5):
-        wanted.extend(range(times))
+        pending_looks.extend(range(times))
         done.get(timeout=PATIENCE_S)
 
     monkeypatch.setattr(ThreadBlock, "stop", counted)
     return wait
 
 
-def lose(*held):
+def lose(*held_locks):
     """As if the host had been suspended. No request is made, which an interrupt could meet."""
-    for lock in held:
+    for lock in held_locks:
         lock._hold._renewed_at -= 1000
 
 
@@ -101,13 +101,13 @@ def test_interrupt_waits_for_finalizer(consul, looks):
         def __del__(self):
             lose(lock)
             looks()
-            ended.append(True)
+            finalized.append(True)
 
-    ended = []
+    finalized = []
     with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
         Resource()
         work()
-    assert ended
+    assert finalized
 
 
 @needs_interrupts
@@ -122,7 +122,7 @@ def test_cleanup_is_not_interrupted(consul, looks):
     assert is_clean
 
 
-def holding(client):
+def hold_lock(client):
     with client.lock("job", interrupt=True) as lock:
         yield lock
         work()
@@ -131,7 +131,7 @@ def holding(client):
 @pytest.mark.parametrize("end", [next, lambda steps: steps.close()], ids=["resumed", "closed"])
 @needs_interrupts
 def test_generator_is_interrupted_only_while_running(consul, looks, end):
-    steps = holding(consul.client)
+    steps = hold_lock(consul.client)
     lose(next(steps))
     looks()
     with ThreadPoolExecutor(1) as pool, pytest.raises(LockLost):
@@ -163,24 +163,24 @@ class Wrapper:
     def __enter__(self):
         self.lock.__enter__()
 
-    def __exit__(self, *ending):
-        self.lock.__exit__(*ending)
+    def __exit__(self, *exc_info):
+        self.lock.__exit__(*exc_info)
 
 
 @contextlib.contextmanager
-def by_generator(lock):
+def hold_in_generator(lock):
     with lock:
         yield
 
 
 @contextlib.contextmanager
-def by_stack(lock):
+def hold_in_exit_stack(lock):
     with contextlib.ExitStack() as stack:
         stack.enter_context(lock)
         yield
 
 
-@pytest.mark.parametrize("wrap", [Wrapper, by_generator, by_stack])
+@pytest.mark.parametrize("wrap", [Wrapper, hold_in_generator, hold_in_exit_stack])
 @needs_interrupts
 def test_wrapping_context_manager_block_is_interrupted(consul, wrap):
     lock = consul.client.lock("job", interrupt=True)
@@ -204,19 +204,19 @@ def test_exit_stack_block_is_interrupted(consul):
 def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
     """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
     reading, writing = os.pipe()
-    send, lock, ends = interrupts._sender(), consul.client.lock("job", interrupt=True), [writing]
+    send, lock, open_fds = interrupts._sender(), consul.client.lock("job", interrupt=True), [writing]
 
     def send_and_wake(thread, kind):
         send(thread, kind)
-        if ends:
-            os.close(ends.pop())
+        if open_fds:
+            os.close(open_fds.pop())
 
     monkeypatch.setattr(interrupts, "_sender", lambda: send_and_wake)
     with open(reading, "rb") as pipe, pytest.raises((LockInterrupt, LockLost)), lock:
         lose(lock)
         for _ in pipe:
             pass
-    next(found for found in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not found)
+    next(sessions for sessions in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not sessions)
 
 
 @needs_interrupts
@@ -236,13 +236,16 @@ def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
 
 
 def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
-    told = queue.SimpleQueue()
-    with pytest.raises(LockLost), consul.client.lock("job", interrupt=False, on_lost=lambda: told.put(1)) as lock:
+    loss_signals = queue.SimpleQueue()
+    with (
+        pytest.raises(LockLost),
+        consul.client.lock("job", interrupt=False, on_lost=lambda: loss_signals.put(1)) as lock,
+    ):
         assert not lock.wait_lost(0)
         consul.kv.delete("job")
-        assert lock.wait_lost(PATIENCE_S) and told.get(timeout=PATIENCE_S)
+        assert lock.wait_lost(PATIENCE_S) and loss_signals.get(timeout=PATIENCE_S)
         has_ended = True
-    assert has_ended and told.empty()
+    assert has_ended and loss_signals.empty()
     assert caplog.messages == ["the lock job was lost: its key was released or deleted"]
 
 
@@ -319,22 +322,22 @@ async def test_async_generator_is_cancelled_only_while_running(consul, is_wrappe
     async def consume():
         await anext(steps, None)
 
-    told = asyncio.Event()
-    lock, steps = consul.client.lock("job", on_lost=told.set), produce()
+    lost = asyncio.Event()
+    lock, steps = consul.client.lock("job", on_lost=lost.set), produce()
     await anext(steps)
     lose(lock)
-    await told.wait()  # a cancellation would come with it
+    await lost.wait()  # a cancellation would come with it
     with pytest.raises(LockLost):
         await asyncio.create_task(consume())
 
 
 async def test_loss_is_signaled_and_logged_without_cancellation(consul, caplog):
-    told = asyncio.Event()
+    lost = asyncio.Event()
     with pytest.raises(LockLost):
-        async with consul.client.semaphore("pool", 2, interrupt=False, on_lost=told.set) as lock:
+        async with consul.client.semaphore("pool", 2, interrupt=False, on_lost=lost.set) as lock:
             assert not await lock.wait_lost(0)
             await consul.client.sessions.destroy(lock.session)
-            assert await lock.wait_lost(PATIENCE_S) and await told.wait()
+            assert await lock.wait_lost(PATIENCE_S) and await lost.wait()
             has_ended = True
     assert has_ended
     assert [text.partition(":")[0] for text in caplog.messages] == ["the lock pool/.lock was lost"]

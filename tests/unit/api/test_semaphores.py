@@ -13,5 +13,5 @@ async def test_fencing_tokens_follow_acquisition_order(consul):
             return await super().send(method, target, body)
 
     tokens = []
-    async with Client(Overtaken(consul)).semaphore("pool", 1) as later:
-        assert later.fencing_token > tokens[0]
+    async with Client(Overtaken(consul)).semaphore("pool", 1) as later_holder:
+        assert later_holder.fencing_token > tokens[0]

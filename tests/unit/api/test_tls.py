@@ -15,7 +15,7 @@ from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.env.pem import certificates, load_key_pair
 from tests.support.loops import run_async
-from tests.support.mesh import TRUST_DOMAIN, Root, ScriptedAgent, echoes, eventually, serving, uri_of
+from tests.support.mesh import TRUST_DOMAIN, Root, ScriptedAgent, can_echo, eventually, serve_application, spiffe_uri
 
 
 @pytest.fixture
@@ -42,27 +42,27 @@ def holder(root, *uris, server=False, version=ssl.TLSVersion.TLSv1_3):
     return context
 
 
-def wrapped(client, server, **options):
+def wrap_pair(client, server, **options):
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     return client.wrap_bio(down, up, **options), server.wrap_bio(up, down, server_side=True)
 
 
-def talk(ends, step=lambda end: end.do_handshake()):
-    for end in ends * 3:
+def talk(endpoints, step=lambda end: end.do_handshake()):
+    for end in endpoints * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
             step(end)
-    for sender, receiver in (ends, ends[::-1]):
+    for sender, receiver in (endpoints, endpoints[::-1]):
         sender.write(b"hello")
         assert receiver.read() == b"hello"
-    return ends
+    return endpoints
 
 
 def shake(client, server, **options):
-    return talk(wrapped(client, server, **options))
+    return talk(wrap_pair(client, server, **options))
 
 
-def rule(source, action, destination="db", **more):
-    return {"SourceNS": "default", "SourceName": source, "DestinationName": destination, "Action": action, **more}
+def rule(source, action, destination="db", **fields):
+    return {"SourceNS": "default", "SourceName": source, "DestinationName": destination, "Action": action, **fields}
 
 
 @pytest.mark.parametrize(
@@ -82,21 +82,21 @@ async def test_first_matching_intention_or_default_applies(agent, db, rules, def
     server = db.server_context()
     await agent.change(intentions=rules, default={"Authorized": default, "Reason": "default"})
     with contextlib.nullcontext() if allowed else pytest.raises(PeerRefused, match="denied: service=db source=web"):
-        shake(holder(agent.roots[0], uri_of("web")), server)
+        shake(holder(agent.roots[0], spiffe_uri("web")), server)
 
 
 async def test_cached_deleted_wildcard_is_not_used_as_default(agent, db):
     await agent.change(default={"Authorized": True, "Reason": "Matched intention: ALLOW default/* => default/db"})
     with pytest.raises(PeerRefused, match="default policy is unknown"):
-        shake(holder(agent.roots[0], uri_of("web")), db.server_context())
+        shake(holder(agent.roots[0], spiffe_uri("web")), db.server_context())
 
 
 @pytest.mark.parametrize(
     ("uris", "why"),
     [
         ((), "did not return a certificate"),
-        ((uri_of("web"), uri_of("admin")), "2 URIs"),
-        ((uri_of("web", trust_domain="other.consul"),), "another trust domain"),
+        ((spiffe_uri("web"), spiffe_uri("admin")), "2 URIs"),
+        ((spiffe_uri("web", trust_domain="other.consul"),), "another trust domain"),
         ((f"spiffe://{TRUST_DOMAIN}/agent/client/dc/dc1/id/web",), "is not a service"),
         (("https://web",), "'spiffe' scheme"),
     ],
@@ -107,16 +107,16 @@ async def test_caller_needs_one_service_identity_in_trust_domain(agent, db, uris
 
 
 async def test_client_verifies_service_and_datacenter(agent, db):
-    server = holder(agent.roots[0], uri_of("api", "dc2"), server=True)
+    server = holder(agent.roots[0], spiffe_uri("api", "dc2"), server=True)
     shake(db.client_context("api", datacenter="dc2"), server)
     shake(db.client_context(), server, server_hostname="v1.api.service.dc2.consul")
-    for client, host, why in [
+    for client, host, reason in [
         (db.client_context("api"), "api.service.dc2.consul", "mismatch"),
         (db.client_context(), "web.service.dc2.consul", "mismatch"),
         (db.client_context(), "example.org", "is not a service name"),
         (db.client_context(), None, "is not a service name"),
     ]:
-        with pytest.raises(PeerRefused, match=why):
+        with pytest.raises(PeerRefused, match=reason):
             shake(client, server, server_hostname=host)
 
 
@@ -125,15 +125,15 @@ async def test_tls_context_ignores_weakened_verification_settings(agent, db):
     client.load_verify_locations(cadata=other.pem)
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     with pytest.raises(ssl.SSLCertVerificationError, match="local issuer"):
-        shake(client, holder(other, uri_of("api"), server=True))
+        shake(client, holder(other, spiffe_uri("api"), server=True))
 
 
 @pytest.mark.parametrize("step", [lambda end: end.read(), lambda end: end.write(b"x")])
 async def test_implicit_handshake_refuses_wrong_peer_on_every_read_or_write(agent, db, step):
-    ends = wrapped(db.client_context("api"), db.server_context())
+    endpoints = wrap_pair(db.client_context("api"), db.server_context())
     for _ in range(2):
         with pytest.raises(PeerRefused, match="mismatch"):
-            talk(ends, step)
+            talk(endpoints, step)
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
@@ -141,27 +141,27 @@ async def test_removed_root_is_rejected_on_resumption_and_mid_handshake(agent, d
     old, new = agent.roots[0], Root("second")
     await agent.change(roots=[new, old])
     pairs = [
-        (holder(old, uri_of("web"), version=version), db.server_context()),
-        (db.client_context("api"), holder(old, uri_of("api"), server=True, version=version)),
+        (holder(old, spiffe_uri("web"), version=version), db.server_context()),
+        (db.client_context("api"), holder(old, spiffe_uri("api"), server=True, version=version)),
     ]
-    before = [(pair, shake(*pair), wrapped(*pair)) for pair in pairs]
+    before = [(pair, shake(*pair), wrap_pair(*pair)) for pair in pairs]
     await agent.change(roots=[new])
-    for pair, finished, begun in before:
+    for pair, finished, mid_handshake in before:
         with pytest.raises(ssl.SSLCertVerificationError, match="local issuer"):
             shake(*pair, session=finished[0].session)
         with pytest.raises(PeerRefused, match="root was removed"):
-            talk(begun)
+            talk(mid_handshake)
 
 
 async def test_resumed_session_is_reauthorized_and_expires_with_certificate(agent, db, monkeypatch):
-    leaf = agent.roots[0].leaf(uri_of("db"))
+    leaf = agent.roots[0].leaf(spiffe_uri("db"))
     monkeypatch.setattr(
-        agent.roots[0], "leaf", lambda uri, made=agent.roots[0].leaf: leaf if "db" in uri else made(uri)
+        agent.roots[0], "leaf", lambda uri, issue_leaf=agent.roots[0].leaf: leaf if "db" in uri else issue_leaf(uri)
     )
     await agent.change()
-    pair = holder(agent.roots[0], uri_of("web"), version=ssl.TLSVersion.TLSv1_2), db.server_context()
+    pair = holder(agent.roots[0], spiffe_uri("web"), version=ssl.TLSVersion.TLSv1_2), db.server_context()
     first = shake(*pair)
-    allowed, expired, denied = (wrapped(*pair, session=first[0].session) for _ in range(3))
+    allowed, expired, denied = (wrap_pair(*pair, session=first[0].session) for _ in range(3))
     talk(allowed)
     with monkeypatch.context() as patch, pytest.raises(PeerRefused, match="has expired"):
         patch.setattr(time, "time", lambda now=time.time: now() + 7200)
@@ -183,9 +183,9 @@ async def test_resumed_session_is_reauthorized_and_expires_with_certificate(agen
     ],
 )
 async def test_callers_are_denied_until_agent_recovers(agent, db, failures):
-    pair = holder(agent.roots[0], uri_of("web")), db.server_context()
-    for each in (failures, {"/": Reply(500, 0, b"No cluster leader")}):
-        await agent.change(failures=each)
+    pair = holder(agent.roots[0], spiffe_uri("web")), db.server_context()
+    for failure_set in (failures, {"/": Reply(500, 0, b"No cluster leader")}):
+        await agent.change(failures=failure_set)
         with pytest.raises(PeerRefused, match="are unavailable"):
             shake(*pair)
     await agent.change(failures={})
@@ -195,23 +195,23 @@ async def test_callers_are_denied_until_agent_recovers(agent, db, failures):
 async def test_cached_intentions_apply_during_outage(agent, db):
     await agent.change(intentions=[rule("web", "allow"), rule("*", "deny")])
     await agent.change(failures={"/": Reply(500, 0, b"No cluster leader")})
-    shake(holder(agent.roots[0], uri_of("web")), db.server_context())
+    shake(holder(agent.roots[0], spiffe_uri("web")), db.server_context())
     with pytest.raises(PeerRefused, match="denied"):
-        shake(holder(agent.roots[0], uri_of("api")), db.server_context())
+        shake(holder(agent.roots[0], spiffe_uri("api")), db.server_context())
 
 
 async def test_outage_is_logged_once_despite_cache_hits(agent, caplog):
-    send, failed = agent.send, []
+    send, failed_targets = agent.send, []
 
     async def without_servers(method, target, body):
         if "roots" in target and "index=" in target:
-            failed.append(target)
+            failed_targets.append(target)
             return Reply(500, 0, b"No known Consul servers")
         return await send(method, target, body)
 
     agent.send = without_servers
     async with ServiceTLS(Caller(agent), "db"):
-        await eventually(lambda: len(failed) > 3)
+        await eventually(lambda: len(failed_targets) > 3)
     assert caplog.text.count("No known Consul servers") == 1
 
 
@@ -239,15 +239,15 @@ async def test_denial_names_required_permission(agent):
 
 async def test_wrapped_listener_tracks_roots_and_intentions(agent, db):
     def accept():
-        with listener.accept()[0] as accepted:
-            accepted.sendall(accepted.recv(5))
-            return db.peer(accepted).name
+        with listener.accept()[0] as connection:
+            connection.sendall(connection.recv(5))
+            return db.peer(connection).name
 
     with db.server_context().wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as listener:
         await agent.change(roots=[Root("second")], intentions=[rule("api", "deny")])
         results = []
         for name in ("web", "api"):
-            call = echoes(listener.getsockname(), ssl=holder(agent.roots[0], uri_of(name)))
+            call = can_echo(listener.getsockname(), ssl=holder(agent.roots[0], spiffe_uri(name)))
             results += await asyncio.gather(call, asyncio.to_thread(accept), return_exceptions=True)
     assert results[:3] == [True, "web", False] and isinstance(results[3], PeerRefused)
 
@@ -255,11 +255,14 @@ async def test_wrapped_listener_tracks_roots_and_intentions(agent, db):
 @pytest.mark.parametrize("uvloop", [False, True])
 def test_peer_verification_works_on_asyncio_and_uvloop(agent, uvloop):
     async def main():
-        async with ServiceTLS(Caller(agent), "db") as db, serving("127.0.0.1", ssl=db.server_context()) as address:
-            assert await echoes(address, ssl=db.client_context("db"))
+        async with (
+            ServiceTLS(Caller(agent), "db") as db,
+            serve_application("127.0.0.1", ssl=db.server_context()) as address,
+        ):
+            assert await can_echo(address, ssl=db.client_context("db"))
             with pytest.raises(PeerRefused, match="mismatch"):
-                await echoes(address, ssl=db.client_context("api"))
+                await can_echo(address, ssl=db.client_context("api"))
             await agent.change(intentions=[rule("db", "deny")])
-            assert not await echoes(address, ssl=db.client_context("db"))
+            assert not await can_echo(address, ssl=db.client_context("db"))
 
     run_async(main(), uvloop=uvloop)

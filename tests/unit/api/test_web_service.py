@@ -28,11 +28,11 @@ async def test_service_registers_for_each_lifespan(consul, consul_env):
 
 
 async def test_startup_failure_is_reported_to_server(consul):
-    service, received, sent = WebService("web", port=70000, url=consul.url), asyncio.Queue(), asyncio.Queue()
-    received.put_nowait({"type": "lifespan.startup"})
+    service, incoming, outgoing = WebService("web", port=70000, url=consul.url), asyncio.Queue(), asyncio.Queue()
+    incoming.put_nowait({"type": "lifespan.startup"})
     with pytest.raises(ValueError, match="port"):
-        await service.asgi(None)({"type": "lifespan"}, received.get, sent.put)
-    assert sent.get_nowait()["type"] == "lifespan.startup.failed"
+        await service.asgi(None)({"type": "lifespan"}, incoming.get, outgoing.put)
+    assert outgoing.get_nowait()["type"] == "lifespan.startup.failed"
 
 
 async def test_failed_deregistration_at_shutdown_is_logged(consul, caplog):
@@ -63,18 +63,18 @@ async def test_service_runs_without_temp_directory_but_cannot_detect_other_worke
 
 
 async def test_service_deregisters_before_server_handles_signal(consul):
-    service, seen = WebService("web", url=consul.url), []
+    service, services_at_signal = WebService("web", url=consul.url), []
 
     def server(*_):
         with sync.Consul(consul.url) as client:
-            seen.append(list(client.agent.services()))
+            services_at_signal.append(list(client.agent.services()))
 
     before = signal.signal(signal.SIGTERM, server)
     try:
         async with service.lifespan():
             signal.raise_signal(signal.SIGTERM)
             await service.registration.set_status("passing")
-            assert (seen, await service.consul.agent.services()) == ([[]], {})
+            assert (services_at_signal, await service.consul.agent.services()) == ([[]], {})
         assert signal.getsignal(signal.SIGTERM) is server
     finally:
         signal.signal(signal.SIGTERM, before)
@@ -98,7 +98,7 @@ def test_wsgi_uses_sync_client_and_keeps_default_signal_action(consul):
     assert consul.send("GET", "/v1/agent/services").json() == {}
 
 
-async def status_of(consul, id="web"):
+async def check_status(consul, id="web"):
     check = (await consul.client.agent.checks())[f"service:{id}"]
     return check.status, check.output
 
@@ -111,16 +111,16 @@ async def test_status_survives_renewals_by_other_workers(consul, tmp_path, monke
         async with third.lifespan():
             for worker in (first, third):
                 await worker.registration._renew(Caller(consul))
-                assert await status_of(consul) == ("critical", "no database")
+                assert await check_status(consul) == ("critical", "no database")
         (file,) = tmp_path.glob("*.lock")
         left_by_a_crash = file.read_bytes()
     file.write_bytes(left_by_a_crash)
     async with first.lifespan():
         await first.registration._renew(Caller(consul))
-        assert await status_of(consul) == ("passing", "")
+        assert await check_status(consul) == ("passing", "")
 
 
-FORKED = """
+FORK_SCRIPT = """
 import os, sys
 from pyconsul_agent import WebService, sync
 from pyconsul_agent.api.caller import run_blocking
@@ -145,7 +145,7 @@ assert os.wait()[1] == 0
 
 
 def test_forked_worker_sets_status_without_reregistering(consul):
-    words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKED, consul.url]
+    words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_SCRIPT, consul.url]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("critical\ncritical\n", "", 0)
     assert consul.client.agent.services() == {}
@@ -158,7 +158,7 @@ async def test_status_is_not_written_to_reused_descriptor(consul, tmp_path, capl
         with other.open("wb") as file:
             os.dup2(file.fileno(), service.registration._workers._held)
         await service.registration.set_status("critical")
-        assert (await status_of(consul), other.read_bytes()) == (("critical", ""), b"")
+        assert (await check_status(consul), other.read_bytes()) == (("critical", ""), b"")
     assert "web cannot share its status with other workers" in caplog.text
 
 
@@ -179,7 +179,7 @@ async def test_in_flight_update_does_not_overwrite_newer_status(consul):
     async with Client(caller).registered("web") as registration:
         caller.word, caller.other = "/update/", lambda: registration.set_status("critical")
         await registration.set_status("warning")
-        assert await status_of(consul) == ("critical", "")
+        assert await check_status(consul) == ("critical", "")
 
 
 @pytest.mark.parametrize("word", ["/update/", "/register"])

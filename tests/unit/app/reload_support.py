@@ -23,7 +23,7 @@ BASE = {
 }
 
 
-def configured(**changes):
+def make_config(**changes):
     return {**BASE, **changes}
 
 

@@ -11,11 +11,11 @@ from pyconsul_agent.config.trial import restrict_to_loopback
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import replace
-from tests.unit.config.option_table_support import configured
+from tests.unit.config.option_table_support import load_options
 
 
-def options(interval="1h", **s3):
-    return configured({"backup": {"interval": interval, "s3": {"bucket": "b", **s3}}})
+def backup_options(interval="1h", **s3):
+    return load_options({"backup": {"interval": interval, "s3": {"bucket": "b", **s3}}})
 
 
 @pytest.mark.parametrize(
@@ -36,13 +36,13 @@ def options(interval="1h", **s3):
     ],
 )
 def test_invalid_setting_error_names_key_but_not_value(settings, named):
-    with pytest.raises(ConfigError, match=named) as raised:
-        check_options(options(**settings), {})
-    assert "HUSH" not in str(raised.value)
+    with pytest.raises(ConfigError, match=named) as exc_info:
+        check_options(backup_options(**settings), {})
+    assert "HUSH" not in str(exc_info.value)
 
 
 def test_s3_extra_is_required_except_on_client_or_trial(monkeypatch):
-    valid = options(prefix="/a/b/", endpoint="https://[::1]:9000")
+    valid = backup_options(prefix="/a/b/", endpoint="https://[::1]:9000")
     check_options(valid, {})
     monkeypatch.setitem(sys.modules, "botocore", None)
     with pytest.raises(ConfigError, match=r"pip install 'pyconsul-agent\[aws\]'"):
@@ -53,6 +53,6 @@ def test_s3_extra_is_required_except_on_client_or_trial(monkeypatch):
 
 def test_ca_file_problem_describes_missing_or_non_pem_file(tmp_path):
     path = tmp_path / "ca.pem"
-    assert "no such file" in ca_file_problem(options(ca_file=str(path)), RealFiles())
+    assert "no such file" in ca_file_problem(backup_options(ca_file=str(path)), RealFiles())
     path.write_text("-----BEGIN CERTIFICATE-----\n", encoding="utf-16")
-    assert "no certificate in PEM format" in ca_file_problem(options(ca_file=str(path)), RealFiles())
+    assert "no certificate in PEM format" in ca_file_problem(backup_options(ca_file=str(path)), RealFiles())

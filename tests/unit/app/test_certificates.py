@@ -12,7 +12,7 @@ from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 from tests.support.memory_net import Recorder, run
-from tests.unit.app.reload_support import configured, http
+from tests.unit.app.reload_support import http, make_config
 from tests.unit.app.reload_support import run as run_agent
 
 CA = Authority()
@@ -89,56 +89,56 @@ def test_server_warns_about_unacceptable_certificate(names, usages, words):
 
 
 def test_reload_is_triggered_after_files_settle():
-    seen, asked = ["a"], []
+    file_state, reload_times = ["a"], []
 
     async def look():
-        return seen[0]
+        return file_state[0]
 
     async def main():
         loop = asyncio.get_running_loop()
-        task = asyncio.ensure_future(reload_when_changed(look, lambda: asked.append(loop.time())))
+        task = asyncio.ensure_future(reload_when_changed(look, lambda: reload_times.append(loop.time())))
         await asyncio.sleep(INTERVAL_S * 3.5)
-        assert asked == []
-        seen[0] = "half"
+        assert reload_times == []
+        file_state[0] = "half"
         await asyncio.sleep(INTERVAL_S)
-        seen[0] = "whole"
+        file_state[0] = "whole"
         await asyncio.sleep(INTERVAL_S * 5)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
     run(main())
-    assert len(asked) == 1
-    assert asked[0] == pytest.approx(INTERVAL_S * 6, abs=0.1)
+    assert len(reload_times) == 1
+    assert reload_times[0] == pytest.approx(INTERVAL_S * 6, abs=0.1)
 
 
 PAIR, NEW, OTHER = (CA.sign(name) for name in ("client", "renewed", "other"))
 TLS = {"ca_file": "/etc/ca.pem", "cert_file": "/etc/cert.pem", "key_file": "/etc/key.pem", "ports": {"https": 8501}}
 
 
-def install(it, certificate, key):
-    it.env.files.write_atomic("/etc/cert.pem", certificate.encode())
-    it.env.files.write_atomic("/etc/key.pem", key.encode())
+def install(harness, certificate, key):
+    harness.env.files.write_atomic("/etc/cert.pem", certificate.encode())
+    harness.env.files.write_atomic("/etc/key.pem", key.encode())
 
 
-def shown(it):
+def shown(harness):
     """The certificate of new connections."""
-    return ssl.DER_cert_to_PEM_cert(it.agent._tls.now.https_certificate)
+    return ssl.DER_cert_to_PEM_cert(harness.agent._tls.now.https_certificate)
 
 
 def with_tls(**changes):
     """A scenario that begins without TLS, since its files are not there yet, and reloads with it."""
 
     def decorate(scenario):
-        async def whole(it):
-            it.env.files.write_atomic("/etc/ca.pem", CA.pem.encode())
-            install(it, *PAIR)
-            it.write(configured(**{**TLS, **changes}))
-            await it.agent.reload()
-            assert shown(it) == PAIR[0]
-            await scenario(it)
+        async def whole(harness):
+            harness.env.files.write_atomic("/etc/ca.pem", CA.pem.encode())
+            install(harness, *PAIR)
+            harness.write(make_config(**{**TLS, **changes}))
+            await harness.agent.reload()
+            assert shown(harness) == PAIR[0]
+            await scenario(harness)
 
         def run_test():
-            run_agent(whole, configured(**changes))
+            run_agent(whole, make_config(**changes))
 
         run_test.__name__ = scenario.__name__
         return run_test
@@ -154,7 +154,7 @@ async def test_reload_applies_new_files_and_rejects_mismatched_pair(it):
     assert (await http(it.env, "PUT", "/v1/agent/reload"))[0] == 200
     assert shown(it) == NEW[0]
     install(it, OTHER[0], NEW[1])
-    it.write(configured(**TLS, services=[], checks=[], log_level="DEBUG"))
+    it.write(make_config(**TLS, services=[], checks=[], log_level="DEBUG"))
     status, _, body = await http(it.env, "PUT", "/v1/agent/reload")
     assert status == 500
     assert body.startswith(b"Failed reloading tls configuration: Failed to load cert/key pair: ")
@@ -170,7 +170,7 @@ async def test_changed_files_are_reloaded_automatically(it):
     install(it, OTHER[0], NEW[1])
     await asyncio.sleep(3 * INTERVAL_S)
     assert shown(it) == NEW[0]
-    it.write(configured(**TLS, auto_reload_config=True, services=[{"name": "fresh"}]))
+    it.write(make_config(**TLS, auto_reload_config=True, services=[{"name": "fresh"}]))
     install(it, *OTHER)
     await asyncio.sleep(3 * INTERVAL_S)
     assert shown(it) == OTHER[0]

@@ -22,31 +22,31 @@ class Files:
 
 
 def document(files, data_dir="/"):
-    shown = host_document(files, hostname="h", data_dir=data_dir, now_ns=100_000_000_000)
-    return json.loads(encode(shown))
+    stats = host_document(files, hostname="h", data_dir=data_dir, now_ns=100_000_000_000)
+    return json.loads(encode(stats))
 
 
 def test_memory_cpu_and_uptime_match_kernel():
-    shown = document(Files(meminfo=MEMINFO, cpuinfo=CPUINFO, uptime="60.5 1.0\n"))
-    memory = shown["Memory"]
+    stats = document(Files(meminfo=MEMINFO, cpuinfo=CPUINFO, uptime="60.5 1.0\n"))
+    memory = stats["Memory"]
     assert (memory["total"], memory["used"], memory["usedPercent"]) == (1000 * 1024, 400 * 1024, 40)
-    assert [(cpu["cpu"], cpu["modelName"], cpu["mhz"]) for cpu in shown["CPU"]] == [(0, "Fast One", 2400.5), (1, "", 0)]
-    assert (shown["Host"]["uptime"], shown["Host"]["bootTime"], shown["Host"]["hostname"]) == (60, 40, "h")
-    assert shown["Disk"]["total"] > 0
-    assert shown["CollectionTime"] == 100_000_000_000
+    assert [(cpu["cpu"], cpu["modelName"], cpu["mhz"]) for cpu in stats["CPU"]] == [(0, "Fast One", 2400.5), (1, "", 0)]
+    assert (stats["Host"]["uptime"], stats["Host"]["bootTime"], stats["Host"]["hostname"]) == (60, 40, "h")
+    assert stats["Disk"]["total"] > 0
+    assert stats["CollectionTime"] == 100_000_000_000
 
 
 @pytest.mark.parametrize(
     "text", ["", "nonsense", "MemTotal: many\n", "processor\n", "\xff: \xff", "MemTotal:" + "9" * 99]
 )
 def test_missing_or_corrupt_files_are_tolerated(text):
-    shown = document(Files(meminfo=text, cpuinfo=text, uptime=text), data_dir="/no/such/folder")
-    assert shown["Memory"]["total"] == 0
-    assert shown["Disk"] == {"path": "/no/such/folder"}
+    stats = document(Files(meminfo=text, cpuinfo=text, uptime=text), data_dir="/no/such/folder")
+    assert stats["Memory"]["total"] == 0
+    assert stats["Disk"] == {"path": "/no/such/folder"}
     assert document(Files())["CPU"] == []
 
 
 def test_runtime_reports_conventional_platform_names():
-    shown = runtime_stats(7)
-    assert shown["goroutines"] == "7"
-    assert set(shown) == {"arch", "cpu_count", "goroutines", "max_procs", "os", "version"}
+    stats = runtime_stats(7)
+    assert stats["goroutines"] == "7"
+    assert set(stats) == {"arch", "cpu_count", "goroutines", "max_procs", "os", "version"}

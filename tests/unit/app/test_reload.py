@@ -14,17 +14,17 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.telemetry.logging import parse_level
 from pyconsul_agent.wire import ipc
-from tests.unit.app.reload_support import BASE, IP, configured, http, run
+from tests.unit.app.reload_support import BASE, IP, http, make_config, run
 
 
 def test_reload_replaces_definitions_and_keeps_unchanged_status():
-    async def scenario(it):
-        state, registry = it.agent.state, it.agent._registry
+    async def scenario(harness):
+        state, registry = harness.agent.state, harness.agent._registry
         registry.update_ttl("alive", "warning", "so so")
         registry.add_service(NodeService(id="sent", service="sent"), [])
         registry.set_node_maintenance(True, "tea", "")
-        it.write(configured(services=[{**BASE["services"][0], "port": 81}, {"name": "new"}]))
-        await it.agent.reload()
+        harness.write(make_config(services=[{**BASE["services"][0], "port": 81}, {"name": "new"}]))
+        await harness.agent.reload()
         assert set(state.live_services()) == {"web", "new", "sent"}
         assert state.service("web").port == 81
         assert state.services["old"].deleted
@@ -37,29 +37,31 @@ def test_reload_replaces_definitions_and_keeps_unchanged_status():
 
 
 def test_restart_only_changes_are_logged_without_values():
-    async def scenario(it):
-        it.write(configured(services=[], log_level="debug", acl={"tokens": {"agent": "a"}}, tls_min_version="tls13"))
-        await it.agent.reload()
-        assert "need a restart" not in "".join(it.console)
-        it.write(configured(external_checks={"enabled": True, "token": "HUSH"}))
-        await it.agent.reload()
-        (warning,) = [line for line in it.console if "need a restart" in line]
+    async def scenario(harness):
+        harness.write(
+            make_config(services=[], log_level="debug", acl={"tokens": {"agent": "a"}}, tls_min_version="tls13")
+        )
+        await harness.agent.reload()
+        assert "need a restart" not in "".join(harness.console)
+        harness.write(make_config(external_checks={"enabled": True, "token": "HUSH"}))
+        await harness.agent.reload()
+        (warning,) = [line for line in harness.console if "need a restart" in line]
         assert ("external_checks.enabled, external_checks.token" in warning, "HUSH" in warning) == (True, False)
 
     run(scenario)
 
 
 def test_join_route_rejects_provider():
-    async def scenario(it):
-        status, _, body = await http(it.env, "PUT", "/v1/agent/join/provider=aws%20secret_access_key=HUSH")
+    async def scenario(harness):
+        status, _, body = await http(harness.env, "PUT", "/v1/agent/join/provider=aws%20secret_access_key=HUSH")
         assert (status, body) == (400, b"join does not accept provider=: cloud auto-join works only in retry_join")
-        assert "HUSH" not in "".join(it.console)
+        assert "HUSH" not in "".join(harness.console)
 
     run(scenario)
 
 
 def test_reload_replaces_watches():
-    async def scenario(it):
+    async def scenario(harness):
         event = {"type": "event", "args": ["handler"]}
         calls = []
 
@@ -67,38 +69,38 @@ def test_reload_replaces_watches():
             calls.append(stdin)
             return 0, b""
 
-        it.env.process._host.commands["handler"] = program
-        it.write(configured(watches=[event]))
-        await it.agent.reload()
+        harness.env.process._host.commands["handler"] = program
+        harness.write(make_config(watches=[event]))
+        await harness.agent.reload()
         await asyncio.sleep(1)
-        assert (len(it.agent._watches), calls) == (1, [b"[]\n"])  # events need no servers
-        it.write(configured())
-        await it.agent.reload()
-        assert len(it.agent._watches) == 0
+        assert (len(harness.agent._watches), calls) == (1, [b"[]\n"])  # events need no servers
+        harness.write(make_config())
+        await harness.agent.reload()
+        assert len(harness.agent._watches) == 0
 
     run(scenario)
 
 
 def test_reload_restarts_ttl_timers_and_keeps_status():
-    async def scenario(it):
-        it.agent._registry.update_ttl("alive", "passing", "fine")
+    async def scenario(harness):
+        harness.agent._registry.update_ttl("alive", "passing", "fine")
         await asyncio.sleep(590)
-        await it.agent.reload()
+        await harness.agent.reload()
         await asyncio.sleep(590)
-        assert it.agent.state.check("alive").status == "passing"
+        assert harness.agent.state.check("alive").status == "passing"
         await asyncio.sleep(20)
-        assert it.agent.state.check("alive").status == "critical"
-        assert it.agent.state.check("alive").output == "TTL expired (last output before timeout follows): fine"
+        assert harness.agent.state.check("alive").status == "critical"
+        assert harness.agent.state.check("alive").output == "TTL expired (last output before timeout follows): fine"
 
     run(scenario)
 
 
 def test_reload_applies_only_reloadable_options():
-    async def scenario(it):
-        agent = it.agent
+    async def scenario(harness):
+        agent = harness.agent
         agent.state.node_in_sync = True
-        it.write(
-            configured(
+        harness.write(
+            make_config(
                 log_level="DEBUG",
                 node_meta={"rack": "7"},
                 node_name="other",
@@ -110,7 +112,7 @@ def test_reload_applies_only_reloadable_options():
             )
         )
         await agent.reload()
-        assert it.logs.level == parse_level("DEBUG")
+        assert harness.logs.level == parse_level("DEBUG")
         assert agent.state.node.meta["rack"] == "7"
         assert not agent.state.node_in_sync
         assert agent.state.plan()[0].request.node_meta["rack"] == "7"
@@ -118,7 +120,7 @@ def test_reload_applies_only_reloadable_options():
         assert agent._http._clients.each_max == 7
         assert agent._dns._config.only_passing
         assert "10.0.0.53" in str(agent._dns._config.recursors)
-        _, head, body = await http(it.env, "GET", "/v1/agent/self")
+        _, head, body = await http(harness.env, "GET", "/v1/agent/self")
         assert "X-New: yes" in head
         assert json.loads(body)["Meta"]["rack"] == "7"
         agent._registry.update_ttl("alive", "passing", "unkept")
@@ -128,14 +130,14 @@ def test_reload_applies_only_reloadable_options():
 
 
 def test_reload_toggles_ui():
-    async def scenario(it):
-        assert (await http(it.env, "GET", "/ui/"))[0] == 404
-        it.write(configured(ui_config={"enabled": True}))
-        await it.agent.reload()
-        assert (await http(it.env, "GET", "/ui/"))[0] == 200
-        it.write(BASE)
-        await it.agent.reload()
-        assert (await http(it.env, "GET", "/ui/"))[0] == 404
+    async def scenario(harness):
+        assert (await http(harness.env, "GET", "/ui/"))[0] == 404
+        harness.write(make_config(ui_config={"enabled": True}))
+        await harness.agent.reload()
+        assert (await http(harness.env, "GET", "/ui/"))[0] == 200
+        harness.write(BASE)
+        await harness.agent.reload()
+        assert (await http(harness.env, "GET", "/ui/"))[0] == 404
 
     run(scenario)
 
@@ -145,21 +147,21 @@ SERVER = {**BASE, "server": True, "bootstrap": True, "performance": {"raft_multi
 
 @pytest.mark.heavy
 def test_reload_applies_snapshot_and_connection_limits():
-    async def scenario(it):
-        raft = it.agent.delegate._raft._raft
-        while (await http(it.env, "GET", "/v1/status/leader"))[2] == b'""':
+    async def scenario(harness):
+        raft = harness.agent.delegate._raft._raft
+        while (await http(harness.env, "GET", "/v1/status/leader"))[2] == b'""':
             await asyncio.sleep(0.1)
         for number in range(40):
-            assert (await http(it.env, "PUT", f"/v1/kv/{number}"))[0] == 200
+            assert (await http(harness.env, "PUT", f"/v1/kv/{number}"))[0] == 200
         await asyncio.sleep(600)
         assert raft.snapshot is None
-        changed = {"raft_snapshot_threshold": 20, "raft_snapshot_interval": "5s", "raft_trailing_logs": 3}
-        it.write({**SERVER, **changed, "limits": {"rpc_max_conns_per_client": 1}})
-        await it.agent.reload()
+        raft_settings = {"raft_snapshot_threshold": 20, "raft_snapshot_interval": "5s", "raft_trailing_logs": 3}
+        harness.write({**SERVER, **raft_settings, "limits": {"rpc_max_conns_per_client": 1}})
+        await harness.agent.reload()
         await asyncio.sleep(70)
         assert raft.snapshot.index >= 40
         assert raft.snapshot.index - raft._s.log.first <= 3, "what lies behind it is gone"
-        first, second = [await open_stream(it.env.net, IP, 8300) for _ in range(2)]
+        first, second = [await open_stream(harness.env.net, IP, 8300) for _ in range(2)]
         async with asyncio.timeout(1):
             with pytest.raises(ConnectionResetError):
                 await second[0].read(1)
@@ -174,31 +176,31 @@ def test_reload_applies_snapshot_and_connection_limits():
     ("config", "reason"),
     [
         ("{", "reload.*|.*c.json"),
-        (configured(log_level="LOUD"), "LOUD|log_level|log level"),
-        (configured(recursors=["not an address"]), "recursor"),
-        (configured(services=[{"port": 1}]), "Service name missing"),
-        (configured(checks=[{"id": "x", "args": ["true"], "interval": "1s"}]), "[Ss]cript"),
-        (configured(checks=[{"id": "x", "ttl": "1s", "service_id": "nope"}]), 'ServiceID "nope" does not exist'),
-        (configured(watches=[{"type": "key", "key": "a"}]), r"watches\[0\].*Must define a watch handler"),
+        (make_config(log_level="LOUD"), "LOUD|log_level|log level"),
+        (make_config(recursors=["not an address"]), "recursor"),
+        (make_config(services=[{"port": 1}]), "Service name missing"),
+        (make_config(checks=[{"id": "x", "args": ["true"], "interval": "1s"}]), "[Ss]cript"),
+        (make_config(checks=[{"id": "x", "ttl": "1s", "service_id": "nope"}]), 'ServiceID "nope" does not exist'),
+        (make_config(watches=[{"type": "key", "key": "a"}]), r"watches\[0\].*Must define a watch handler"),
         (
-            configured(checks=[{"id": "x", "ttl": "1s", "http": "http://x", "interval": "1s"}]),
+            make_config(checks=[{"id": "x", "ttl": "1s", "http": "http://x", "interval": "1s"}]),
             "Check is not valid: Interval and TTL cannot both be specified",
         ),
     ],
 )
 def test_failed_reload_is_logged_and_changes_nothing(config, reason):
-    async def scenario(it):
-        agent = it.agent
+    async def scenario(harness):
+        agent = harness.agent
         before = (dict(agent.state.live_services()), dict(agent.state.live_checks()), agent.options)
         if isinstance(config, dict):
             config.setdefault("node_meta", {"never": "seen"})
-        it.write(config)
+        harness.write(config)
         with pytest.raises(ConfigError, match=reason):
             await agent.reload()
         assert (agent.state.live_services(), agent.state.live_checks(), agent.options) == before
         assert "never" not in agent.state.node.meta
-        assert sum("[ERROR] agent: Reload config failed: error=" in line for line in it.console) == 1
-        status, _, body = await http(it.env, "PUT", "/v1/agent/reload")
+        assert sum("[ERROR] agent: Reload config failed: error=" in line for line in harness.console) == 1
+        status, _, body = await http(harness.env, "PUT", "/v1/agent/reload")
         assert status == 500
         assert body
 
@@ -206,20 +208,20 @@ def test_failed_reload_is_logged_and_changes_nothing(config, reason):
 
 
 def test_http_reload_completes_before_response():
-    async def scenario(it):
-        it.write(configured(services=[{"name": "new"}]))
-        status, _, body = await http(it.env, "PUT", "/v1/agent/reload")
+    async def scenario(harness):
+        harness.write(make_config(services=[{"name": "new"}]))
+        status, _, body = await http(harness.env, "PUT", "/v1/agent/reload")
         assert (status, body) == (200, b"")
-        assert set(it.agent.state.live_services()) == {"new"}
-        assert (await http(it.env, "GET", "/v1/agent/reload"))[0] == 405
+        assert set(harness.agent.state.live_services()) == {"new"}
+        assert (await http(harness.env, "GET", "/v1/agent/reload"))[0] == 405
 
     run(scenario)
 
 
 def test_legacy_rpc_reload_runs_after_response():
-    async def scenario(it):
-        it.write(configured(services=[{"name": "new"}]))
-        reader, writer = await open_stream(it.env.net, IP, 8400)
+    async def scenario(harness):
+        harness.write(make_config(services=[{"name": "new"}]))
+        reader, writer = await open_stream(harness.env.net, IP, 8400)
         writer.write(
             ipc.encode(
                 ipc.RequestHeader(command="handshake", seq=1),
@@ -229,7 +231,7 @@ def test_legacy_rpc_reload_runs_after_response():
         )
         await reader.readexactly(len(ipc.encode(ipc.ResponseHeader(seq=1))) * 2)
         await asyncio.sleep(1)
-        assert set(it.agent.state.live_services()) == {"new"}
+        assert set(harness.agent.state.live_services()) == {"new"}
         writer.write(ipc.encode(ipc.RequestHeader(command="monitor", seq=3), ipc.Monitor(log_level="INFO")))
         await asyncio.sleep(1)
         assert b"[INFO] agent.rpc: Accepted client: 10.0.0.1:" in await reader.read(65536)
@@ -239,34 +241,34 @@ def test_legacy_rpc_reload_runs_after_response():
 
 
 def test_legacy_rpc_leave_stops_agent():
-    async def scenario(it):
-        reader, writer = await open_stream(it.env.net, IP, 8400)
+    async def scenario(harness):
+        reader, writer = await open_stream(harness.env.net, IP, 8400)
         requests = (ipc.RequestHeader(command="handshake", seq=1), ipc.Handshake(version=1))
         writer.write(ipc.encode(*requests, ipc.RequestHeader(command="leave", seq=2)))
-        await it.agent.finished.wait()
-        await it.agent.stop()
+        await harness.agent.finished.wait()
+        await harness.agent.stop()
         answers = ipc.encode(ipc.ResponseHeader(seq=1), ipc.ResponseHeader(seq=2))
         assert await reader.read(-1) == answers
-        assert it.agent.exit_code == 0
+        assert harness.agent.exit_code == 0
         writer.close()
 
     run(scenario)
 
 
 def test_sighup_reloads_without_stopping():
-    async def scenario(it):
+    async def scenario(harness):
         signals = asyncio.Queue()
-        waiting = asyncio.ensure_future(_run_until_stopped(it.agent, signals, it.logs, SystemdNotifier({})))
+        run_task = asyncio.ensure_future(_run_until_stopped(harness.agent, signals, harness.logs, SystemdNotifier({})))
         for broken in (True, False):
-            it.write("{" if broken else configured(services=[]))
+            harness.write("{" if broken else make_config(services=[]))
             signals.put_nowait(HANGUP)
             signals.put_nowait(HANGUP)
             await asyncio.sleep(1)
-            assert ("web" in it.agent.state.live_services()) is broken
-        assert not waiting.done()
-        it.agent.options = SimpleNamespace(leave_on_terminate=False, skip_leave_on_interrupt=True)
+            assert ("web" in harness.agent.state.live_services()) is broken
+        assert not run_task.done()
+        harness.agent.options = SimpleNamespace(leave_on_terminate=False, skip_leave_on_interrupt=True)
         signals.put_nowait(TERMINATED)
-        assert await waiting == 1
+        assert await run_task == 1
 
     run(scenario)
 
@@ -285,13 +287,13 @@ def test_late_sync_of_removal_keeps_reregistered_service():
 
 
 def test_reload_resyncs_only_changed_services():
-    async def scenario(it):
-        state = it.agent.state
+    async def scenario(harness):
+        state = harness.agent.state
         for entry in (*state.services.values(), *state.checks.values()):
             entry.in_sync = True
         state.node_in_sync = True
-        it.write(configured(services=[BASE["services"][0], {"name": "old", "port": 9}]))
-        await it.agent.reload()
+        harness.write(make_config(services=[BASE["services"][0], {"name": "old", "port": 9}]))
+        await harness.agent.reload()
         assert [write.services for write in state.plan()] == [("old",)]
 
     run(scenario)

@@ -16,7 +16,7 @@ from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from tests.support.raft_cluster import Recorder
-from tests.unit.app.unsupported_support import IP, options
+from tests.unit.app.unsupported_support import IP, make_options
 
 # --- options -------------------------------------------------------------------------------------------------------
 
@@ -29,13 +29,13 @@ from tests.unit.app.unsupported_support import IP, options
     ],
 )
 def test_ignored_option_is_logged_once(flags, line):
-    (said,) = ignored_option_warnings(options(**flags))
-    assert line in said
+    (warning,) = ignored_option_warnings(make_options(**flags))
+    assert line in warning
 
 
 def test_default_and_dev_agents_have_no_warnings():
-    assert ignored_option_warnings(options()) == []
-    assert ignored_option_warnings(options(dev=True)) == []
+    assert ignored_option_warnings(make_options()) == []
+    assert ignored_option_warnings(make_options(dev=True)) == []
 
 
 # --- definitions ---------------------------------------------------------------------------------------------------
@@ -65,7 +65,7 @@ def run(scenario, **flags):
 
         async def main():
             logs = LogStream(write=lambda text: None, wall_ns=env.clock.wall_ns, role="client")
-            agent = Agent(options(**flags), env, logs, lambda _: None)
+            agent = Agent(make_options(**flags), env, logs, lambda _: None)
             try:
                 await agent.start()
                 await scenario(agent, put)
@@ -140,9 +140,9 @@ def test_pid_file_exists_while_agent_runs(tmp_path):
 
 def test_unwritable_pid_file_is_fatal_but_deleted_one_is_not(tmp_path):
     path = str(tmp_path / "absent" / "consul.pid")
-    with pytest.raises(ConfigError) as refused, pid_file(path, Recorder()):
+    with pytest.raises(ConfigError) as exc_info, pid_file(path, Recorder()):
         pass
-    assert str(refused.value) == f"Could not open pid file: open {path}: no such file or directory"
+    assert str(exc_info.value) == f"Could not open pid file: open {path}: no such file or directory"
     log, path = Recorder(), str(tmp_path / "consul.pid")
     with pid_file(path, log):
         os.remove(path)
@@ -153,20 +153,20 @@ def test_log_file_gets_every_line_and_is_rotated(tmp_path):
     now = iter(range(10**18, 10**18 + 10**6))
     lines = []
     logs = LogStream(write=lines.append, wall_ns=lambda: next(now), level=parse_level("INFO"))
-    given = options(log_file=f"{tmp_path}/", log_rotate_bytes=200, log_rotate_max_files=1)
-    with log_sinks(given, logs, lambda: next(now)):
+    agent_options = make_options(log_file=f"{tmp_path}/", log_rotate_bytes=200, log_rotate_max_files=1)
+    with log_sinks(agent_options, logs, lambda: next(now)):
         for number in range(10):
             logs.logger().info("a line of some length, so that files fill", number=number)
     names = sorted(os.listdir(tmp_path))
     assert len(names) == 2 and names[-1] == "consul.log"
-    kept = "".join((tmp_path / name).read_text() for name in names)
-    assert kept == "".join(lines[-kept.count("\n") :]) and 0 < kept.count("\n") < 10
+    log_text = "".join((tmp_path / name).read_text() for name in names)
+    assert log_text == "".join(lines[-log_text.count("\n") :]) and 0 < log_text.count("\n") < 10
 
 
 def test_log_file_that_cannot_be_opened_stops_the_agent(tmp_path):
     path = f"{tmp_path}/absent/consul.log"
     with pytest.raises(ConfigError, match=r"Failed to setup logging: open .*absent/consul.log: no such file"):
-        log_sinks(options(log_file=path), LogStream(write=print, wall_ns=lambda: 0), lambda: 0).__enter__()
+        log_sinks(make_options(log_file=path), LogStream(write=print, wall_ns=lambda: 0), lambda: 0).__enter__()
 
 
 def test_syslog_gets_facility_severity_and_message_without_time(tmp_path):
@@ -197,22 +197,22 @@ def test_stream_syslog_records_are_nul_terminated(tmp_path):
         server.listen()
         sink = SyslogSink("local1", path=path)
         sink("2026 [WARN]  one\n2026 [WARN]  two\n")
-        accepted, _ = server.accept()
-        with accepted:
+        connection, _ = server.accept()
+        with connection:
             name = f"<140>consul[{os.getpid()}]: "
-            assert accepted.recv(1000) == f"{name}one\0{name}two\0".encode()
+            assert connection.recv(1000) == f"{name}one\0{name}two\0".encode()
             while not sink.lost:  # nobody reads
                 sink(f"2026 [WARN]  {'x' * 1000}\n")
         sink("2026 [WARN]  three\n")
-        accepted, _ = server.accept()
-        with accepted:
-            assert accepted.recv(1000).endswith(b": three\0")
+        connection, _ = server.accept()
+        with connection:
+            assert connection.recv(1000).endswith(b": three\0")
         sink.close()
 
 
 def test_unavailable_syslog_or_unknown_facility_is_rejected(tmp_path):
     with pytest.raises(OSError, match="No such file"):
         SyslogSink("LOCAL0", path=str(tmp_path / "absent"))
-    given = options(enable_syslog=True, syslog_facility="HOME")
+    agent_options = make_options(enable_syslog=True, syslog_facility="HOME")
     with pytest.raises(ConfigError, match=r"Failed to setup logging: .*invalid syslog facility: HOME"):
-        log_sinks(given, LogStream(write=print, wall_ns=lambda: 0), lambda: 0).__enter__()
+        log_sinks(agent_options, LogStream(write=print, wall_ns=lambda: 0), lambda: 0).__enter__()

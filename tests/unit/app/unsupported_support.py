@@ -9,6 +9,6 @@ IP = "10.0.0.1"
 INTERFACES = [InterfaceAddress("eth0", IP, is_loopback=False, is_default_route=True)]
 
 
-def options(*, dev=False, **flags):
+def make_options(*, dev=False, **flags):
     flags = {"data_dir": "/d", "bind_addr": IP, "client_addr": IP, **flags}
     return configure(Sources(flags=flags, dev_mode=dev), files=MemoryFiles(), interfaces=INTERFACES, hostname="host1")

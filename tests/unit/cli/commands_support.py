@@ -7,12 +7,12 @@ from pyconsul_agent.env.real import real_env
 from tests.unit.cli.golden_support import server
 
 
-def ask(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
+def run_command(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
     """(exit code, output, errors, requests) of a run against a server with these answers."""
-    out, err, seen = io.StringIO(), io.StringIO(), []
+    out, err, requests = io.StringIO(), io.StringIO(), []
 
     def noted(method, target, body, headers):
-        seen.append((method, target, body))
+        requests.append((method, target, body))
         return answer(method, target, body, headers)
 
     with server(noted) as address:
@@ -20,4 +20,4 @@ def ask(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
             arguments, out=out, err=err, stdin=io.BytesIO(stdin), environ={"CONSUL_HTTP_ADDR": address, **environ},
             make_env=real_env,
         )  # fmt: skip
-    return code, out.getvalue(), err.getvalue(), seen
+    return code, out.getvalue(), err.getvalue(), requests

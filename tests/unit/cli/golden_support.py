@@ -16,7 +16,7 @@ GOLDEN = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "cli"
 CLOSED = "127.0.0.1:1"  # nobody listens there
 
 
-def runs(*commands):
+def recorded_runs(*commands):
     for command in commands:
         for run in json.loads((GOLDEN / f"{command}.json").read_text()):
             yield pytest.param(run, id=run["name"])
@@ -54,25 +54,25 @@ def server(answer, *, is_agent=True):
         httpd.server_close()
 
 
-def replay(run, address, **more):
+def replay(run, address, **kwargs):
     out, err = io.StringIO(), io.StringIO()
     environ = {**run.get("env", {}), "CONSUL_HTTP_ADDR": address}
     stdin = io.BytesIO(run.get("stdin", "").encode())
-    code = main(run["argv"][1:], out=out, err=err, stdin=stdin, environ=environ, **more)
+    code = main(run["argv"][1:], out=out, err=err, stdin=stdin, environ=environ, **kwargs)
     return code, out.getvalue(), err.getvalue()
 
 
 def assert_same(run, result, address):
     code, out, err = result
     assert code == run["exit"]
-    for got, recorded in ((out, run["stdout"]), (err, with_advice(run["stderr"]))):
-        recorded = recorded.replace("127.0.0.1:8500", address)
-        if "{{USAGE}}" in recorded:
-            head = recorded.split("{{USAGE}}")[0]
+    for actual, expected in ((out, run["stdout"]), (err, with_advice(run["stderr"]))):
+        expected = expected.replace("127.0.0.1:8500", address)
+        if "{{USAGE}}" in expected:
+            head = expected.split("{{USAGE}}")[0]
             # Unknown flags print `Usage:` alone; our usage line stands on the same line.
-            assert got.startswith((head, head.removesuffix("\n"))), got
+            assert actual.startswith((head, head.removesuffix("\n"))), actual
         else:
-            assert got == recorded
+            assert actual == expected
 
 
 def case(command, name):

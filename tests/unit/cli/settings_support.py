@@ -50,10 +50,10 @@ class Site:
 
 
 @contextmanager
-def site_in(root):
+def open_site(root):
     with Agent(acl=ACL, connect={"enabled": True}) as agent:
         yield Site(agent, root)
 
 
-def files_in(root):
+def read_tree(root):
     return {str(path.relative_to(root)): path.read_bytes() for path in root.rglob("*") if path.is_file()}

@@ -34,9 +34,9 @@ def server(answer):
                 self.send_header(name, value)
             self.send_header("Transfer-Encoding", "chunked")
             self.end_headers()
-            for at in range(0, len(data), 1000):
-                piece = data[at : at + 1000]
-                self.wfile.write(b"%x\r\n%s\r\n" % (len(piece), piece))
+            for offset in range(0, len(data), 1000):
+                chunk = data[offset : offset + 1000]
+                self.wfile.write(b"%x\r\n%s\r\n" % (len(chunk), chunk))
             if not cut:
                 self.wfile.write(b"0\r\n\r\n")
             self.close_connection = True

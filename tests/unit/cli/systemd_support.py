@@ -14,7 +14,7 @@ from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust
 from pyconsul_agent.wire.enrollment import encode_identity
 
 PROGRAM = "/opt/pyconsul/bin/pyconsul"
-SEEN = AgentObservations("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
+OBSERVATIONS = AgentObservations("n1", "", True, {"n1": 1}, "10.0.0.9:8300", "", {}, "")
 
 
 class System:
@@ -24,18 +24,18 @@ class System:
         self.state, self.after_start = "inactive dead", "active running"
         self.log, self.fragment, self.starts, self.signals = "", "", [], []
         self.overriding_program = ""
-        self.outcome = Outcome(SEEN, [], [{"Severity": "warning"}])
+        self.outcome = Outcome(OBSERVATIONS, [], [{"Severity": "warning"}])
 
-    def __call__(self, program, verb, *more):
+    def __call__(self, program, verb, *args):
         if verb in ("stop", "disable"):
             self.state = "inactive dead"
         elif verb == "restart":
             self.state = self.after_start
-            files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()}
+            files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in first_start_files()}
             self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
-        elif "--property=ExecStart" in more:
+        elif "--property=ExecStart" in args:
             return f"{{ path={self.overriding_program or systemd.installed_unit().program[0]} ; }}"
-        elif verb == "show" and "--value" not in more:
+        elif verb == "show" and "--value" not in args:
             active, sub = self.state.split()
             pid = 0 if active == "inactive" else 7
             state = f"FragmentPath={self.fragment}\nActiveState={active}\nSubState={sub}\n"
@@ -43,13 +43,13 @@ class System:
         return self.log if program == "journalctl" else ""
 
 
-def handed():
+def first_start_files():
     return list(install.FIRST_START_DIR.glob("*"))
 
 
 def fake_system(tmp_path, monkeypatch):
     """Move every path of the commands below `tmp_path`, and replace every call of the system."""
-    made = System()
+    system = System()
     paths = {
         install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
         systemd: ("UNIT_FILE",),
@@ -63,16 +63,16 @@ def fake_system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "RELEASES_DIR", releases.INSTALL_DIR / "releases")
     monkeypatch.setattr(releases, "OPTIONAL_COMMAND_LINKS", (tmp_path / "pyconsul",))
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(install, "run_program", made)
-    monkeypatch.setattr(systemd, "run_program", made)
-    monkeypatch.setattr(install, "diagnose_service", lambda *_: made.outcome)
+    monkeypatch.setattr(install, "run_program", system)
+    monkeypatch.setattr(systemd, "run_program", system)
+    monkeypatch.setattr(install, "diagnose_service", lambda *_: system.outcome)
     monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
     monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
     monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
-    monkeypatch.setattr(os, "kill", lambda pid, number: made.signals.append(number))
+    monkeypatch.setattr(os, "kill", lambda pid, number: system.signals.append(number))
     monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_gid=os.getgid()))
-    return made
+    return system
 
 
 def enroll(role):

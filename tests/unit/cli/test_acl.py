@@ -9,15 +9,15 @@ import pytest
 
 from pyconsul_agent.cli.main import COMMANDS, load, main
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.issuer import Issuer
 from tests.support.platforms import HAS_LOOPBACK_ADDRESSES, NO_LOOPBACK_ADDRESSES
 from tests.support.processes import HTTP_PORT, OURS, AgentProcess, words_of
 from tests.support.waiting import wait_for
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import GOLDEN
 
-ADDRESS = own("127.0.218.1")
+ADDRESS = worker_ip("127.0.218.1")
 
 
 @pytest.fixture(scope="module")
@@ -52,16 +52,16 @@ def acl(line, stdin=""):
     return json.loads(out)
 
 
-def secret_with(name, rules):
+def create_token_secret(name, rules):
     acl(f"policy create -name {name} -rules -", rules)
     return acl(f"token create -policy-name {name}")["SecretID"]
 
 
 def test_every_recorded_command_has_its_flags():
-    for name, recorded in json.loads((GOLDEN / "flags.json").read_text()).items():
+    for name, recording in json.loads((GOLDEN / "flags.json").read_text()).items():
         if name.startswith(("acl", "log")) and COMMANDS[name].target:
             ours = {(flag.name, flag.kind != "bool") for flag in load(COMMANDS[name]).all_flags()}
-            assert {(flag["name"], flag["takes_value"]) for flag in recorded["flags"]} <= ours, name
+            assert {(flag["name"], flag["takes_value"]) for flag in recording["flags"]} <= ours, name
 
 
 @pytest.mark.parametrize(
@@ -77,27 +77,29 @@ def test_every_recorded_command_has_its_flags():
     ],
 )
 def test_usage_error_exits_1_without_sending_request(line, text):
-    code, out, err, seen = ask(["acl", *line.split()])
-    assert (code, out, seen) == (1, "", [])
+    code, out, err, requests = run_command(["acl", *line.split()])
+    assert (code, out, requests) == (1, "", [])
     assert text in err
 
 
 @pytest.mark.parametrize("content", [b"AccessorID: a\nSecretID: hidden\n", b"hidden\xff", b"hidden" * 20_000], ids=len)
 def test_malformed_token_file_is_rejected_and_not_shown(content):
     Path("token").write_bytes(content)
-    code, _, err, seen = ask(["members"], CONSUL_HTTP_TOKEN_FILE="token")
-    assert (code, seen) == (1, [])
+    code, _, err, requests = run_command(["members"], CONSUL_HTTP_TOKEN_FILE="token")
+    assert (code, requests) == (1, [])
     assert "pass only its SecretID" in err
     assert "hidden" not in err
 
 
 def test_ambiguous_prefix_deletes_nothing():
-    code, _, err, seen = ask(["acl", "role", "delete", "-id=a"], lambda *_: (200, [{"ID": "ab"}, {"ID": "ac"}]))
-    assert (code, err, len(seen)) == (1, "Error determining role ID: Partial role ID is not unique\n", 1)
+    code, _, err, requests = run_command(
+        ["acl", "role", "delete", "-id=a"], lambda *_: (200, [{"ID": "ab"}, {"ID": "ac"}])
+    )
+    assert (code, err, len(requests)) == (1, "Error determining role ID: Partial role ID is not unique\n", 1)
 
 
 def test_token_is_not_lost_when_server_ignores_chosen_secret():
-    code, out, err, _ = ask(["acl", "bootstrap", "-"], lambda *_: (200, {"SecretID": "theirs"}), b"mine")
+    code, out, err, _ = run_command(["acl", "bootstrap", "-"], lambda *_: (200, {"SecretID": "theirs"}), b"mine")
     assert code == 1
     assert "theirs" in out
     assert "do not accept a custom secret" in err
@@ -119,7 +121,7 @@ def test_newer_update_flags_keep_other_fields(agent):
         (f"-accessor-id {accessor} -service-identity c", ["c"]),
     ):
         token = acl(f"token update {flags}")
-        assert [each["ServiceName"] for each in token["ServiceIdentities"]] == services
+        assert [identity["ServiceName"] for identity in token["ServiceIdentities"]] == services
         assert token["NodeIdentities"] == [{"NodeName": "n", "Datacenter": "dc1"}]
 
 
@@ -149,9 +151,9 @@ def test_templated_policies_are_listed_read_and_previewed(agent):
 )
 def test_templated_policies_are_given_appended_and_replaced(agent, kind, flags, text):
     Path("file").write_text(text)
-    made = acl(f"{kind} create {flags} -templated-policy-file file")
-    update = f"{kind} update -id {made.get('ID') or made['AccessorID']}"
-    assert made["TemplatedPolicies"][0]["TemplateVariables"] == {"name": "a"}
+    created = acl(f"{kind} create {flags} -templated-policy-file file")
+    update = f"{kind} update -id {created.get('ID') or created['AccessorID']}"
+    assert created["TemplatedPolicies"][0]["TemplateVariables"] == {"name": "a"}
     assert len(acl(f"{update} -append-templated-policy builtin/dns")["TemplatedPolicies"]) == 2
     out = run(f"acl {update} -replace-templated-policy builtin/node -var name:n")[1]
     assert out.endswith("Templated Policies:\n   builtin/node\n      Name: n\n      Datacenters: all\n\n")
@@ -184,8 +186,8 @@ def test_healthcheck_needs_no_token_and_is_not_refused(agent):
 
 
 def test_troubleshoot_names_missing_acl_permission(agent):
-    blind = secret_with("blind", 'agent "one" { policy = "read" }')
-    assert run("troubleshoot", blind) == (
+    limited_token = create_token_secret("blind", 'agent "one" { policy = "read" }')
+    assert run("troubleshoot", limited_token) == (
         1,
         "",
         "the token cannot list the members: it needs node:read on all nodes\n",
@@ -196,7 +198,7 @@ def test_troubleshoot_names_missing_acl_permission(agent):
 
 
 def test_snapshot_agent_does_not_revive_deleted_token(agent):
-    backup = secret_with("backup", 'acl = "write"')
+    backup = create_token_secret("backup", 'acl = "write"')
     assert run("snapshot agent -interval 0", backup)[0] == 0
     assert run(f"acl token delete -id {acl(f'token read -self -token {backup}')['AccessorID']}")[0] == 0
     assert "so nothing is restored" in run("snapshot agent -interval 0 -restore")[1]
@@ -204,7 +206,11 @@ def test_snapshot_agent_does_not_revive_deleted_token(agent):
 
 
 def test_watch_needs_only_read_permission(agent):
-    assert run("watch -type key -key w", secret_with("watcher", 'key "w" { policy = "read" }')) == (0, "null\n", "")
+    assert run("watch -type key -key w", create_token_secret("watcher", 'key "w" { policy = "read" }')) == (
+        0,
+        "null\n",
+        "",
+    )
 
 
 def test_expanded_token_shows_role_rules(agent):

@@ -65,27 +65,27 @@ def run(argv, files=FILES):
     return code, out.getvalue(), err.getvalue()
 
 
-def options(*arguments, ip="127.0.0.1"):
-    given, rest = parse(AGENT.all_flags(), arguments)
+def parse_options(*arguments, ip="127.0.0.1"):
+    flag_values, rest = parse(AGENT.all_flags(), arguments)
     assert rest == []
-    return build_options(sources_from_flags(given, {}), env(ip=ip))
+    return build_options(sources_from_flags(flag_values, {}), env(ip=ip))
 
 
 # --- refusals ------------------------------------------------------------------------------------------------------
 
-REFUSED = [
+FAILING_RUNS = [
     name
     for name, recorded in RUNS.items()
     if recorded["exit"] == 1 and not recorded["stdout"] and name not in ("agent-old-dc-flag", "agent-old-atlas-flag")
 ]
 
 
-@pytest.mark.parametrize("name", REFUSED)
+@pytest.mark.parametrize("name", FAILING_RUNS)
 def test_agent_errors_match_consul(name):
-    recorded = RUNS[name]
-    code, out, err = run(recorded["argv"][1:])
+    recording = RUNS[name]
+    code, out, err = run(recording["argv"][1:])
     assert (code, out) == (1, "")
-    head, usage, _ = recorded["stderr"].partition("{{USAGE}}")
+    head, usage, _ = recording["stderr"].partition("{{USAGE}}")
     assert err.startswith(head.removesuffix("\n")) if usage else err == head
 
 
@@ -174,7 +174,7 @@ def test_configtest_is_silent_when_valid():
 
 
 def test_flags_become_options():
-    result = options(
+    result = parse_options(
         "-server", "--data-dir=/d", "-bootstrap-expect", "3", "-retry-join=a", "-retry-join", "b", "-dns-port=53",
         "-node-meta", "zone:z1", "-ui-dir=/ui", "-client", "0.0.0.0", "-rejoin", "-log-format=classic",
     )  # fmt: skip
@@ -186,7 +186,7 @@ def test_flags_become_options():
 
 
 def test_consul_0_5_flags_are_accepted():
-    result = options("-data-dir=/d", "-dc", "EAST", "-atlas=a/b", "-atlas-join", "-atlas-token", "x")
+    result = parse_options("-data-dir=/d", "-dc", "EAST", "-atlas=a/b", "-atlas-join", "-atlas-token", "x")
     assert result.datacenter == "east"
     assert [w for w in result.warnings if "atlas" in w] == [
         f"-{name} has no effect: the service that it used no longer exists"
@@ -195,8 +195,8 @@ def test_consul_0_5_flags_are_accepted():
 
 
 def test_config_sources_keep_command_line_order():
-    given, _ = parse(FLAGS, ["-config-dir", "a", "-config-file", "b", "-config-dir", "c"])
-    assert given["paths"] == ["a", "b", "c"]
+    flag_values, _ = parse(FLAGS, ["-config-dir", "a", "-config-file", "b", "-config-dir", "c"])
+    assert flag_values["paths"] == ["a", "b", "c"]
 
 
 REFERENCE_FLAGS = """
@@ -214,11 +214,11 @@ ui-dir
 
 
 def test_every_consul_flag_is_known():
-    listed = {flag.name for flag in FLAGS}
-    assert listed >= set(REFERENCE_FLAGS.split())
+    flag_names = {flag.name for flag in FLAGS}
+    assert flag_names >= set(REFERENCE_FLAGS.split())
 
 
-FEW = (
+SAMPLE_FLAGS = (
     Flag("b", "bool", ""), Flag("s", "string", ""), Flag("n", "int", ""), Flag("l", "strings", ""),
     Flag("d", "duration", ""), Flag("p", "pairs", ""),
 )  # fmt: skip
@@ -237,10 +237,10 @@ PARSED = [
 
 @pytest.mark.parametrize(("arguments", "given", "rest"), PARSED)
 def test_flag_parsing_matches_go(arguments, given, rest):
-    assert parse(FEW, arguments) == (given, rest)
+    assert parse(SAMPLE_FLAGS, arguments) == (given, rest)
 
 
-BAD = [
+INVALID_ARGUMENTS = [
     (["-x"], "flag provided but not defined: -x"),
     (["-s"], "flag needs an argument: -s"),
     (["-b=maybe"], 'invalid boolean value "maybe" for -b: parse error'),
@@ -251,17 +251,17 @@ BAD = [
 ]
 
 
-@pytest.mark.parametrize(("arguments", "error"), BAD)
+@pytest.mark.parametrize(("arguments", "error"), INVALID_ARGUMENTS)
 def test_flag_errors_match_go(arguments, error):
     with pytest.raises(UsageError) as caught:
-        parse(FEW, arguments)
+        parse(SAMPLE_FLAGS, arguments)
     assert str(caught.value) == error
 
 
 def test_all_help_flag_spellings_work():
     for word in ("-h", "--help", "-help"):
         with pytest.raises(HelpRequested):
-            parse(FEW, [word])
+            parse(SAMPLE_FLAGS, [word])
 
 
 # --- screens -------------------------------------------------------------------------------------------------------
@@ -271,10 +271,10 @@ def test_all_help_flag_spellings_work():
     "name", ["agent-expect-1", "agent-bad-node-name", "agent-dev", "agent-client-sigterm", "agent-server-sigterm"]
 )
 def test_modern_banner_matches_consul(name):
-    recorded = RUNS[name]
-    screen, mark, _ = recorded["stdout"].partition("==> Log data will now stream in as it occurs:\n\n")
+    recording = RUNS[name]
+    screen, mark, _ = recording["stdout"].partition("==> Log data will now stream in as it occurs:\n\n")
     node_id = screen.split("Node ID: '")[1].split("'")[0]
-    assert banner(options(*recorded["argv"][2:]), node_id=node_id, encrypted=False) == screen + mark
+    assert banner(parse_options(*recording["argv"][2:]), node_id=node_id, encrypted=False) == screen + mark
 
 
 CLASSIC = """\
@@ -293,7 +293,7 @@ CLASSIC = """\
 
 
 def test_classic_banner_matches_consul_0_5():
-    result = options(
+    result = parse_options(
         "-data-dir=/d", "-server", "-bootstrap", "-node=node1", "-client=0.0.0.0", "-dns-port=53",
         "-hcl=ports { rpc = 8400 }", "-log-format=classic", ip="172.17.0.2",
     )  # fmt: skip
@@ -302,9 +302,9 @@ def test_classic_banner_matches_consul_0_5():
 
 
 def test_banner_shows_encryption_with_keyring_file_only():
-    modern = banner(options("-data-dir=/d"), node_id="x", encrypted=True)
+    modern = banner(parse_options("-data-dir=/d"), node_id="x", encrypted=True)
     assert "           Encrypt: Gossip: true, TLS-Outgoing: false," in modern
-    classic = banner(options("-data-dir=/d", "-log-format=classic"), node_id="x", encrypted=True)
+    classic = banner(parse_options("-data-dir=/d", "-log-format=classic"), node_id="x", encrypted=True)
     assert "    Gossip encrypt: true, RPC-TLS: false," in classic
 
 
@@ -321,11 +321,11 @@ def test_banner_shows_encryption_with_keyring_file_only():
     ],
 )
 def test_banner_shows_ui_address(arguments, address):
-    assert ui_address(options(*arguments, ip="172.17.0.2")) == address
+    assert ui_address(parse_options(*arguments, ip="172.17.0.2")) == address
 
 
 def test_json_logging_has_no_banner():
-    assert banner(options("-data-dir=/d", "-log-json"), node_id="x", encrypted=False) == ""
+    assert banner(parse_options("-data-dir=/d", "-log-json"), node_id="x", encrypted=False) == ""
 
 
 # --- start-up time -------------------------------------------------------------------------------------------------
@@ -345,7 +345,7 @@ def test_light_commands_import_nothing_heavy(arguments):
 
 
 def test_kv_commands_import_no_file_parser():
-    assert imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
+    assert modules_imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
 
 
 def test_rare_modules_are_imported_lazily():
@@ -359,7 +359,7 @@ def test_rare_modules_are_imported_lazily():
         "pyconsul_agent.client.auto_encrypt",
         "pyconsul_agent.wire.ipc",
     }
-    assert imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
+    assert modules_imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
 
 
 def test_startup_stays_within_module_and_dataclass_budget():
@@ -370,24 +370,24 @@ def test_startup_stays_within_module_and_dataclass_budget():
         "classes = {each for module in ours for each in vars(module).values() if isinstance(each, type)}; "
         "print(len(ours), sum(map(dataclasses.is_dataclass, classes)))"
     )
-    told = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    modules, classes = map(int, told.split())
+    stdout = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    modules, classes = map(int, stdout.split())
     assert modules <= 630
     assert classes <= 5
 
 
 def test_client_agent_imports_no_server_modules():
     of_servers = {"sqlite3", "pyconsul_agent.raft", "pyconsul_agent.state", "pyconsul_agent.server.node"}
-    assert imported_by("pyconsul_agent.app.process", of_servers) == []
+    assert modules_imported_by("pyconsul_agent.app.process", of_servers) == []
 
 
 def test_plain_start_imports_no_enrollment_modules():
     names = ("config.enrolled", "structs.enrollment", "runtime.enrollment", "server.enrollment", "wire.join_token")
     modules = "pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process, pyconsul_agent.server.node"
-    assert imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []
+    assert modules_imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []
 
 
-def imported_by(modules, candidates):
+def modules_imported_by(modules, candidates):
     script = f"import sys, {modules}; print(*(set(sys.argv[1:]) & set(sys.modules)))"
     command = [sys.executable, "-c", script, *candidates]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()

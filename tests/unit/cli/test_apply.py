@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.settings import keys
 from tests.support.api_gateway import certificate
-from tests.unit.cli.settings_support import ROOT, files_in, site_in
+from tests.unit.cli.settings_support import ROOT, open_site, read_tree
 
 RULES = 'key_prefix "app/" {\n  policy = "read"\n}\n'
 DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
@@ -32,8 +32,8 @@ SETTINGS = {
 
 @pytest.fixture
 def site(tmp_path):
-    with site_in(tmp_path / "settings") as made:
-        yield made
+    with open_site(tmp_path / "settings") as test_site:
+        yield test_site
 
 
 def test_apply_uses_dependency_order_and_export_round_trips(site, tmp_path):
@@ -44,7 +44,7 @@ def test_apply_uses_dependency_order_and_export_round_trips(site, tmp_path):
     assert code == 0, err
     assert out.index("policy reader") < out.index("role team")
     assert out.index("service-defaults/web") < out.index("service-router/web")
-    values = {name[3:]: data for name, data in files_in(site.root).items() if name in SETTINGS and name[:3] == "kv/"}
+    values = {name[3:]: data for name, data in read_tree(site.root).items() if name in SETTINGS and name[:3] == "kv/"}
     assert site.keys() == values
     assert site.apply("-dry-run", "-prune")[0] == 0
     assert site.run("export", tmp_path / "copy")[0] == 0
@@ -122,7 +122,7 @@ def test_concurrent_change_conflicts_and_rerun_succeeds(site, monkeypatch):
 
 
 def test_export_skips_keys_unusable_as_file_names_and_prune_keeps_them(site, tmp_path):
-    odd = [
+    unusable_keys = [
         "../out",
         "app/../../../out",
         "/abs",
@@ -133,11 +133,11 @@ def test_export_skips_keys_unusable_as_file_names_and_prune_keeps_them(site, tmp
         "app/a.bak",
         "app/.git/config",
     ]
-    odd += ["app/" + "x" * 300, "app/nul\0"]
-    site.put(*odd, "app/dir/a", "app/Case")
+    unusable_keys += ["app/" + "x" * 300, "app/nul\0"]
+    site.put(*unusable_keys, "app/dir/a", "app/Case")
     code, out, err = site.run("export", site.root)
-    assert (code, err.count("Skipped key")) == (0, len(odd)) and f"{len(odd)} skipped" in out
-    assert set(files_in(tmp_path)) == {"settings/kv/app/dir/a", "settings/kv/app/Case"}
+    assert (code, err.count("Skipped key")) == (0, len(unusable_keys)) and f"{len(unusable_keys)} skipped" in out
+    assert set(read_tree(tmp_path)) == {"settings/kv/app/dir/a", "settings/kv/app/Case"}
     assert site.apply("-prune", "-dry-run")[0] == 0
 
 
@@ -149,16 +149,16 @@ def test_symbolic_links_are_refused(site, tmp_path):
     for command in ("export", "apply"):
         code, _, err = site.run(command, site.root)
         assert code == 1 and "kv/app: symbolic links are not followed" in err
-    assert files_in(tmp_path / "outside") == {}
+    assert read_tree(tmp_path / "outside") == {}
 
 
 def test_reexport_removes_stale_settings_and_keeps_other_files(site):
     site.write(SETTINGS | {"notes.txt": "x", "config/README.md": "x"})
     assert site.apply()[0] == 0
-    before = files_in(site.root)
+    before = read_tree(site.root)
     site.agent.client.kv.delete("app/color", token=ROOT)
     assert site.run("export", site.root)[0] == 0
-    after = files_in(site.root)
+    after = read_tree(site.root)
     assert before.keys() - after.keys() == {"kv/app/color"} and after.keys() <= before.keys()
     assert after["config/web.hcl"] == DEFAULTS.encode()
     site.write({"config/other-program.json": "{}"})
@@ -203,9 +203,9 @@ def test_export_does_not_empty_unrelated_directory(site):
     site.write(foreign)
     site.put("app/a")
     code, _, err = site.run("export", site.root)
-    assert (code, files_in(site.root)) == (1, foreign) and "would remove 2 file(s)" in err
+    assert (code, read_tree(site.root)) == (1, foreign) and "would remove 2 file(s)" in err
     assert site.run("export", "-force", site.root)[0] == 0
-    assert files_in(site.root) == {"kv/app/a": b"v"}
+    assert read_tree(site.root) == {"kv/app/a": b"v"}
 
 
 def test_export_keeps_expiring_key_file_and_lists_replaced_files(site):
@@ -213,7 +213,7 @@ def test_export_keeps_expiring_key_file_and_lists_replaced_files(site):
     site.put("app/a")
     site.agent.client.kv.put("app/debug", "on", expire_after="1h", token=ROOT)
     code, out, _ = site.run("export", site.root)
-    assert (code, files_in(site.root)) == (0, {"kv/app/debug": b"off", "kv/app/a": b"v"})
+    assert (code, read_tree(site.root)) == (0, {"kv/app/debug": b"off", "kv/app/a": b"v"})
     assert f"Replaced {site.root}/kv/app/a\n" in out
 
 
@@ -236,12 +236,12 @@ def test_redacted_private_key_causes_no_drift_or_export(site):
     assert site.apply()[0] == 0
     kinds = ("key", "service")
     token = site.token(
-        'mesh = "read" acl = "read" ' + " ".join(f'{each}_prefix "" {{ policy = "read" }}' for each in kinds)
+        'mesh = "read" acl = "read" ' + " ".join(f'{kind}_prefix "" {{ policy = "read" }}' for kind in kinds)
     )
     assert site.apply("-dry-run", token=token)[0] == 0
     site.write({"config/shop.json": json.dumps(certificate("shop"))})
     assert site.apply("-dry-run", token=token)[0] == 2
-    before = files_in(site.root)
+    before = read_tree(site.root)
     code, _, err = site.run("export", site.root, token=token)
     assert (code, "the token may not read its private key" in err) == (0, True), err
-    assert {name: data for name, data in files_in(site.root).items() if name.startswith("config/")} == before
+    assert {name: data for name, data in read_tree(site.root).items() if name.startswith("config/")} == before

@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.cli.settings import access, entries, keys
 from pyconsul_agent.cli.settings.scope import MANIFEST
-from tests.unit.cli.settings_support import ROOT, site_in
+from tests.unit.cli.settings_support import ROOT, open_site
 
 RULES = 'key_prefix "app/" { policy = "write" }\n'
 LARGE = "x" * (keys.BATCH_BYTES_MAX + 1)
@@ -13,8 +13,8 @@ SERVICE_DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "{}"\n'
 
 @pytest.fixture
 def site(tmp_path):
-    with site_in(tmp_path / "settings") as made:
-        yield made
+    with open_site(tmp_path / "settings") as test_site:
+        yield test_site
 
 
 def test_apply_lists_every_invalid_acl_file_and_writes_nothing(site):

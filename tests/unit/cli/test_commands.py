@@ -22,8 +22,8 @@ from pyconsul_agent.errors import add_path_to_errors, format_os_error
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceAddress, ServiceConnect, ServiceDefinition
 from pyconsul_agent.structs.checks import CheckType
-from tests.unit.cli.commands_support import ask
-from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs, server
+from tests.unit.cli.commands_support import run_command
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, recorded_runs, replay, server
 
 NEED_NO_AGENT = {
     "exec-none", "lock-n0", "maint-service-only", "rtt-none", "services-register-none", "services-register-missing",
@@ -37,7 +37,7 @@ NEED_NO_AGENT = {
     "run",
     [
         p
-        for p in runs("exec", "lock", "maint", "rtt", "services", "watch", "config", "operator", "debug")
+        for p in recorded_runs("exec", "lock", "maint", "rtt", "services", "watch", "config", "operator", "debug")
         if p.id in NEED_NO_AGENT
     ],
 )
@@ -47,7 +47,7 @@ def test_usage_errors_match_recording(run):
 
 def test_nodes_are_printed_in_response_order():
     nodes = [{"Node": name, "Address": "10.0.0.1"} for name in ("zz", "aa", "zz", "bb")]
-    _, out, _, _ = ask(["catalog", "nodes", "-near=_agent"], lambda *_: (200, nodes))
+    _, out, _, _ = run_command(["catalog", "nodes", "-near=_agent"], lambda *_: (200, nodes))
     assert [line.split()[0] for line in out.splitlines()] == ["Node", "zz", "aa", "bb"]
 
 
@@ -55,17 +55,17 @@ def test_nodes_are_printed_in_response_order():
 
 
 def test_maint_toggles_and_lists_maintenance():
-    code, out, _, seen = ask(["maint", "-enable", "-service=web", "-reason=a b"])
+    code, out, _, requests = run_command(["maint", "-enable", "-service=web", "-reason=a b"])
     assert (code, out) == (0, 'Service maintenance is now enabled for "web"\n')
-    assert seen[0][:2] == ("PUT", "/v1/agent/service/maintenance/web?enable=true&reason=a+b")
-    assert ask(["maint", "-disable"])[1] == "Node maintenance is now disabled\n"
+    assert requests[0][:2] == ("PUT", "/v1/agent/service/maintenance/web?enable=true&reason=a+b")
+    assert run_command(["maint", "-disable"])[1] == "Node maintenance is now disabled\n"
     checks = {
         "_node_maintenance": {"Notes": "testing"},
         "_service_maintenance:web": {"Notes": "svc", "ServiceID": "web"},
         "other": {},
     }
     answers = {"/v1/agent/self": {"Config": {"NodeName": "client1"}}, "/v1/agent/checks": checks}
-    _, out, _, _ = ask(["maint"], lambda method, target, *_: (200, answers[target]))
+    _, out, _, _ = run_command(["maint"], lambda method, target, *_: (200, answers[target]))
     assert out == case("maint", "maint-show-2")["stdout"]
 
 
@@ -76,9 +76,9 @@ def coordinate(node, x, segment=""):
 def test_rtt_prints_coordinate_distance():
     rows = [coordinate("server1", 0.0), coordinate("client1", 0.002)]
     answers = {"/v1/coordinate/nodes": rows, "/v1/agent/self": {"Config": {"NodeName": "server1", "Datacenter": "dc1"}}}
-    code, out, _, _ = ask(["rtt", "CLIENT1"], lambda method, target, *_: (200, answers[target]))
+    code, out, _, _ = run_command(["rtt", "CLIENT1"], lambda method, target, *_: (200, answers[target]))
     assert (code, out) == (0, "Estimated CLIENT1 <-> server1 rtt: 3.000 ms (using LAN coordinates)\n")
-    code, _, err, _ = ask(["rtt", "server1", "nosuch"], lambda method, target, *_: (200, answers[target]))
+    code, _, err, _ = run_command(["rtt", "server1", "nosuch"], lambda method, target, *_: (200, answers[target]))
     assert (code, err) == (1, 'Could not find a coordinate for node "nosuch"\n')
 
 
@@ -87,31 +87,31 @@ def test_wan_rtt_requires_datacenter_in_node_names():
         {"Datacenter": "dc1", "AreaID": "wan", "Coordinates": [coordinate("a.dc1", 0.0)]},
         {"Datacenter": "dc2", "AreaID": "wan", "Coordinates": [coordinate("b.dc2", 0.001)]},
     ]
-    _, out, _, _ = ask(["rtt", "-wan", "a.dc1", "b.dc2"], lambda *_: (200, maps))
+    _, out, _, _ = run_command(["rtt", "-wan", "a.dc1", "b.dc2"], lambda *_: (200, maps))
     assert out == "Estimated a.dc1 <-> b.dc2 rtt: 2.000 ms (using WAN coordinates)\n"
-    code, _, err, _ = ask(["rtt", "-wan", "a", "b.dc2"])
+    code, _, err, _ = run_command(["rtt", "-wan", "a", "b.dc2"])
     assert (code, err) == (1, "Node names must be specified as <node name>.<datacenter> with -wan\n")
 
 
 def test_services_register_from_flags_and_files(tmp_path):
-    _, out, _, seen = ask(
+    _, out, _, requests = run_command(
         ["services", "register", "-name=api", "-id=api-1", "-port=9", "-tag=a", "-tag=b", "-meta=k=v",
          "-tagged-address=lan=10.0.0.1:80", "-tagged-address=six=[::1]:81"]
     )  # fmt: skip
     assert out == "Registered service: api\n"
-    assert json.loads(seen[0][2]) == {
+    assert json.loads(requests[0][2]) == {
         "ID": "api-1", "Name": "api", "Tags": ["a", "b"], "Port": 9, "Meta": {"k": "v"},
         "TaggedAddresses": {"lan": {"Address": "10.0.0.1", "Port": 80}, "six": {"Address": "::1", "Port": 81}},
     }  # fmt: skip
     file = tmp_path / "web.hcl"
     file.write_text('service { name = "web" port = 80 meta { a_b = "c" } check { id = "x" ttl = "5s" } }')
-    _, out, _, seen = ask(["services", "register", str(file)])
+    _, out, _, requests = run_command(["services", "register", str(file)])
     assert out == "Registered service: web\n"
-    assert json.loads(seen[0][2]) == {
+    assert json.loads(requests[0][2]) == {
         "Name": "web", "Port": 80, "Meta": {"a_b": "c"}, "Checks": [{"CheckID": "x", "TTL": 5_000_000_000}],
     }  # fmt: skip
-    _, out, _, seen = ask(["services", "deregister", str(file)])
-    assert (out, seen[-1][1]) == ("Deregistered service: web\n", "/v1/agent/service/deregister/web")
+    _, out, _, requests = run_command(["services", "deregister", str(file)])
+    assert (out, requests[-1][1]) == ("Deregistered service: web\n", "/v1/agent/service/deregister/web")
 
 
 def test_definition_keys_map_to_api_names():
@@ -131,32 +131,32 @@ def test_definition_keys_map_to_api_names():
 def test_file_without_services_prints_notice_and_sends_no_request(verb, tmp_path):
     file = tmp_path / "web.json"
     file.touch()
-    assert ask(["services", verb, str(file)]) == (0, "", f"No service is defined in {file}\n", [])
+    assert run_command(["services", verb, str(file)]) == (0, "", f"No service is defined in {file}\n", [])
 
 
 def test_skipped_file_is_not_reported_as_empty(tmp_path):
     file = tmp_path / "web.conf"
     file.write_text('{"service": {"name": "web"}}')
-    (line,) = ask(["services", "register", str(file)])[2].splitlines()
+    (line,) = run_command(["services", "register", str(file)])[2].splitlines()
     assert line.startswith("skipping file")
 
 
 def test_two_slashes_in_an_id_reach_the_agent():
-    *_, seen = ask(["services", "deregister", "-id=http://web/api"])
-    assert seen[-1][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
+    *_, requests = run_command(["services", "deregister", "-id=http://web/api"])
+    assert requests[-1][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
 
 
 def test_failed_deregistration_names_id(tmp_path):
     file = tmp_path / "web.hcl"
     file.write_text('service { name = "web" id = "nope" }')
     for argument in ("-id=nope", str(file)):
-        code, _, err, _ = ask(["services", "deregister", argument], lambda *_: (404, b"Unknown"))
+        code, _, err, _ = run_command(["services", "deregister", argument], lambda *_: (404, b"Unknown"))
         assert (code, err) == (1, 'Error deregistering service "nope": Unexpected response code: 404 (Unknown)\n')
 
 
 def test_registration_stops_at_first_error():
-    code, out, err, seen = ask(["services", "register", "-name=zz"], lambda *_: (403, b"Permission denied"))
-    assert (code, out, len(seen)) == (1, "", 1)
+    code, out, err, requests = run_command(["services", "register", "-name=zz"], lambda *_: (403, b"Permission denied"))
+    assert (code, out, len(requests)) == (1, "", 1)
     assert err == 'Error registering service "zz": Unexpected response code: 403 (Permission denied)\n'
 
 
@@ -165,19 +165,21 @@ def test_registration_stops_at_first_error():
 
 def test_config_entries_are_written_read_listed_deleted():
     text = b'Kind = "service-defaults"\nName = "web"\nMeshGateway { Mode = "local" }\n'
-    code, out, _, seen = ask(["config", "write", "-cas", "-modify-index=7", "-"], lambda *_: (200, True), text)
+    code, out, _, requests = run_command(
+        ["config", "write", "-cas", "-modify-index=7", "-"], lambda *_: (200, True), text
+    )
     assert (code, out) == (0, "Config entry written: service-defaults/web\n")
-    assert seen[0][:2] == ("PUT", "/v1/config?cas=7")
-    assert json.loads(seen[0][2]) == {"Kind": "service-defaults", "Name": "web", "MeshGateway": {"Mode": "local"}}
-    code, _, err, _ = ask(["config", "write", "-"], lambda *_: (200, False), text)
+    assert requests[0][:2] == ("PUT", "/v1/config?cas=7")
+    assert json.loads(requests[0][2]) == {"Kind": "service-defaults", "Name": "web", "MeshGateway": {"Mode": "local"}}
+    code, _, err, _ = run_command(["config", "write", "-"], lambda *_: (200, False), text)
     assert (code, err) == (1, "Config entry not updated: service-defaults/web\n")
     entry = {"Kind": "service-defaults", "Name": "web", "Meta": {"b": "<x>", "a": ""}}
-    _, out, _, _ = ask(["config", "read", "-kind=service-defaults", "-name=web"], lambda *_: (200, entry))
+    _, out, _, _ = run_command(["config", "read", "-kind=service-defaults", "-name=web"], lambda *_: (200, entry))
     assert out.startswith('{\n    "Kind": "service-defaults",\n    "Name": "web",')
     assert "\\u003cx\\u003e" in out
-    assert ask(["config", "list", "-kind=mesh"], lambda *_: (200, [entry]))[1] == "web\n"
-    _, out, _, seen = ask(["config", "delete", "-kind=mesh", "-name=mesh"], lambda *_: (200, {}))
-    assert (out, seen[0][:2]) == ("Config entry deleted: mesh/mesh\n", ("DELETE", "/v1/config/mesh/mesh"))
+    assert run_command(["config", "list", "-kind=mesh"], lambda *_: (200, [entry]))[1] == "web\n"
+    _, out, _, requests = run_command(["config", "delete", "-kind=mesh", "-name=mesh"], lambda *_: (200, {}))
+    assert (out, requests[0][:2]) == ("Config entry deleted: mesh/mesh\n", ("DELETE", "/v1/config/mesh/mesh"))
 
 
 @pytest.mark.parametrize("name", ["config-write-bad", "config-write-nokind"])
@@ -203,11 +205,11 @@ def test_null_name_counts_as_missing():
 
 def test_windows_encoded_entry_is_accepted():
     text = '\ufeff{\r\n"Kind": "service-defaults", // why\r\n"NAME": "web",\r\n"Protocol": "http",\r\n}\r\n'
-    code, out, _, seen = ask(["config", "write", "-"], lambda *_: (200, True), text.encode("utf-16-le"))
+    code, out, _, requests = run_command(["config", "write", "-"], lambda *_: (200, True), text.encode("utf-16-le"))
     assert (code, out) == (0, "Config entry written: service-defaults/web\n")
-    assert json.loads(seen[0][2]) == {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
-    code, _, err, seen = ask(["config", "write", "-"], stdin='# Köln\nKind = "mesh"'.encode("latin-1"))
-    assert (code, seen) == (1, [])
+    assert json.loads(requests[0][2]) == {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
+    code, _, err, requests = run_command(["config", "write", "-"], stdin='# Köln\nKind = "mesh"'.encode("latin-1"))
+    assert (code, requests) == (1, [])
     assert err == (
         'Failed to load data: line 1: byte 0xf6 is not UTF-8, perhaps "Köln" in Windows-1252; save the text as UTF-8\n'
     )
@@ -233,9 +235,9 @@ def test_windows_encoded_entry_is_accepted():
 )
 def test_usage_error_prints_cause_first_and_hint_last(words, code, first, last, monkeypatch):
     monkeypatch.setattr("sys.argv", ["/usr/bin/pyconsul"])
-    ended, out, err = replay({"argv": ["pyconsul", *words.split()]}, CLOSED)
+    exit_code, out, err = replay({"argv": ["pyconsul", *words.split()]}, CLOSED)
     lines = err.rstrip("\n").split("\n")
-    assert (ended, out) == (code, "")
+    assert (exit_code, out) == (code, "")
     assert lines[0].startswith(first) and lines[-1].startswith(last), err
     assert len(lines) < len({name.split()[0] for name in COMMANDS}) + 2 * len(HELP_SECTIONS) + 10
 
@@ -260,41 +262,41 @@ def test_full_disk_error_names_path():
 
 
 def test_help_uses_invoked_program_name(monkeypatch):
-    for called, shown in (("/usr/bin/pyconsul", "pyconsul"), ("consul", "consul"), ("/x/__main__.py", "consul")):
-        monkeypatch.setattr("sys.argv", [called])
+    for program, usage_name in (("/usr/bin/pyconsul", "pyconsul"), ("consul", "consul"), ("/x/__main__.py", "consul")):
+        monkeypatch.setattr("sys.argv", [program])
         for words, usage in ((["kv", "get", "-h"], "kv get [options]"), (["kv", "-h"], "kv <subc"), (["-h"], "[--ver")):
-            assert replay({"argv": [called, *words]}, CLOSED)[1].startswith(f"Usage: {shown} {usage}")
+            assert replay({"argv": [program, *words]}, CLOSED)[1].startswith(f"Usage: {usage_name} {usage}")
 
 
 # --- kv import -------------------------------------------------------------------------------------------------------
 
 
-def imported(text, *flags, encoding="utf-8"):
+def run_import(text, *flags, encoding="utf-8"):
     """(exit code, output, errors, what was written) of an import."""
-    code, out, err, seen = ask(["kv", "import", *flags, "-"], lambda *_: (200, True), text.encode(encoding))
-    return code, out, err, [(target.removeprefix("/v1/kv/"), body) for _, target, body in seen]
+    code, out, err, requests = run_command(["kv", "import", *flags, "-"], lambda *_: (200, True), text.encode(encoding))
+    return code, out, err, [(target.removeprefix("/v1/kv/"), body) for _, target, body in requests]
 
 
 def test_kv_import_accepts_api_response():
     text = '[{"LockIndex": 1, "Key": "a", "Flags": 7, "Value": "eA==", "Session": "s", "CreateIndex": 1}, {"Key": "b"}]'
     for encoding in ("utf-8-sig", "utf-16"):  # as PowerShell's > saves it
-        assert imported(text, encoding=encoding) == (
+        assert run_import(text, encoding=encoding) == (
             0, "Imported: a\nImported: b\n", "", [("a?flags=7", b"x"), ("b", b"")],
         )  # fmt: skip
 
 
 @pytest.mark.parametrize("key", ["a//b", "https://example.com/", "a/./b", "a/..", "."])
 def test_kv_import_uses_transaction_for_unaddressable_key(key):
-    code, out, err, written = imported(json.dumps([{"key": key, "flags": 7, "value": "eA=="}, {"key": "a.b/..c/"}]))
+    code, out, err, writes = run_import(json.dumps([{"key": key, "flags": 7, "value": "eA=="}, {"key": "a.b/..c/"}]))
     assert (code, out, err) == (0, f"Imported: {key}\nImported: a.b/..c/\n", "")
-    assert [target for target, _ in written] == ["/v1/txn", "a.b/..c/"]
-    assert json.loads(written[0][1]) == [{"KV": {"Verb": "set", "Key": key, "Flags": 7, "Value": "eA=="}}]
+    assert [target for target, _ in writes] == ["/v1/txn", "a.b/..c/"]
+    assert json.loads(writes[0][1]) == [{"KV": {"Verb": "set", "Key": key, "Flags": 7, "Value": "eA=="}}]
 
 
 def test_kv_import_writes_nothing_on_invalid_base64():
     text = '[{"key": "a", "value": "eA=="}, {"key": "b", "value": "db.example:5"}, {"key": "c", "value": "eA=="}]'
     error = "Error base 64 decoding value for key b: illegal base64 data at input byte 2\n"
-    assert imported(text) == (1, "", error, [])
+    assert run_import(text) == (1, "", error, [])
 
 
 @pytest.mark.parametrize(
@@ -321,8 +323,8 @@ def test_kv_import_writes_nothing_on_invalid_base64():
     ],
 )
 def test_kv_import_reports_cause_of_rejection(text, error):
-    code, out, err, written = imported(text)
-    assert (code, out, written) == (1, "", [])
+    code, out, err, writes = run_import(text)
+    assert (code, out, writes) == (1, "", [])
     assert err.startswith(error)
 
 
@@ -331,7 +333,7 @@ def test_partial_kv_import_reports_progress(status, doubt):
     def answer(method, target, *_):
         return (status, b"no") if target == "/v1/kv/b" else (200, True)
 
-    code, out, err, _ = ask(["kv", "import", '[{"key": "a"}, {"key": "b"}, {"key": "c"}]'], answer)
+    code, out, err, _ = run_command(["kv", "import", '[{"key": "a"}, {"key": "b"}, {"key": "c"}]'], answer)
     assert (code, out) == (1, "Imported: a\n")
     assert err.splitlines() == [
         f"Error! Failed writing data for key b: Unexpected response code: {status} (no)",
@@ -340,8 +342,8 @@ def test_partial_kv_import_reports_progress(status, doubt):
 
 
 def test_kv_import_names_entry_with_wrong_type():
-    code, _, err, written = imported('[{"key": "a"}, {"key": "b", "flags": "7"}]')
-    assert (code, written) == (1, [])
+    code, _, err, writes = run_import('[{"key": "a"}, {"key": "b", "flags": "7"}]')
+    assert (code, writes) == (1, [])
     assert err.endswith(" (entry 2)\n")
 
 
@@ -352,15 +354,17 @@ AUTOPILOT = {
 
 def test_autopilot_set_config_updates_given_fields_with_cas():
     answers = {"GET": (200, AUTOPILOT), "PUT": (200, True)}
-    code, out, _, seen = ask(
+    code, out, _, requests = run_command(
         ["operator", "autopilot", "set-config", "-cleanup-dead-servers=false", "-last-contact-threshold=1s"],
         lambda method, *_: answers[method],
     )
     assert (code, out) == (0, "Configuration updated!\n")
-    assert seen[1][1] == "/v1/operator/autopilot/configuration?cas=5"
-    assert json.loads(seen[1][2]) == {**AUTOPILOT, "CleanupDeadServers": False, "LastContactThreshold": "1s"}
+    assert requests[1][1] == "/v1/operator/autopilot/configuration?cas=5"
+    assert json.loads(requests[1][2]) == {**AUTOPILOT, "CleanupDeadServers": False, "LastContactThreshold": "1s"}
     answers["PUT"] = (200, False)
-    code, _, err, _ = ask(["operator", "autopilot", "set-config", "-min-quorum=3"], lambda method, *_: answers[method])
+    code, _, err, _ = run_command(
+        ["operator", "autopilot", "set-config", "-min-quorum=3"], lambda method, *_: answers[method]
+    )
     assert (code, err) == (1, "Configuration could not be atomically updated, please try again\n")
 
 
@@ -368,14 +372,14 @@ def test_autopilot_state_is_shown_as_recorded():
     state = json.loads(case("operator", "autopilot-state-json")["stdout"])
     for name in ("autopilot-state", "autopilot-state-json"):
         run = case("operator", name)
-        assert ask(run["argv"][1:], lambda *_: (200, state))[1] == run["stdout"]
+        assert run_command(run["argv"][1:], lambda *_: (200, state))[1] == run["stdout"]
 
 
 def test_consul_0_7_raft_syntax_lists_and_removes_peers():
     servers = {"Servers": [{"Node": "a", "ID": "1", "Address": "x:1", "Leader": True, "Voter": True}]}
-    assert "leader" in ask(["operator", "raft", "-list-peers"], lambda *_: (200, servers))[1]
-    _, out, _, seen = ask(["operator", "raft", "-remove-peer", "-address=x:1"])
-    assert (out, seen[0][1]) == ('Removed peer with address "x:1"\n', "/v1/operator/raft/peer?address=x%3A1")
+    assert "leader" in run_command(["operator", "raft", "-list-peers"], lambda *_: (200, servers))[1]
+    _, out, _, requests = run_command(["operator", "raft", "-remove-peer", "-address=x:1"])
+    assert (out, requests[0][1]) == ('Removed peer with address "x:1"\n', "/v1/operator/raft/peer?address=x%3A1")
 
 
 # --- debug, tls ----------------------------------------------------------------------------------------------------
@@ -385,7 +389,7 @@ SELF = {"Config": {"Version": "1.10.11", "NodeName": "n", "Datacenter": "dc1"}, 
 
 def test_debug_archives_static_data(tmp_path):
     output = tmp_path / "dbg"
-    code, out, _, _ = ask(
+    code, out, _, _ = run_command(
         ["debug", "-duration=10s", "-interval=5s", "-capture=agent", "-capture=cluster", f"-output={output}"],
         lambda *_: (200, SELF),
     )
@@ -400,8 +404,11 @@ def test_debug_archives_static_data(tmp_path):
 
 
 def test_debug_archive_is_private_and_redacted(tmp_path):
-    told = SELF | {"DebugConfig": {"Checks": [{"HTTP": "https://user:tiger@web/"}]}}  # as Consul tells it
-    ask(["debug", "-duration=10s", "-interval=5s", "-capture=agent", f"-output={tmp_path}/dbg"], lambda *_: (200, told))
+    self_response = SELF | {"DebugConfig": {"Checks": [{"HTTP": "https://user:tiger@web/"}]}}  # as Consul tells it
+    run_command(
+        ["debug", "-duration=10s", "-interval=5s", "-capture=agent", f"-output={tmp_path}/dbg"],
+        lambda *_: (200, self_response),
+    )
     assert (tmp_path / "dbg.tar.gz").stat().st_mode & 0o777 == 0o600
     with tarfile.open(tmp_path / "dbg.tar.gz") as archive:
         assert {member.mode for member in archive} == {0o700, 0o600}
@@ -410,17 +417,17 @@ def test_debug_archive_is_private_and_redacted(tmp_path):
 
 def test_debug_requires_new_directory_and_known_targets(tmp_path):
     base = ["debug", "-duration=10s", "-interval=5s"]
-    for more, text in (
+    for extra_args, text in (
         (["-capture=zz"], "target not found: zz"),
         (["-capture=agent", f"-output={tmp_path}"], f"output directory already exists: {tmp_path}"),
         (["-interval=1s"], "interval must be longer than 10s"),
         (["-interval=11s"], "duration (10s) must be longer than interval (11s)"),
     ):
-        code, _, err, _ = ask([*base, *more], lambda *_: (200, SELF))
+        code, _, err, _ = run_command([*base, *extra_args], lambda *_: (200, SELF))
         assert (code, err) == (1, f"==> Capture validation failed: {text}\n")
 
 
-def tls(*arguments):
+def run_tls(*arguments):
     out, err = io.StringIO(), io.StringIO()
     code = main(["tls", *arguments], out=out, err=err, stdin=io.BytesIO(), environ={})
     return code, out.getvalue(), err.getvalue()
@@ -428,13 +435,13 @@ def tls(*arguments):
 
 def test_tls_commands_create_certificates_without_overwriting(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert tls("cert", "create", "-server") == (1, "", case("tls", "tls-cert-noca")["stderr"])
-    code, out, _ = tls("ca", "create", "-name-constraint", "-additional-name-constraint=example.org")
+    assert run_tls("cert", "create", "-server") == (1, "", case("tls", "tls-cert-noca")["stderr"])
+    code, out, _ = run_tls("ca", "create", "-name-constraint", "-additional-name-constraint=example.org")
     assert (code, out) == (0, "==> Saved consul-agent-ca.pem\n==> Saved consul-agent-ca-key.pem\n")
-    assert tls("ca", "create")[2] == case("tls", "tls-ca-create-again")["stderr"]
+    assert run_tls("ca", "create")[2] == case("tls", "tls-ca-create-again")["stderr"]
     run = case("tls", "tls-cert-server")
-    assert tls("cert", "create", "-server") == (0, run["stdout"], "")
-    assert "dc1-server-consul-1.pem" in tls("cert", "create", "-server", "-node=n1", "-additional-ipaddress=::1")[1]
+    assert run_tls("cert", "create", "-server") == (0, run["stdout"], "")
+    assert "dc1-server-consul-1.pem" in run_tls("cert", "create", "-server", "-node=n1", "-additional-ipaddress=::1")[1]
     assert stat.S_IMODE(os.stat("dc1-server-consul-0-key.pem").st_mode) == 0o600
 
     authority, first, second = (
@@ -447,21 +454,21 @@ def test_tls_commands_create_certificates_without_overwriting(tmp_path, monkeypa
     assert [str(ip) for ip in names.get_values_for_type(x509.IPAddress)] == ["::1", "127.0.0.1"]
     constraints = authority.extensions.get_extension_for_class(x509.NameConstraints).value
     assert [name.value for name in constraints.permitted_subtrees] == ["example.org", "consul", "localhost"]
-    ours = first.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
-    theirs = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
-    assert ours == theirs
+    authority_key_id = first.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier
+    subject_key_id = authority.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value.digest
+    assert authority_key_id == subject_key_id
 
 
 def test_invalid_certificate_requests_are_rejected(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    tls("ca", "create")
+    run_tls("ca", "create")
     for name in ("tls-cert-node-client", "tls-cert-badip"):
         run = case("tls", name)
-        assert tls(*run["argv"][2:]) == (run["exit"], run["stdout"], run["stderr"])
-    assert tls("cert", "create")[2] == "Please provide either -server, -client, or -cli\n"
-    assert "exceeds the maximum validity" in tls("cert", "create", "-client", "-days=999999999")[2]
+        assert run_tls(*run["argv"][2:]) == (run["exit"], run["stdout"], run["stderr"])
+    assert run_tls("cert", "create")[2] == "Please provide either -server, -client, or -cli\n"
+    assert "exceeds the maximum validity" in run_tls("cert", "create", "-client", "-days=999999999")[2]
     Path("consul-agent-ca-key.pem").write_text("no key")
-    assert tls("cert", "create", "-client")[2] == "failed to parse root certificate or its key\n"
+    assert run_tls("cert", "create", "-client")[2] == "failed to parse root certificate or its key\n"
 
 
 # --- children, watch, start-up -------------------------------------------------------------------------------------
@@ -518,6 +525,6 @@ def test_commands_import_only_needed_modules(command):
 
 @pytest.mark.parametrize("command", ["get", "put", "delete", "export"])
 def test_redirected_key_fails_with_reason(command):
-    code, out, err, seen = ask(["kv", command, "a//b"], lambda *_: (301, b""))
-    assert (code, out, len(seen)) == (1, "", 1)
+    code, out, err, requests = run_command(["kv", command, "a//b"], lambda *_: (301, b""))
+    assert (code, out, len(requests)) == (1, "", 1)
     assert 'code: 301 (redirect not followed; an agent redirects any name that contains "//"' in err

@@ -41,9 +41,9 @@ def test_text_after_cursor_is_ignored():
 
 
 def test_empty_line_offers_all_commands():
-    found = complete("consul ")
-    assert {"members", "kv", "operator"} <= set(found)
-    assert not [word for word in found if " " in word]
+    completions = complete("consul ")
+    assert {"members", "kv", "operator"} <= set(completions)
+    assert not [word for word in completions if " " in word]
 
 
 def test_install_is_idempotent_and_uninstall_reverts(tmp_path):

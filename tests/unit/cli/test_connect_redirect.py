@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.cli import redirection
 from pyconsul_agent.cli.commands.connect_redirect import REDIRECT_TRAFFIC
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 
 FLAGS = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "cli" / "flags.json"
 BY_PORT = "-proxy-uid=5 -proxy-inbound-port=21000"
@@ -46,12 +46,12 @@ def redirect(line):
     def respond(method, target, *_):
         return (200, RESPONSES[target]) if target in RESPONSES else (404, None)
 
-    return ask(["connect", "redirect-traffic", *line.split()], respond)[:3]
+    return run_command(["connect", "redirect-traffic", *line.split()], respond)[:3]
 
 
 def test_all_recorded_flags_are_supported():
-    recorded = json.loads(FLAGS.read_text())["connect redirect-traffic"]["flags"]
-    assert {each["name"] for each in recorded} <= {each.name for each in REDIRECT_TRAFFIC.all_flags()}
+    recorded_flags = json.loads(FLAGS.read_text())["connect redirect-traffic"]["flags"]
+    assert {flag["name"] for flag in recorded_flags} <= {flag.name for flag in REDIRECT_TRAFFIC.all_flags()}
 
 
 @pytest.mark.parametrize(

@@ -6,12 +6,12 @@ import pytest
 
 from pyconsul_agent.cli.failures import NO_AGENT_ADVICE
 from pyconsul_agent.cli.main import COMMANDS
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
 
 
 def test_top_level_help_groups_each_command_once():
-    code, out, _, _ = ask(["-help"])
+    code, out, _, _ = run_command(["-help"])
     assert code == 0
     assert sorted(re.findall(r"^    (\S+)", out, re.MULTILINE)) == sorted(name for name in COMMANDS if " " not in name)
     assert "Run an agent:\n    agent " in out
@@ -23,20 +23,20 @@ def test_top_level_help_groups_each_command_once():
 )
 @pytest.mark.parametrize("address", [CLOSED, "unix:///nonexistent/agent.sock"])
 def test_unreachable_agent_error_includes_hint(command, address):
-    code, _, err, _ = ask(command.split(), CONSUL_HTTP_ADDR=address)
+    code, _, err, _ = run_command(command.split(), CONSUL_HTTP_ADDR=address)
     assert code == 1
     assert err.endswith(f"\n{NO_AGENT_ADVICE}\n")
 
 
 def test_remote_connection_error_has_no_local_hint():
-    code, _, err, _ = ask(["join", "node2"], lambda *_: (500, "dial tcp: connect: connection refused"))
+    code, _, err, _ = run_command(["join", "node2"], lambda *_: (500, "dial tcp: connect: connection refused"))
     assert code == 1
     assert NO_AGENT_ADVICE not in err
 
 
 @pytest.mark.parametrize("addresses", [f"{CLOSED},{CLOSED}", f"http://me:hush@{CLOSED}, http://{CLOSED}"])
 def test_address_list_is_rejected(addresses):
-    code, _, err, _ = ask(["members"], CONSUL_HTTP_ADDR=addresses)
+    code, _, err, _ = run_command(["members"], CONSUL_HTTP_ADDR=addresses)
     assert code == 1
     assert "CONSUL_HTTP_ADDR lists 2 agents" in err
     assert "hush" not in err
@@ -54,5 +54,5 @@ def test_config_commands_find_the_admin_token_of_a_server(command, tmp_path, mon
         tokens.append(headers.get("X-Consul-Token"))
         return 200, [] if method == "GET" else True
 
-    assert ask(["config", *command.split()], respond, stdin=b'Kind = "mesh"')[0] == 0
+    assert run_command(["config", *command.split()], respond, stdin=b'Kind = "mesh"')[0] == 0
     assert tokens == ["admin"]

@@ -10,24 +10,26 @@ import sys
 import pytest
 
 from pyconsul_agent.cli.main import COMMANDS, main
-from tests.unit.cli.golden_support import CLOSED, GOLDEN, assert_same, case, replay, runs, server
+from tests.unit.cli.golden_support import CLOSED, GOLDEN, assert_same, case, recorded_runs, replay, server
 
 # --- without an agent ----------------------------------------------------------------------------------------------
 
-OURS = {
+KNOWN_DIFFERENCES = {
     # flags of 0.5 - 0.7 that 1.10 refuses and we accept
     "agent-old-dc-flag", "agent-old-atlas-flag", "old-rpc-addr-flag", "validate-old.json",
     # `members -detailed` asks for our release, which the address in its error shows
     "double-dash-flag",
 }  # fmt: skip
-ALONE = [
+OFFLINE_RUNS = [
     p
-    for p in runs("root", "frobnicate", "version", "members", "join", "leave", "info", "kv", "operator", "catalog")
-    if p.values[0]["setup"].startswith("none") and p.id not in OURS
+    for p in recorded_runs(
+        "root", "frobnicate", "version", "members", "join", "leave", "info", "kv", "operator", "catalog"
+    )
+    if p.values[0]["setup"].startswith("none") and p.id not in KNOWN_DIFFERENCES
 ]
 
 
-@pytest.mark.parametrize("run", ALONE)
+@pytest.mark.parametrize("run", OFFLINE_RUNS)
 def test_offline_commands_match_recording(run):
     assert_same(run, replay(run, CLOSED), CLOSED)
 
@@ -45,7 +47,7 @@ USAGE_ERRORS = {
     "run",
     [
         p
-        for p in runs("members", "join", "leave", "force-leave", "event", "kv", "operator", "catalog")
+        for p in recorded_runs("members", "join", "leave", "force-leave", "event", "kv", "operator", "catalog")
         if p.id in USAGE_ERRORS
     ],
 )
@@ -63,11 +65,11 @@ def test_keygen_makes_32_random_bytes():
 # --- with an agent -------------------------------------------------------------------------------------------------
 
 
-def members_of(detailed):
+def parse_members(table):
     """The agent's answer, recovered from the recorded table with all tags."""
-    rows = [line.split("  ") for line in detailed.splitlines()[1:]]
+    rows = [line.split("  ") for line in table.splitlines()[1:]]
     statuses = ["none", "alive", "leaving", "left", "failed"]
-    found = []
+    members = []
     for row in rows:
         name, address, status, tags = [field.strip() for field in row if field.strip()]
         ip, port = address.rsplit(":", 1)
@@ -76,16 +78,16 @@ def members_of(detailed):
             del values["segment"]
         else:
             values["segment"] = ""
-        found.append({"Name": name, "Addr": ip, "Port": int(port), "Tags": values, "Status": statuses.index(status)})
-    return found[::-1]
+        members.append({"Name": name, "Addr": ip, "Port": int(port), "Tags": values, "Status": statuses.index(status)})
+    return members[::-1]
 
 
 def test_members_output_matches_recording():
-    members = members_of(case("members", "members-detailed")["stdout"])
-    seen = []
+    members = parse_members(case("members", "members-detailed")["stdout"])
+    targets = []
 
     def answer(method, target, body, headers):
-        seen.append(target)
+        targets.append(target)
         if "segment=a" in target:
             return 500, b"Network segments are not supported in this version of Consul"
         return 200, members
@@ -96,11 +98,11 @@ def test_members_output_matches_recording():
             assert_same(run, replay(run, address), address)
         left = {**case("members", "members-status"), "argv": ["consul", "members", "-status=left"]}
         assert replay(left, address) == (2, "", "")
-    assert seen[0] == "/v1/agent/members?segment=_all"
+    assert targets[0] == "/v1/agent/members?segment=_all"
 
 
 def test_member_states_are_shown():
-    members = members_of(case("members", "members-detailed")["stdout"])
+    members = parse_members(case("members", "members-detailed")["stdout"])
     for name, status in (("members-failed", 4), ("members-left", 3)):
         changed = [{**m, "Status": status if m["Name"] == "server3" else m["Status"]} for m in members]
         with server(lambda *_, changed=changed: (200, changed)) as address:
@@ -230,7 +232,9 @@ ANSWERS = {
     "run",
     [
         p
-        for p in runs("join", "leave", "force-leave", "reload", "monitor", "info", "event", "kv", "operator", "catalog")
+        for p in recorded_runs(
+            "join", "leave", "force-leave", "reload", "monitor", "info", "event", "kv", "operator", "catalog"
+        )
         if p.id in ANSWERS
     ],
 )
@@ -250,10 +254,10 @@ def test_agent_commands_match_recording(run):
     assert not expected, "a request was not made"
 
 
-def kv(key, value, **more):
+def kv(key, value, **overrides):
     encoded = base64.b64encode(value.encode()).decode() if value else None
     pair = {"Key": key, "Value": encoded, "Flags": 0, "CreateIndex": 18, "ModifyIndex": 18, "LockIndex": 0}
-    return {**pair, **more}
+    return {**pair, **overrides}
 
 
 TREE = [
@@ -308,17 +312,17 @@ def test_kv_export_matches_consul_json():
 
 
 def test_kv_export_and_import_round_trip():
-    written = []
+    writes = []
 
     def answer(method, target, body, headers):
-        written.append((method, target, body))
+        writes.append((method, target, body))
         return 200, b"true"
 
     data = '[{"key": "a", "flags": 0, "value": "aGVsbG8="}, {"key": "b", "flags": 7, "value": ""}]'
     with server(answer) as address:
         run = {"argv": ["consul", "kv", "import", "-prefix=imp", "-"], "stdin": data}
         assert replay(run, address) == (0, "Imported: imp/a\nImported: imp/b\n", "")
-    assert written == [("PUT", "/v1/kv/imp/a", b"hello"), ("PUT", "/v1/kv/imp/b?flags=7", b"")]
+    assert writes == [("PUT", "/v1/kv/imp/a", b"hello"), ("PUT", "/v1/kv/imp/b?flags=7", b"")]
 
 
 def test_info_sorts_groups_and_keys():
@@ -349,31 +353,31 @@ def test_kv_put_rejects_invalid_base64():
 
 def test_token_flag_overrides_token_file_variable(tmp_path):
     (tmp_path / "token").write_text("admin\n")
-    seen = []
+    tokens = []
 
     def answer(method, target, body, headers):
-        seen.append(headers.get("X-Consul-Token"))
+        tokens.append(headers.get("X-Consul-Token"))
         return 200, ["dc1"]
 
     environ = {"CONSUL_HTTP_TOKEN_FILE": str(tmp_path / "token")}
     with server(answer) as address:
         for flags in ([], ["-token=restricted"]):
             assert replay({"argv": ["consul", "catalog", "datacenters", *flags], "env": environ}, address)[0] == 0
-    assert seen == ["admin", "restricted"]
+    assert tokens == ["admin", "restricted"]
 
 
 def test_token_file_wins_over_token(tmp_path):
     (tmp_path / "token").write_text("from-file\n")
-    seen = []
+    tokens = []
 
     def answer(method, target, body, headers):
-        seen.append(headers.get("X-Consul-Token"))
+        tokens.append(headers.get("X-Consul-Token"))
         return 200, ["dc1"]
 
     with server(answer) as address:
         argv = ["consul", "catalog", "datacenters", f"-token-file={tmp_path / 'token'}", "-token=from-flag"]
         assert replay({"argv": argv}, address)[0] == 0
-    assert seen == ["from-file"]
+    assert tokens == ["from-file"]
     code, _, err = replay({"argv": ["consul", "info", "-token-file=/nope/x"]}, CLOSED)
     assert (code, "Error loading token file: open /nope/x: no such file or directory" in err) == (1, True)
 
@@ -389,8 +393,8 @@ def test_every_command_prints_usage():
     for name, entry in COMMANDS.items():
         out, err = io.StringIO(), io.StringIO()
         assert main([*name.split(), "-h"], out=out, err=err, stdin=io.BytesIO(), environ={}) == 0
-        shown = {"operator autopilot state": "operator autopilot get-config"}.get(name, name)  # compat: 1.10.11
-        assert out.getvalue().startswith(f"Usage: consul {shown}"), entry
+        usage_name = {"operator autopilot state": "operator autopilot get-config"}.get(name, name)  # compat: 1.10.11
+        assert out.getvalue().startswith(f"Usage: consul {usage_name}"), entry
         assert err.getvalue() == ""
         assert not re.search(r".{81}", out.getvalue()), f"{name}: a line is too long"
 
@@ -400,7 +404,7 @@ def test_every_command_prints_usage():
 FIRST, SECOND = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=", "GtGw8rtA2YJ6ASxAb0c2mBmbtMmAhnuQ9wjCDXrH3Go="
 
 
-def pools(*keys, lan=4):
+def keyring_pools(*keys, lan=4):
     def pool(wan, nodes):
         counts = dict.fromkeys(keys, nodes)
         return {"WAN": wan, "Datacenter": "dc1", "Segment": "", "Keys": counts, "PrimaryKeys": {}, "NumNodes": nodes}
@@ -408,7 +412,7 @@ def pools(*keys, lan=4):
     return [pool(True, 3 if lan == 4 else 1), pool(False, lan)]
 
 
-def said(name):
+def recorded_error(name):
     """The body of the error that a recorded run shows."""
     text = case("keyring", name)["stderr"]
     return text.removeprefix("error: Unexpected response code: 500 (").removesuffix(")\n").encode()
@@ -416,44 +420,44 @@ def said(name):
 
 KEYRING_ANSWERS = {
     # run -> (method, query, key, status, body)
-    "keyring-list": ("GET", "", "", 200, pools(FIRST)),
+    "keyring-list": ("GET", "", "", 200, keyring_pools(FIRST)),
     "keyring-install": ("POST", "", SECOND, 200, b""),
     "keyring-use": ("PUT", "", SECOND, 200, b""),
-    "keyring-list-2": ("GET", "", "", 200, pools(FIRST, SECOND)),
-    "keyring-remove-primary": ("DELETE", "", SECOND, 500, said("keyring-remove-primary")),
+    "keyring-list-2": ("GET", "", "", 200, keyring_pools(FIRST, SECOND)),
+    "keyring-remove-primary": ("DELETE", "", SECOND, 500, recorded_error("keyring-remove-primary")),
     "keyring-use-back": ("PUT", "", FIRST, 200, b""),
     "keyring-remove": ("DELETE", "", SECOND, 200, b""),
-    "keyring-install-bad": ("POST", "", "abc", 500, said("keyring-install-bad")),
-    "keyring-on-client": ("GET", "", "", 500, said("keyring-on-client")),
-    "keyring-list-local": ("GET", "?local-only=true", "", 200, pools(FIRST)[1:]),
-    "keyring-relay": ("GET", "?relay-factor=1", "", 200, pools(FIRST)),
-    "acl-keyring-list": ("GET", "", "", 200, pools(FIRST, lan=2)),
-    "keyring-agent-default-token": ("GET", "", "", 200, pools(FIRST, lan=2)),
-    "denied-keyring": ("GET", "", "", 500, said("denied-keyring")),
+    "keyring-install-bad": ("POST", "", "abc", 500, recorded_error("keyring-install-bad")),
+    "keyring-on-client": ("GET", "", "", 500, recorded_error("keyring-on-client")),
+    "keyring-list-local": ("GET", "?local-only=true", "", 200, keyring_pools(FIRST)[1:]),
+    "keyring-relay": ("GET", "?relay-factor=1", "", 200, keyring_pools(FIRST)),
+    "acl-keyring-list": ("GET", "", "", 200, keyring_pools(FIRST, lan=2)),
+    "keyring-agent-default-token": ("GET", "", "", 200, keyring_pools(FIRST, lan=2)),
+    "denied-keyring": ("GET", "", "", 500, recorded_error("denied-keyring")),
     "keyring-none": None,
     "keyring-install-local": None,
     "keyring-relay-bad": None,
 }
 
 
-@pytest.mark.parametrize("run", list(runs("keyring")))
+@pytest.mark.parametrize("run", list(recorded_runs("keyring")))
 def test_keyring_output_matches_recording(run):
     expected = KEYRING_ANSWERS[run["name"]]
-    asked = []
+    requests = []
 
     def answer(method, target, body, headers):
-        asked.append((method, target, json.loads(body)["Key"] if body else ""))
+        requests.append((method, target, json.loads(body)["Key"] if body else ""))
         return expected[3:]
 
     with server(answer) as address:
         assert_same(run, replay(run, address), address)
-    assert asked == ([] if expected is None else [(expected[0], f"/v1/operator/keyring{expected[1]}", expected[2])])
+    assert requests == ([] if expected is None else [(expected[0], f"/v1/operator/keyring{expected[1]}", expected[2])])
 
 
 def test_keyring_rejects_multiple_actions_and_lists_primary_keys():
     run = {"argv": ["consul", "keyring", "-list", "-use", FIRST]}
     assert replay(run, CLOSED) == (1, "", "Only a single action is allowed\n")
-    (answer,) = pools()[1:]
+    (answer,) = keyring_pools()[1:]
     answer.update(PrimaryKeys={FIRST: 3}, Messages={"n2": "truncated"})
     with server(lambda *_: (200, [answer])) as address:
         code, out, err = replay({"argv": ["consul", "keyring", "-list-primary"]}, address)

@@ -64,9 +64,9 @@ def test_healthcheck_distinguishes_nomad_and_agent_redirects(status, code):
 
 
 def test_closed_port_is_unhealthy():
-    with socket.socket() as unused:
-        unused.bind(("127.0.0.1", 0))
-        code, _, err = run(f"-http-addr=127.0.0.1:{unused.getsockname()[1]}")
+    with socket.socket() as unused_socket:
+        unused_socket.bind(("127.0.0.1", 0))
+        code, _, err = run(f"-http-addr=127.0.0.1:{unused_socket.getsockname()[1]}")
     assert code == 1
     assert "refused" in err
 

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.flags import parse
 from pyconsul_agent.cli.main import COMMANDS, load
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 
 RUNNABLE = [name for name, entry in COMMANDS.items() if entry.target]
 READING_WORDS = ("list", "read", "get", "get-config", "history", "list-peers", "status", "members", "info", "explain")
@@ -20,7 +20,7 @@ def test_every_command_has_an_example_and_every_example_a_command():
 @pytest.mark.parametrize("name", RUNNABLE)
 def test_help_starts_with_an_example_whose_flags_exist(name):
     parse(load(COMMANDS[name]).all_flags(), shlex.split(EXAMPLES[name]))
-    code, out, err, requests = ask(["help", *name.split()])
+    code, out, err, requests = run_command(["help", *name.split()])
     assert (code, requests) == (0, [])
     assert f"$ consul {name}" in "\n".join((out + err).splitlines()[:8])
 
@@ -34,22 +34,22 @@ def test_read_commands_have_json_output(name):
     "line", ["kv put key --help", "kv put key value -h", "kv delete key -help", "force-leave n1 -h"]
 )
 def test_help_after_an_argument_changes_nothing(line):
-    code, out, err, requests = ask(line.split())
+    code, out, err, requests = run_command(line.split())
     assert (code, requests) == (0, [])
     assert (out + err).startswith("Usage: ")
 
 
 def test_help_after_a_double_dash_is_an_argument():
-    *_, requests = ask(["kv", "put", "--", "key", "--help"], lambda *_: (200, True))
+    *_, requests = run_command(["kv", "put", "--", "key", "--help"], lambda *_: (200, True))
     assert requests == [("PUT", "/v1/kv/key", b"--help")]
 
 
 def test_help_lists_command_flags_before_shared_flags():
-    _, out, err, _ = ask(["kv", "put", "-help"])
+    _, out, err, _ = run_command(["kv", "put", "-help"])
     assert (out + err).index("-cas") < (out + err).index("-http-addr")
 
 
 def test_flag_after_argument_gets_hint():
-    code, _, err, requests = ask(["kv", "get", "key", "-recurse"])
+    code, _, err, requests = run_command(["kv", "get", "key", "-recurse"])
     assert (code, requests) == (1, [])
     assert err.endswith("Flags must come before arguments: move -recurse before the first argument.\n")

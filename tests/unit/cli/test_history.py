@@ -16,8 +16,8 @@ from tests.unit.cli.versioned_support import consul
 
 @pytest.fixture(scope="module")
 def agent():
-    with Agent(node_name="n1", history={"kv_prefixes": ["app/"]}) as made:
-        yield made
+    with Agent(node_name="n1", history={"kv_prefixes": ["app/"]}) as running_agent:
+        yield running_agent
 
 
 def run(agent, *words):
@@ -59,7 +59,7 @@ def test_unaddressable_key_supports_history_and_rollback(agent, key):
     first, deleted, _ = agent.kv.history(key, stale=True)
     assert agent.kv.rollback(key, deleted.index)
     assert run(agent, "kv", "rollback", key, first.index)[0] == 0
-    assert [(each.value, each.flags) for each in agent.kv.history(key, limit=2)] == [(None, 0), (b"one", 7)]
+    assert [(version.value, version.flags) for version in agent.kv.history(key, limit=2)] == [(None, 0), (b"one", 7)]
 
 
 def test_rollback_reports_unknown_outcome(agent, monkeypatch):
@@ -132,12 +132,12 @@ async def test_restore_ends_change_watch_but_rollback_still_works():
         await client.kv.put("k", "good")
         assert (await anext(follower)).previous.index < (await client.kv.entry("k")).index
         await agent.send("PUT", "/v1/snapshot", (await agent.send("GET", "/v1/snapshot")).body)
-        with pytest.raises(ChangesGone) as gone:
+        with pytest.raises(ChangesGone) as exc_info:
             await anext(follower)
         await client.kv.put("k", "bad")
-        assert [change.key for change in await client.changes(gone.value.index, kind="kv")] == ["k"]
-        old, good, _ = await client.kv.history("k")
-        assert old.value == b"old" and await client.kv.rollback("k", good.index)
+        assert [change.key for change in await client.changes(exc_info.value.index, kind="kv")] == ["k"]
+        old, good_version, _ = await client.kv.history("k")
+        assert old.value == b"old" and await client.kv.rollback("k", good_version.index)
         assert await client.kv.get("k") == "good"
         with pytest.raises(RequestTimeout):
             await anext(client.watch_changes(key="k", timeout=0.05))
@@ -147,7 +147,7 @@ def test_recursive_rollback_follows_plan_and_skips_held_lock(agent):
     kv = agent.kv
     for key in ("a", "lock"):
         kv.put(f"app/tree/{key}", "good")
-    good = kv.entry("app/tree/lock").index
+    good_index = kv.entry("app/tree/lock").index
     kv.delete("app/tree/a")
     kv.put("app/tree/b", "bad")
     session = json.loads(agent.send("PUT", "/v1/session/create").body)["ID"]
@@ -155,18 +155,18 @@ def test_recursive_rollback_follows_plan_and_skips_held_lock(agent):
     assert f"locked, session {session}" in run(agent, "history", "-prefix=app/tree/")[1]
     assert run(agent, "history", "-prefix=app/tree/", "-op=delete")[1].split()[-2:] == ["app/tree/a", "deleted"]
     with pytest.raises(LockConflict):
-        kv.rollback("app/tree/lock", good)
-    *lines, last = run(agent, "kv", "rollback", "-recurse", "-dry-run", "app/tree/", good)[1].splitlines()
+        kv.rollback("app/tree/lock", good_index)
+    *lines, last = run(agent, "kv", "rollback", "-recurse", "-dry-run", "app/tree/", good_index)[1].splitlines()
     assert [line.split()[:2] for line in lines] == [
         ["create", "app/tree/a"], ["delete", "app/tree/b"], ["spare", "app/tree/lock"],
     ]  # fmt: skip
-    (planned,) = (word for word in last.split() if word.startswith("-modify-index"))
+    (index_flag,) = (word for word in last.split() if word.startswith("-modify-index"))
     kv.put("app/tree/b", "later")
-    code, _, err = run(agent, "kv", "rollback", "-recurse", planned, "app/tree/", good)
+    code, _, err = run(agent, "kv", "rollback", "-recurse", index_flag, "app/tree/", good_index)
     assert code == 1 and "written after the plan" in err and kv.get("app/tree/a") is None
-    assert run(agent, "kv", "rollback", "-dry-run", "app/tree/b", good)[0] == 1
-    assert kv.rollback_tree("app/tree/", good).done
-    assert [(each.key, each.text) for each in kv.entries("app/tree/")] == [
+    assert run(agent, "kv", "rollback", "-dry-run", "app/tree/b", good_index)[0] == 1
+    assert kv.rollback_tree("app/tree/", good_index).done
+    assert [(entry.key, entry.text) for entry in kv.entries("app/tree/")] == [
         ("app/tree/a", "good"),
         ("app/tree/lock", "mine"),
     ]
@@ -196,8 +196,8 @@ def test_forgotten_key_has_only_current_value(agent):
 
 def test_legacy_intention_can_be_rolled_back(agent):
     body = {"SourceName": "checkout", "DestinationName": "tax", "Action": "allow"}
-    made = json.loads(agent.send("POST", "/v1/connect/intentions", json.dumps(body).encode()).body)["ID"]
-    agent.send("DELETE", f"/v1/connect/intentions/{made}")
+    intention_id = json.loads(agent.send("POST", "/v1/connect/intentions", json.dumps(body).encode()).body)["ID"]
+    agent.send("DELETE", f"/v1/connect/intentions/{intention_id}")
     allowed, deleted = agent.client.config.history("service-intentions", "tax")
     entry = ("-kind=service-intentions", "-name=tax")
     assert "deleted: Sources.checkout allow -> -" in run(agent, "history", "-name=tax")[1]

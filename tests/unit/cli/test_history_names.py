@@ -15,8 +15,8 @@ ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management
 
 @pytest.fixture(scope="module")
 def agent():
-    with Agent(acl=ACL) as made:
-        yield made
+    with Agent(acl=ACL) as running_agent:
+        yield running_agent
 
 
 def run(agent, *words, token=ROOT):
@@ -37,8 +37,8 @@ def test_deleted_token_is_searchable_by_description(agent):
     assert run(agent, "kv", "put", "app/a", "1", token=token.secret)[0] == 0
     assert run(agent, "kv", "forget", "-recurse", "app/", token=token.secret)[0] == 0
     name = f"deploy\\x1b ({token.accessor[:8]})"
-    _, version, forgotten = run(agent, "kv", "history", "app/a")[1].splitlines()
-    assert name in version and forgotten.endswith(f"by {name}")
+    _, version, forgotten_line = run(agent, "kv", "history", "app/a")[1].splitlines()
+    assert name in version and forgotten_line.endswith(f"by {name}")
     assert "earlier values forgotten" in run(agent, "history", "-prefix=app/")[1]
     agent.client.acl.delete_token(token.accessor, token=ROOT)
     for actor in (token.accessor[:8], "deploy\x1b"):
@@ -53,5 +53,5 @@ def test_check_result_is_not_attributed_to_token(agent):
             "PUT", "/v1/catalog/register", bool, {}, {"Node": "n", "Address": "10.0.0.1", "Check": check}
         )
         build_api({"http-addr": str(agent.http), "token": ROOT}, {}, sys.stderr).body(request)
-    *_, registered, failed = run(agent, "history", "-node=n", "-kind=check")[1].splitlines()
-    assert "Token" in registered and "Token" not in failed and "(check result)" in failed
+    *_, register_line, failure_line = run(agent, "history", "-node=n", "-kind=check")[1].splitlines()
+    assert "Token" in register_line and "Token" not in failure_line and "(check result)" in failure_line

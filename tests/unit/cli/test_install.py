@@ -14,7 +14,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
 from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
-from tests.unit.cli.systemd_support import PROGRAM, SEEN, command, enroll, fake_system, handed
+from tests.unit.cli.systemd_support import OBSERVATIONS, PROGRAM, command, enroll, fake_system, first_start_files
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
 JOIN = ("-retry-join=10.0.0.1", f"-join-token={TOKEN}")
@@ -29,8 +29,8 @@ def run(*words, environ=None, own=("-node=n1", "-bind=10.0.0.9")):
     return command("install", *own, *words, environ=environ)
 
 
-def refusal(*words, **more):
-    code, out, err = run(*words, **more)
+def refusal(*words, **kwargs):
+    code, out, err = run(*words, **kwargs)
     assert (code, out, err.count("\n")) == (1, "", 1)
     assert TOKEN not in err
     return err
@@ -78,8 +78,8 @@ def test_first_server_prints_join_commands(system):
 def test_join_token_is_passed_in_temporary_file(system, tmp_path, way):
     (tmp_path / "token").write_text(TOKEN)
     words = {"flag": JOIN, "file": (JOIN[0], f"-join-token-file={tmp_path}/token"), "variable": JOIN[:1]}[way]
-    said = run(*words, environ={"PYCONSUL_JOIN_TOKEN": TOKEN} if way == "variable" else {})
-    assert said == (0, "n1 is running as a client of dc1, a cluster of 1.\n", "")
+    result = run(*words, environ={"PYCONSUL_JOIN_TOKEN": TOKEN} if way == "variable" else {})
+    assert result == (0, "n1 is running as a client of dc1, a cluster of 1.\n", "")
     ((drop_in, files),) = system.starts
     assert files == {"join-token": (TOKEN, 0o640)}
     assert f"-join-token-file={install.FIRST_START_DIR}/join-token" in drop_in
@@ -94,7 +94,9 @@ def test_first_start_file_is_passed_as_copy(system, tmp_path, flag):
     (tmp_path / "mine").write_text("content")
     words = list(install._first_start_flags({flag: str(tmp_path / "mine")}, ""))
     assert words == [f"-{flag}={install.FIRST_START_DIR}/{flag}.mine"]
-    assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in handed()] == [("content", 0o640)]
+    assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in first_start_files()] == [
+        ("content", 0o640)
+    ]
     assert list(install._permanent_flags({flag: "mine"})) == []
 
 
@@ -140,7 +142,7 @@ def test_unready_agent_restores_previous_unit(system):
 
 
 def test_broken_cluster_is_not_reported_as_running(system):
-    system.outcome = Outcome(replace(SEEN, leader=""), ["there is no leader"])
+    system.outcome = Outcome(replace(OBSERVATIONS, leader=""), ["there is no leader"])
     code, out, err = run("-init", "-wait=0s")
     assert (code, out, system.state) == (1, "", "active running")
     assert err.startswith("there is no leader\n")
@@ -197,9 +199,9 @@ def test_server_token_restarts_client_for_promotion(system, way):
     reading, writing = os.pipe()
     os.write(writing, token.encode())
     os.close(writing)
-    said = run(JOIN[0], f"-join-token={token}" if way == "flag" else f"-join-token-file=/dev/fd/{reading}")
+    result = run(JOIN[0], f"-join-token={token}" if way == "flag" else f"-join-token-file=/dev/fd/{reading}")
     os.close(reading)
-    assert said == (0, "n1 is running as a server of dc1, a cluster of 1.\n", "")
+    assert result == (0, "n1 is running as a server of dc1, a cluster of 1.\n", "")
     assert [files for _, files in system.starts] == [{}, {"join-token": (token, 0o640)}]
     assert "join-token" not in systemd.UNIT_FILE.read_text()
 
@@ -213,10 +215,10 @@ def test_enrolled_client_gets_token_only_after_retirement(system):
 
 
 def test_second_signal_does_not_interrupt_rollback(system, monkeypatch):
-    def signalled(program, verb, *more):
+    def signalled(program, verb, *args):
         if system.starts:
             signal.raise_signal(signal.SIGTERM)
-        return system(program, verb, *more)
+        return system(program, verb, *args)
 
     system.after_start = "activating start"
     monkeypatch.setattr(install, "run_program", signalled)

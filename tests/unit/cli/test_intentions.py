@@ -9,11 +9,11 @@ import pytest
 
 from pyconsul_agent.cli.commands.intentions import FILE_BYTES_MAX
 from pyconsul_agent.cli.main import main
-from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs, server
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, recorded_runs, replay, server
 
 PATH = "/v1/connect/intentions"
 ID = "f34f7d4f-367d-e729-0f97-2ea6db02867d"
-CREATED = "2026-11-22T22:23:43.5Z"
+CREATED_AT = "2026-11-22T22:23:43.5Z"
 
 
 @pytest.fixture
@@ -25,12 +25,12 @@ def in_utc(monkeypatch):
     time.tzset()
 
 
-def row(source, destination, action, **more):
+def row(source, destination, action, **fields):
     names = {"SourceNS": "default", "SourceName": source, "DestinationNS": "default", "DestinationName": destination}
-    return {"ID": ID, **names, "Action": action, "Precedence": 9, "CreatedAt": CREATED, **more}
+    return {"ID": ID, **names, "Action": action, "Precedence": 9, "CreatedAt": CREATED_AT, **fields}
 
 
-@pytest.mark.parametrize("run", [p for p in runs("intention") if p.values[0]["setup"].startswith("cluster")])
+@pytest.mark.parametrize("run", [p for p in recorded_runs("intention") if p.values[0]["setup"].startswith("cluster")])
 def test_output_matches_recording_without_connect(run):
     disabled = b"Connect must be enabled in order to use this endpoint"
     with server(lambda *_: (500, disabled)) as address:
@@ -43,8 +43,8 @@ def answer(method, target, body, headers):
     if url.path == PATH and method == "POST":
         return (200, {"ID": ID}) if b'"web"' not in body else (500, b'Sources[2] defines "web" more than once')
     if url.path == f"{PATH}/exact" and method == "GET":
-        known = (query["source"], query["destination"]) == ("web", "db")
-        return (200, row("web", "db", "deny")) if known else (404, b"Intention not found")
+        exists = (query["source"], query["destination"]) == ("web", "db")
+        return (200, row("web", "db", "deny")) if exists else (404, b"Intention not found")
     if url.path == f"{PATH}/check":
         return 200, {"Allowed": query["source"] == "a"}
     if url.path == f"{PATH}/match":
@@ -80,10 +80,10 @@ def test_list_prints_table_or_empty_notice():
 
 
 def test_create_sends_parsed_file(tmp_path):
-    sent = []
+    requests = []
 
     def keep(method, target, body, headers):
-        sent.append((method, target, json.loads(body)))
+        requests.append((method, target, json.loads(body)))
         return 200, {"ID": ID}
 
     path = tmp_path / "ixn.json"
@@ -93,7 +93,7 @@ def test_create_sends_parsed_file(tmp_path):
         pair = replay({"argv": ["consul", "intention", "create", "-meta=a=b", "ns/web", "db"]}, address)
     assert result == (0, "Created: f1 => team/f2 (allow)\n", "")
     assert pair == (0, "Created: ns/web => db (allow)\n", "")
-    assert sent == [
+    assert requests == [
         ("POST", PATH, {"SourceName": "f1", "DestinationName": "team/f2", "Action": "allow"}),
         ("POST", PATH, {"SourceType": "consul", "Action": "allow", "SourceName": "web", "SourceNS": "ns",
                         "DestinationName": "db", "Meta": {"a": "b"}}),
@@ -146,8 +146,8 @@ def test_check_error_has_distinct_exit_code():
 
 
 def test_get_by_id_prints_all_fields():
-    found = row("web", "db", "", Description="d", Meta={"b": "2", "a": "1"}, Permissions=[{"Action": "allow"}])
-    with server(lambda method, target, *_: (200, found) if target == f"{PATH}/{ID}" else (404, b"no")) as address:
+    intention = row("web", "db", "", Description="d", Meta={"b": "2", "a": "1"}, Permissions=[{"Action": "allow"}])
+    with server(lambda method, target, *_: (200, intention) if target == f"{PATH}/{ID}" else (404, b"no")) as address:
         code, out, _ = replay({"argv": ["consul", "intention", "get", ID]}, address)
         missing = replay({"argv": ["consul", "intention", "get", "x"]}, address)
     assert code == 0
@@ -165,18 +165,18 @@ def test_malformed_response_is_error():
 
 
 def test_named_intention_is_replaced_by_name():
-    written = []
+    writes = []
 
     def without_id(method, target, body, headers):
         if method == "GET":
             return 200, row("web", "db", "allow", ID="")
-        written.append((method, urlsplit(target).path, parse_qs(urlsplit(target).query), json.loads(body)["Action"]))
+        writes.append((method, urlsplit(target).path, parse_qs(urlsplit(target).query), json.loads(body)["Action"]))
         return 200, True
 
     with server(without_id) as address:
         words = ["intention", "create", f"-http-addr={address}", "-deny", "-replace", "web", "db"]
         assert main(words, out=io.StringIO(), err=io.StringIO(), stdin=io.BytesIO(), environ={}) == 0
-    assert written == [("PUT", f"{PATH}/exact", {"source": ["web"], "destination": ["db"]}, "deny")]
+    assert writes == [("PUT", f"{PATH}/exact", {"source": ["web"], "destination": ["db"]}, "deny")]
 
 
 def test_create_takes_names_in_the_default_partition():

@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from pyconsul_agent import APIError, sync
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import server
 from tests.unit.cli.versioned_support import consul
 
@@ -65,7 +65,7 @@ def test_import_dry_run_shows_that_an_expiry_would_be_removed():
 
 
 def test_cli_fails_on_agent_without_expiry_support():
-    code, _, err, _ = ask(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
+    code, _, err, _ = run_command(["kv", "put", "-expire-after=30s", "a", "v"], agent_without_expiry)
     assert code == 1 and "this agent does not support key expiry" in err
 
 

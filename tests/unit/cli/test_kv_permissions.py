@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.cli.commands import watch
 from pyconsul_agent.sync import Agent
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import case, replay
 from tests.unit.cli.versioned_support import consul
 
@@ -16,7 +16,7 @@ ROOT = "00000000-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 READS_ALL = 'key_prefix "" { policy = "read" }'
 TREES = [("export",), ("get", "-recurse"), ("get", "-keys")]
-DOUBT = "Warning: the result may be incomplete: "
+INCOMPLETE_WARNING = "Warning: the result may be incomplete: "
 
 
 def token_for(agent, rules):
@@ -50,7 +50,7 @@ def later():
 def test_recursive_read_without_token_warns_keys_may_be_hidden(agent, command):
     code, out, err = kv(agent, *command)
     assert (code, out) == (0, "[]\n" if command == ("export",) else "")
-    assert err == f"{DOUBT}no token was given, and ACLs do not allow reading all keys\n"
+    assert err == f"{INCOMPLETE_WARNING}no token was given, and ACLs do not allow reading all keys\n"
 
 
 def test_output_matches_recording_except_warning(agent):
@@ -63,7 +63,7 @@ def test_hidden_keys_warning_appears_only_for_partly_readable_prefix(agent, comm
     token = token_for(agent, 'key_prefix "app/" { policy = "read" } key "secret" { policy = "read" }')
     code, out, err = kv(agent, *command, token=token)
     assert (code, "app/" in out, "secret" in out) == (0, True, False)
-    assert err == f"{DOUBT}the token may not read all keys\n"
+    assert err == f"{INCOMPLETE_WARNING}the token may not read all keys\n"
     assert kv(agent, *command, "secret", token=token)[2].endswith('all keys that begin with "secret"\n')
     assert kv(agent, *command, "app/", token=token)[2] == ""
 
@@ -90,19 +90,23 @@ def test_newer_version_warns_about_nested_deny_rule(later, command, prefix):
 
 def test_export_of_denied_prefix_warns_keys_may_be_hidden_under_default_allow(later):
     token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
-    assert kv(later, "export", "absent/", token=token)[2].startswith(DOUBT)
+    assert kv(later, "export", "absent/", token=token)[2].startswith(INCOMPLETE_WARNING)
 
 
 @pytest.mark.parametrize(
     ("status", "warning"),
     [
         (401, ""),
-        (500, f"{DOUBT}the token's permissions could not be determined: Unexpected response code: 500 (why)\n"),
+        (
+            500,
+            f"{INCOMPLETE_WARNING}the token's permissions could not be determined: Unexpected response code: "
+            "500 (why)\n",
+        ),
     ],
 )
 def test_export_succeeds_when_permission_lookup_fails(status, warning):
     answers = {"GET": (404, b""), "POST": (status, b"why")}
-    assert ask(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
+    assert run_command(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
 
 
 @pytest.mark.parametrize("flags", [(), ("-recurse",), ("-keys",)])
@@ -141,5 +145,5 @@ def test_exec_shows_why_it_cannot_read_a_result(monkeypatch):
             return listings.pop() if "keys" in target else (403, b"why")
         return 200, True if "acquire" in target else {"ID": "s", "Config": {"Datacenter": "dc1", "NodeName": "n1"}}
 
-    err = ask(["exec", "-wait=60s", "-wait-repl=1ms", "true"], answer)[2]
+    err = run_command(["exec", "-wait=60s", "-wait-repl=1ms", "true"], answer)[2]
     assert "Failed to read key '_rexec/s/n1/exit': Unexpected response code: 403 (why)\n" in err

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from conformance.vectors.ipc_conversations import recordings
+from conformance.vectors.ipc_conversations import load_recordings
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.interfaces.ipc.handlers import Handlers
@@ -23,26 +23,26 @@ OTHER_ORDER = {"consul-0.5.2/members-detailed", "consul-0.5.2/members-after-clie
 ANY_ORDER = {"consul-0.6.4/keyring-list-2", "consul-0.7.5/keyring-list-2"}
 """Pools came in any order."""
 
-ENDED = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.\n"
+MONITOR_ENDED = "\nRemote side ended the monitor! This usually means that the\nremote side has exited or crashed.\n"
 
 
-def runs():
-    for name, case in recordings():
+def recorded_runs():
+    for name, case in load_recordings():
         if case.get("argv") and case["connections"] and case["argv"][1] in COMMANDS and name not in OTHER_ORDER:
             yield pytest.param(name, case, id=name)
 
 
-def sides(case):
+def split_traffic(case):
     """(what the client sends, what the agent sends) of a recorded run."""
     messages = case["connections"][0]["messages"]
-    sent = b"".join(bytes.fromhex(m["hex"]) for m in messages if m["dir"] == "c2s")
+    client_bytes = b"".join(bytes.fromhex(m["hex"]) for m in messages if m["dir"] == "c2s")
     answers = []
     for message in messages:
         if message["dir"] == "s2c":
             if message.get("answers") == "stop":
                 break
             answers.append(bytes.fromhex(message["hex"]))
-    return sent, b"".join(answers)
+    return client_bytes, b"".join(answers)
 
 
 @contextmanager
@@ -78,34 +78,34 @@ def run(argv, out=None, **environ):
     return code, out.getvalue(), err.getvalue()
 
 
-def at(argv, address):
+def with_rpc_address(argv, address):
     return [f"-rpc-addr={address}" if word.startswith("-rpc-addr=") else word for word in argv[1:]]
 
 
-@pytest.mark.parametrize(("name", "case"), list(runs()))
+@pytest.mark.parametrize(("name", "case"), list(recorded_runs()))
 def test_output_and_requests_match_recording(name, case):
-    sent, answers = sides(case)
+    client_bytes, answers = split_traffic(case)
     received = []
     with agent_that_says(answers, received=received) as address:
-        result = run(at(case["argv"], address))
-    recorded = (case["exit"], case["stdout"], case["stderr"])
+        result = run(with_rpc_address(case["argv"], address))
+    expected = (case["exit"], case["stdout"], case["stderr"])
     if name in ANY_ORDER:
-        result, recorded = ((code, sorted(out.splitlines()), err) for code, out, err in (result, recorded))
-    assert result == recorded
+        result, expected = ((code, sorted(out.splitlines()), err) for code, out, err in (result, expected))
+    assert result == expected
     other_bytes = "keyring" in name and ("0.6.4" in name or "list" in name or "client" in name)
     if "0.5.2" not in name and not other_bytes:  # 0.5 sent no Token, 0.6 no RelayFactor; 0.7 lists with a body
-        assert b"".join(received) == sent
+        assert b"".join(received) == client_bytes
 
 
-MONITORS = [case for name, case in recordings() if name.endswith("/monitor")]
+MONITORS = [case for name, case in load_recordings() if name.endswith("/monitor")]
 
 
 @pytest.mark.parametrize("case", MONITORS, ids=["0.5.2", "0.6.4", "0.7.5"])
 def test_monitor_prints_raw_lines_until_agent_stops(case):
-    with agent_that_says(sides(case)[1]) as address:
-        code, out, err = run(at(case["argv"], address))
+    with agent_that_says(split_traffic(case)[1]) as address:
+        code, out, err = run(with_rpc_address(case["argv"], address))
     assert (code, err) == (1, "")
-    assert out == case["stdout"] + ENDED
+    assert out == case["stdout"] + MONITOR_ENDED
 
 
 class Impatient(io.StringIO):
@@ -117,22 +117,22 @@ class Impatient(io.StringIO):
 
 def test_interrupted_monitor_exits_cleanly():
     case, received = MONITORS[-1], []
-    sent, answers = sides(case)
+    client_bytes, answers = split_traffic(case)
     with agent_that_says(answers, received=received) as address:
-        code, out, _ = run(at(case["argv"], address), Impatient())
+        code, out, _ = run(with_rpc_address(case["argv"], address), Impatient())
     assert (code, out.count("\n")) == (0, 1)
-    assert b"".join(received) == sent
+    assert b"".join(received) == client_bytes
 
 
 def test_invalid_log_level_shows_agent_error():
-    case = next(case for name, case in recordings() if name == "consul-0.7.5/monitor-badlevel")
-    with agent_that_says(sides(case)[1]) as address:
-        assert run(at(case["argv"], address)) == (1, case["stdout"], "")
+    case = next(case for name, case in load_recordings() if name == "consul-0.7.5/monitor-badlevel")
+    with agent_that_says(split_traffic(case)[1]) as address:
+        assert run(with_rpc_address(case["argv"], address)) == (1, case["stdout"], "")
 
 
 def test_consul_rpc_addr_variable_overrides_rpc_addr_flag():
-    case = next(case for name, case in recordings() if name == "consul-0.7.5/members")
-    with agent_that_says(sides(case)[1]) as address:
+    case = next(case for name, case in load_recordings() if name == "consul-0.7.5/members")
+    with agent_that_says(split_traffic(case)[1]) as address:
         code, out, _ = run(["members", "-rpc-addr=127.0.0.1:1"], CONSUL_RPC_ADDR=address)
     assert (code, out) == (0, case["stdout"])
 
@@ -166,27 +166,27 @@ def test_malformed_response_exits_1_with_reason(answers, reason):
 
 
 def test_path_address_uses_unix_socket(tmp_path):
-    case = next(case for name, case in recordings() if name == "consul-0.7.5/reload")
+    case = next(case for name, case in load_recordings() if name == "consul-0.7.5/reload")
     path = os.fspath(tmp_path / "s")
-    with agent_that_says(sides(case)[1], family=socket.AF_UNIX, where=path):
+    with agent_that_says(split_traffic(case)[1], family=socket.AF_UNIX, where=path):
         assert run(["reload", f"-rpc-addr={path}"])[0] == 0
 
 
 @contextmanager
 def our_server():
     """Our server on a real socket, in a thread of its own; gives the agent behind it and the address."""
-    agent, started, ended, place = Agent(), threading.Event(), [], []
+    agent, started, stop_events, loop_and_address = Agent(), threading.Event(), [], []
 
     async def serve():
-        ended.append(asyncio.Event())
-        place.append(asyncio.get_running_loop())
+        stop_events.append(asyncio.Event())
+        loop_and_address.append(asyncio.get_running_loop())
         env = real_env()
         log = agent.logs.logger("agent.rpc")
         server = IPCServer(env.net, Handlers(agent, agent.actions, datacenter="dc1"), agent.actions, log)
         await server.start([("127.0.0.1", 0)])
-        place.append(server.addresses[0])
+        loop_and_address.append(server.addresses[0])
         started.set()
-        await ended[0].wait()
+        await stop_events[0].wait()
         await server.stop()
         await env.blocking.close()
 
@@ -194,9 +194,9 @@ def our_server():
     thread.start()
     try:
         assert started.wait(60)
-        yield agent, f"{place[1][0]}:{place[1][1]}"
+        yield agent, f"{loop_and_address[1][0]}:{loop_and_address[1][1]}"
     finally:
-        place[0].call_soon_threadsafe(ended[0].set)
+        loop_and_address[0].call_soon_threadsafe(stop_events[0].set)
         thread.join()
 
 

@@ -20,7 +20,7 @@ FAMILY = "sleep 600 & echo started; wait"
 
 
 @contextmanager
-def holding(consul, *flags):
+def run_lock_command(consul, *flags):
     with subprocess.Popen(
         [sys.executable, "-m", "pyconsul_agent", "lock", *flags, "job", FAMILY], cwd=ROOT, text=True,
         env={**os.environ, **consul.env, "SHELL": "/bin/sh"}, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
@@ -33,7 +33,7 @@ def holding(consul, *flags):
 
 
 def test_lost_lock_kills_process_group_and_exits_3(consul):
-    with holding(consul) as command:
+    with run_lock_command(consul) as command:
         consul.kv.delete("job/.lock")
         errors = command.communicate(timeout=PATIENCE_S)[1]
     assert (command.returncode, errors.splitlines()[-1]) == (3, "Lock lost: its key was released or deleted")
@@ -48,7 +48,7 @@ def test_non_lock_key_error_matches_consul(consul, holders, kind):
 
 
 def test_process_group_dies_with_lock_command(consul):
-    with holding(consul, "-n=2") as command:
+    with run_lock_command(consul, "-n=2") as command:
         command.kill()
         assert command.communicate(timeout=PATIENCE_S) == ("", "")
 

@@ -87,7 +87,7 @@ EXAMPLES = {
 TOKEN = "acl_tokens", ACLToken(accessor_id=ID, secret_id=ID)
 
 
-def state_with(*rows):
+def make_store(*rows):
     store = Store()
     txn = store.begin(1)
     for table, row in rows:
@@ -96,22 +96,22 @@ def state_with(*rows):
     return store
 
 
-def sources():
+def read_sources():
     paths = [path for name in JUDGES for path in (PACKAGE.glob(name if "." in name else f"{name}/**/*.py"))]
-    named = {path.relative_to(PACKAGE).as_posix(): path for path in paths}
-    return {name: path.read_text() for name, path in named.items() if not name.startswith(OF_SETTINGS)}
+    paths_by_name = {path.relative_to(PACKAGE).as_posix(): path for path in paths}
+    return {name: path.read_text() for name, path in paths_by_name.items() if not name.startswith(OF_SETTINGS)}
 
 
 @pytest.mark.parametrize("row", Unsupported, ids=lambda row: row.name)
 def test_preview_reports_each_applicable_limitation(row):
-    store = state_with(TOKEN, EXAMPLES[row.name])
+    store = make_store(TOKEN, EXAMPLES[row.name])
     assert row.effect in [*unsupported_features(store), *uncertain_features(store)]
 
 
 def test_supported_features_do_not_block():
-    served = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
-    assert unsupported_features(state_with(TOKEN, *served)) == {}
-    assert unsupported_features(state_with(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
+    supported_rows = provider(), ca("vault", AuthMethod={"Type": "approle"}), sidecar(Upstreams=[{"Datacenter": "dc2"}])
+    assert unsupported_features(make_store(TOKEN, *supported_rows)) == {}
+    assert unsupported_features(make_store(EXAMPLES["ENVOY_JSON"])) == {}, "without ACLs no right is missing"
     assert sorted(REQUIRED_PARAMS) == sorted(SUPPORTED_VAULT_LOGINS)
 
 
@@ -119,12 +119,12 @@ def test_supported_features_do_not_block():
 def test_route_accepted_only_by_consul_is_listed_as_unsupported(accepted, expected):
     status = {"Conditions": [{"Type": "Accepted", "Status": accepted}]}
     route = decode(HTTPRouteConfigEntry, {"Name": "r", "Rules": [{"Services": [{"Name": "tcp"}]}], "Status": status})
-    assert unsupported_features(state_with(("config_entries", route))) == expected
+    assert unsupported_features(make_store(("config_entries", route))) == expected
 
 
 def test_kubernetes_synced_service_gets_catalog_sync_warning():
-    synced = NodeService(service="orders", meta={"external-source": "kubernetes"})
-    assert unsupported_features(state_with(("services", ServiceRow("k8s-sync", synced)))) == {
+    synced_service = NodeService(service="orders", meta={"external-source": "kubernetes"})
+    assert unsupported_features(make_store(("services", ServiceRow("k8s-sync", synced_service)))) == {
         CATALOG_SYNC_WARNING: ["orders"]
     }
 
@@ -148,18 +148,18 @@ def test_call_allowed_only_by_consul_gets_intention_precedence_warning(to_all, s
 
 
 def test_every_unsupported_feature_row_is_used_in_an_error():
-    text = "".join(sources().values())
+    text = "".join(read_sources().values())
     assert [row.name for row in Unsupported if f"Unsupported.{row.name}.refusal(" not in text] == []
 
 
 def test_unsupported_errors_come_only_from_table():
-    others = [words for group in OTHER_REFUSALS.values() for words in group]
-    found = []
-    for name, text in sources().items():
+    allowed_phrases = [words for group in OTHER_REFUSALS.values() for words in group]
+    offenders = []
+    for name, text in read_sources().items():
         for node in ast.walk(ast.parse(text)) if REFUSAL.search(text) else ():
             if isinstance(node, ast.Raise | ast.Return | ast.Yield | ast.Call | ast.Assign):
-                parts = [each.value for each in ast.walk(node) if isinstance(each, ast.Constant)]
-                said = " ".join(part for part in parts if isinstance(part, str))
-                if REFUSAL.search(said) and not any(words in said for words in others):
-                    found.append(f"{name}:{node.lineno}")
-    assert not found, f"add a row to Unsupported, with its finder: {found}"
+                parts = [child.value for child in ast.walk(node) if isinstance(child, ast.Constant)]
+                message = " ".join(part for part in parts if isinstance(part, str))
+                if REFUSAL.search(message) and not any(words in message for words in allowed_phrases):
+                    offenders.append(f"{name}:{node.lineno}")
+    assert not offenders, f"add a row to Unsupported, with its finder: {offenders}"

@@ -9,16 +9,16 @@ import pytest
 from pyconsul_agent.sync import Agent, Cluster
 from tests.support.acl import MANAGEMENT
 from tests.support.waiting import wait_for
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.versioned_support import consul
 
 
 @pytest.fixture(scope="module")
 def agent():
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"master": MANAGEMENT, "agent": MANAGEMENT}}
-    with Agent(node_name="n1", acl=acl) as made:
-        wait_for(lambda: run(made, "catalog", "services")[1] == "consul\n")
-        yield made
+    with Agent(node_name="n1", acl=acl) as running_agent:
+        wait_for(lambda: run(running_agent, "catalog", "services")[1] == "consul\n")
+        yield running_agent
 
 
 def run(agent, *words, token=MANAGEMENT):
@@ -34,25 +34,25 @@ def put(agent, path, body=None):
         return json.loads(response.read() or "null")
 
 
-def failing(agent, *words):
+def failing_checks(agent, *words):
     code, out, _ = run(agent, "status", "-format=json", *words)
     return code, [(row["Status"], row["ID"], row["Node"], row["Reason"]) for row in json.loads(out)["Failing"]]
 
 
 def test_status_lists_failing_instance_until_drained_and_deregistered(agent):
     put(agent, "agent/service/register", {"Name": "web", "Check": {"TTL": "1h", "Status": "passing"}})
-    assert failing(agent) == (0, [])
+    assert failing_checks(agent) == (0, [])
     put(agent, "agent/check/fail/service:web?note=disk+full%1B%5B2J")
-    wait_for(lambda: failing(agent, "web") == (1, [("critical", "web", "n1", "disk full\x1b[2J")]))
+    wait_for(lambda: failing_checks(agent, "web") == (1, [("critical", "web", "n1", "disk full\x1b[2J")]))
     code, out, _ = run(agent, "status")
     assert out.startswith("Leader: n1\nNodes: 1  Services: 2  Instances: 1 passing, 1 critical\n")
     assert code == 1 and out.endswith("disk full\\x1b[2J\n") and time.strftime("%Y-") in out
 
-    drained = run(agent, "maint", "-enable", "-node=n1", "-service=web", "-reason=repair")
-    assert drained == (0, 'Service maintenance is now enabled for "web" on n1\n', "")
-    assert failing(agent) == (0, [("maintenance", "web", "n1", "repair")])
-    shown = json.loads(run(agent, "maint", "-node=n1", "-format=json")[1])
-    assert shown == [{"Node": "n1", "ServiceID": "web", "Reason": "repair"}]
+    maint_result = run(agent, "maint", "-enable", "-node=n1", "-service=web", "-reason=repair")
+    assert maint_result == (0, 'Service maintenance is now enabled for "web" on n1\n', "")
+    assert failing_checks(agent) == (0, [("maintenance", "web", "n1", "repair")])
+    entries = json.loads(run(agent, "maint", "-node=n1", "-format=json")[1])
+    assert entries == [{"Node": "n1", "ServiceID": "web", "Reason": "repair"}]
 
     assert run(agent, "services", "deregister", "-node=n1", "-id=web") == (0, "Deregistered service: web\n", "")
     assert run(agent, "status", "web") == (
@@ -96,7 +96,7 @@ def test_denial_names_missing_token_or_permission(agent, line, needed):
 def test_empty_or_unknown_name_drains_nothing(agent, line):
     code, out, err = run(agent, *line.split())
     assert (code, out) == (1, "") and ("is empty" in err or 'no node "n9"' in err)
-    assert failing(agent) == (0, [])
+    assert failing_checks(agent) == (0, [])
 
 
 def test_unknown_node_is_not_shown_as_out_of_maintenance(agent):
@@ -106,9 +106,9 @@ def test_unknown_node_is_not_shown_as_out_of_maintenance(agent):
 
 def test_maintenance_reason_cannot_inject_terminal_escapes(agent):
     run(agent, "maint", "-enable", "-node=n1", "-reason=a\x1b[2Jb")
-    shown = run(agent, "maint", "-node=n1")[1]
+    stdout = run(agent, "maint", "-node=n1")[1]
     run(agent, "maint", "-disable", "-node=n1")
-    assert "Reason: a\\x1b[2Jb\n" in shown
+    assert "Reason: a\\x1b[2Jb\n" in stdout
 
 
 def test_deregistering_an_unknown_service_does_not_claim_success(agent):
@@ -139,10 +139,10 @@ def test_empty_list_hints_at_missing_token(agent, line):
 )
 def test_json_output_is_one_document(agent, line):
     words = line.split()
-    at = next((index for index, word in enumerate(words) if word.startswith("-") or "_" in word), len(words))
-    code, out, _ = run(agent, *words[:at], "-format=json", *words[at:])
+    insert_at = next((index for index, word in enumerate(words) if word.startswith("-") or "_" in word), len(words))
+    code, out, _ = run(agent, *words[:insert_at], "-format=json", *words[insert_at:])
     assert code == 0 and isinstance(json.loads(out), list | dict)
-    assert run(agent, *words[:at], "-format=yaml", *words[at:]) == (
+    assert run(agent, *words[:insert_at], "-format=yaml", *words[insert_at:]) == (
         1,
         "",
         "Invalid format 'yaml': must be pretty or json\n",
@@ -166,7 +166,9 @@ def test_notify_test_fails_without_receivers(agent):
 
 def test_notify_test_fails_if_any_receiver_fails():
     results = [{"Receiver": "first", "Error": ""}, {"Receiver": "second", "Error": "status 404"}]
-    code, out, _, _ = ask(["notify", "test", "-token=t"], lambda *_: (200, {"Sender": "s1", "Results": results}))
+    code, out, _, _ = run_command(
+        ["notify", "test", "-token=t"], lambda *_: (200, {"Sender": "s1", "Results": results})
+    )
     assert (code, out) == (1, "first: delivered\nsecond: failed: status 404\n")
 
 
@@ -182,7 +184,7 @@ def test_notify_test_warns_if_the_servers_cannot_report_every_problem():
             return 200, {"Problems": problems, "Hidden": 1}
         return 200, {"Sender": "s1", "Results": [{"Receiver": "first", "Error": ""}]}
 
-    code, out, err, _ = ask(["notify", "test", "-token=t"], respond)
+    code, out, err, _ = run_command(["notify", "test", "-token=t"], respond)
     assert (code, out, err) == (0, "first: delivered\n", f"Warning: {summary} Upgrade or replace that server.\n")
 
 
@@ -207,12 +209,12 @@ def test_status_shows_first_failure_output_until_dismissed(agent):
     put(agent, "agent/service/register", {"Name": "db", "Check": {"TTL": "1h"}})
     put(agent, "agent/check/fail/service:db?note=wrong+port")
     agent.advance("5s")
-    wait_for(lambda: failing(agent, "db") == (1, [("critical", "db", "n1", "wrong port")]))
+    wait_for(lambda: failing_checks(agent, "db") == (1, [("critical", "db", "n1", "wrong port")]))
     put(agent, "agent/service/deregister/db")
     code, out, _ = run(agent, "status", "db")
     assert code == 1 and "wrong port" in out and "`pyconsul notify dismiss db`" in out
     code, out, err = run(agent, "troubleshoot")
     assert code == 0 and "Service db is missing" in err and "all is well" not in out
     assert run(agent, "notify", "dismiss", "db") == (0, "The service db is no longer expected\n", "")
-    assert failing(agent) == (0, [])
+    assert failing_checks(agent) == (0, [])
     assert "not reported as missing" in run(agent, "notify", "dismiss", "db")[2]

@@ -29,16 +29,16 @@ def establish(path):
 
 @pytest.mark.parametrize("form", FILES)
 def test_only_token_is_sent_from_file(form, tmp_path, monkeypatch):
-    sent = []
+    sent_tokens = []
 
     def reply(self, call):
         assert call.target() == "/v1/peering/establish?await-imports=true"
-        sent.append(json.loads(call.body)["PeeringToken"])
+        sent_tokens.append(json.loads(call.body)["PeeringToken"])
         return Reply(200, 0, b"{}")
 
     monkeypatch.setattr(API, "reply", reply)
     (tmp_path / "token").write_bytes(FILES[form])
-    assert (establish(tmp_path / "token")[0], sent) == (0, [TOKEN])
+    assert (establish(tmp_path / "token")[0], sent_tokens) == (0, [TOKEN])
 
 
 def test_own_cluster_token_error_omits_status_code(tmp_path, monkeypatch):

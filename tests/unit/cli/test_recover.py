@@ -54,16 +54,16 @@ def recover(*arguments, answer=b""):
 
 
 def test_survivors_are_listed_and_recover_after_confirmation(tmp_path):
-    behind, best = server(tmp_path, 1, term=3, index=9), server(tmp_path, 2, term=4, index=7)
-    code, out, err = recover(behind, best, answer=b"yes\n")
+    lagging_dir, best = server(tmp_path, 1, term=3, index=9), server(tmp_path, 2, term=4, index=7)
+    code, out, err = recover(lagging_dir, best, answer=b"yes\n")
     assert (code, err) == (0, "")
     rows = [line.split() for line in out.splitlines()]
-    assert rows[1] == [behind, IDS[0], "10.0.0.1:8300", "3", "9", "behind"]
+    assert rows[1] == [lagging_dir, IDS[0], "10.0.0.1:8300", "3", "9", "behind"]
     assert rows[2] == [best, IDS[1], "10.0.0.2:8300", "4", "7", "most", "data"]
     assert "Lost servers: 10.0.0.3:8300" in out
-    wanted = [{"id": IDS[n], "address": f"10.0.0.{n + 1}:8300", "non_voter": False} for n in (0, 1)]
-    for path in (behind, best):
-        assert json.loads((Path(path) / "raft" / "peers.json").read_bytes()) == wanted
+    expected_peers = [{"id": IDS[n], "address": f"10.0.0.{n + 1}:8300", "non_voter": False} for n in (0, 1)]
+    for path in (lagging_dir, best):
+        assert json.loads((Path(path) / "raft" / "peers.json").read_bytes()) == expected_peers
 
 
 @pytest.mark.parametrize("answer", [b"", b"y\n", b"no\n"])
@@ -84,9 +84,9 @@ def test_peer_flag_adds_remote_server_to_peers_file(tmp_path):
 def test_no_best_directory_is_chosen_with_remote_survivors(tmp_path):
     paths = [server(tmp_path, number, term=3, index=index, among=SEVEN) for number, index in ((1, 8), (2, 9))]
     _, out, _ = recover(f"-peer={IDS[2]}=10.0.0.3:8300", *paths)
-    behind, ahead = out.splitlines()[1:3]
-    assert behind.rstrip().endswith("behind")
-    assert ahead.endswith("not compared with -peer")
+    behind_row, ahead_row = out.splitlines()[1:3]
+    assert behind_row.rstrip().endswith("behind")
+    assert ahead_row.endswith("not compared with -peer")
 
 
 def test_single_directory_is_not_marked_best(tmp_path):
@@ -110,10 +110,10 @@ def test_survivors_can_proceed_without_absent_server(tmp_path):
         await env.blocking.close()
         return len(state.snapshot.configuration.servers), state.snapshot.recovered, state.unproven
 
-    for peers, named in (([f"-peer={IDS[2]}=10.0.0.3:8300"], 3), ([], 2)):
+    for peers, server_count in (([f"-peer={IDS[2]}=10.0.0.3:8300"], 3), ([], 2)):
         code, out, err = recover("-yes", *peers, *paths)
         assert (code, err) == (0, "")
-        assert [run_async(start(f"{path}/raft")) for path in paths] == [(named, True, True)] * 2
+        assert [run_async(start(f"{path}/raft")) for path in paths] == [(server_count, True, True)] * 2
     assert f"Lost servers: 10.0.0.3:8300 ({IDS[2]})." in out
 
 

@@ -11,8 +11,8 @@ import pytest
 from pyconsul_agent.cli.commands import config_entries
 from pyconsul_agent.cli.settings.scope import MANIFEST
 from tests.support.api_gateway import certificate
-from tests.support.tiers import seeds
-from tests.unit.cli.settings_support import ROOT, files_in, site_in
+from tests.support.tiers import seed_params
+from tests.unit.cli.settings_support import ROOT, open_site, read_tree
 
 KINDS = sorted(set(config_entries.KINDS) - {"sameness-group", "file-system-certificate"})
 """The kinds that a cluster accepts with the default `present_version`."""
@@ -25,7 +25,7 @@ def random_entries(rng):
     weight, port = rng.randrange(1, 100), rng.randrange(8000, 9000)
     splits = [{"Weight": weight, "Service": "web"}, {"Weight": 100 - weight, "Service": "canary"}]
     listeners = [{"Name": "main", "Port": port, "Protocol": "http"}]
-    routed = {"Parents": [{"Kind": "api-gateway", "Name": "edge"}]}
+    route_fields = {"Parents": [{"Kind": "api-gateway", "Name": "edge"}]}
     return {
         "proxy-defaults": {"Name": "global", "Config": {"protocol": "http", "number": port}},
         "mesh": {"TransparentProxy": {"MeshDestinationsOnly": rng.random() < 0.5}},
@@ -41,8 +41,8 @@ def random_entries(rng):
         "terminating-gateway": {"Name": "out", "Services": [{"Name": f"legacy-{port}"}]},
         "exported-services": {"Name": "default", "Services": [{"Name": "db", "Consumers": [{"Peer": f"p{port}"}]}]},
         "api-gateway": {"Name": "edge", "Listeners": listeners},
-        "http-route": {"Name": "shop", **routed, "Rules": [{"Services": [{"Name": "web", "Weight": weight}]}]},
-        "tcp-route": {"Name": "raw", **routed, "Services": [{"Name": "x"}], "Meta": {"port": str(port)}},
+        "http-route": {"Name": "shop", **route_fields, "Rules": [{"Services": [{"Name": "web", "Weight": weight}]}]},
+        "tcp-route": {"Name": "raw", **route_fields, "Services": [{"Name": "x"}], "Meta": {"port": str(port)}},
         "inline-certificate": certificate("shop"),
         "jwt-provider": {"Name": "login", "JSONWebKeySet": {"Remote": {"URI": f"https://127.0.0.1:{port}/keys"}}},
     }
@@ -68,28 +68,28 @@ def random_files(rng, kinds):
     return files
 
 
-def succeed(result):
+def assert_success(result):
     assert result[0] == 0, result[1] + result[2]
 
 
 def apply_only(site, files):
     shutil.rmtree(site.root, ignore_errors=True)
     site.write(files)
-    succeed(site.apply("-prune"))
-    succeed(site.apply("-prune", "-dry-run"))
+    assert_success(site.apply("-prune"))
+    assert_success(site.apply("-prune", "-dry-run"))
 
 
-def exported(site, manifest):
+def export_files(site, manifest):
     shutil.rmtree(site.root, ignore_errors=True)
     site.write({MANIFEST: manifest})
-    succeed(site.export())
-    return files_in(site.root)
+    assert_success(site.export())
+    return read_tree(site.root)
 
 
 @contextmanager
 def foreign_writer(site):
     """Count in keys outside the scope. Each write is a check-and-set, which fails if anything else touched the key."""
-    kv, ended, results = site.agent.client.kv, threading.Event(), []
+    kv, stop_event, results = site.agent.client.kv, threading.Event(), []
     indexes = dict.fromkeys(FOREIGN_KEYS, 0)
 
     def write_all():
@@ -98,7 +98,7 @@ def foreign_writer(site):
             indexes[key] = kv.entry(key, token=ROOT).index
 
     def write():
-        while not ended.wait(0.02):
+        while not stop_event.wait(0.02):
             write_all()
 
     write_all()
@@ -107,13 +107,13 @@ def foreign_writer(site):
     try:
         yield
     finally:
-        ended.set()
+        stop_event.set()
         thread.join()
     write_all()
     assert all(results) and len(results) > 2 * len(FOREIGN_KEYS)
 
 
-@pytest.mark.parametrize("seed", seeds([1, 2], pytest.mark.heavy, long=10))
+@pytest.mark.parametrize("seed", seed_params([1, 2], pytest.mark.heavy, long=10))
 def test_settings_round_trip_and_revert_within_scope(seed, tmp_path):
     rng = random.Random(seed)
     foreign_kind = rng.choice(["terminating-gateway", "exported-services", "jwt-provider", "service-intentions"])
@@ -127,18 +127,18 @@ def test_settings_round_trip_and_revert_within_scope(seed, tmp_path):
         "policies/ops.hcl": 'operator = "read"',
         "roles/ops.json": '{"Policies": ["ops"]}',
     }
-    with site_in(tmp_path / "first") as site, site_in(tmp_path / "second") as empty:
+    with open_site(tmp_path / "first") as site, open_site(tmp_path / "second") as empty:
         apply_only(site, foreign)
-        foreign_before = exported(site, foreign_manifest)
+        foreign_before = export_files(site, foreign_manifest)
         with foreign_writer(site):
             apply_only(site, {MANIFEST: manifest} | random_files(rng, kinds))
-            original = exported(site, manifest)
+            original = export_files(site, manifest)
             apply_only(empty, original)
-            assert exported(empty, manifest) == original
+            assert export_files(empty, manifest) == original
             edits = [random_files(rng, kinds) for _ in range(EDITS)]
             for edit in (*edits, {}):
                 apply_only(site, {MANIFEST: manifest} | edit)
-                assert exported(site, manifest) != original
+                assert export_files(site, manifest) != original
                 apply_only(site, original)
-                assert exported(site, manifest) == original
-        assert exported(site, foreign_manifest) == foreign_before
+                assert export_files(site, manifest) == original
+        assert export_files(site, foreign_manifest) == foreign_before

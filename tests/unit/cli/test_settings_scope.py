@@ -17,7 +17,7 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.cli.settings.scope import MANIFEST
 from pyconsul_agent.wire.runtime_keys import LOCK_MARKS, ProgramFinder
 from tests.support.waiting import wait_for
-from tests.unit.cli.settings_support import ROOT, files_in, site_in
+from tests.unit.cli.settings_support import ROOT, open_site, read_tree
 
 RULES = 'key_prefix "app/" { policy = "write" }\n'
 DEFAULTS = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
@@ -37,8 +37,8 @@ PROGRAMS = {
 
 @pytest.fixture
 def site(tmp_path):
-    with site_in(tmp_path / "settings") as made:
-        yield made
+    with open_site(tmp_path / "settings") as test_site:
+        yield test_site
 
 
 def head(site):
@@ -66,7 +66,7 @@ def test_prefix_token_can_export_apply_and_prune(site):
     site.put("config/web/data", "config/web-2/data", "config/billing/data")
     token = site.token('key_prefix "config/web/" { policy = "write" }')
     assert site.export("-prefix", "config/web", token=token)[0] == 0
-    assert set(files_in(site.root)) == {MANIFEST, "kv/config/web/data"}
+    assert set(read_tree(site.root)) == {MANIFEST, "kv/config/web/data"}
     shutil.rmtree(site.root / "kv")
     assert site.apply("-prune", "-dry-run", token=token)[0] == 2
     assert site.apply("-prune", token=token)[0] == 0
@@ -94,7 +94,7 @@ def test_export_scope_flags_accumulate_in_manifest(site):
     site.put("a/1", "b/tmp/1", "b/1", "c/1")
     for flags in (["-prefix=a"], ["-exclude=b/tmp/"], ["-prefix=b/"], []):
         assert site.export(*flags)[0] == 0
-    assert set(files_in(site.root)) == {MANIFEST, "kv/a/1", "kv/b/1"}
+    assert set(read_tree(site.root)) == {MANIFEST, "kv/a/1", "kv/b/1"}
 
 
 @pytest.mark.parametrize("flag", ["-prefix=", "-prefix=a/*", "-prefix=../a", "-exclude=/", "-kind=nope", "-role=a b"])
@@ -132,7 +132,7 @@ def test_last_config_entry_of_kind_is_pruned_only_with_manifest(site):
 def test_program_state_is_skipped_by_export_apply_and_prune(site):
     site.set(PROGRAMS | {"apps/color": "blue"})
     code, _, err = site.export()
-    assert (code, set(files_in(site.root))) == (0, {"kv/apps/color"})
+    assert (code, set(read_tree(site.root))) == (0, {"kv/apps/color"})
     assert all(f"{program} keeps its state" in err for program in ("Vault", "Patroni", "Terraform"))
     site.write({"kv/apps/safe/logical/db": "old", "kv/apps/pg/config": "old", "kv/apps/plain": "old"})
     assert site.apply("-prune")[1] == "Success! 0 created, 0 updated, 0 deleted, 1 unchanged.\n"
@@ -147,7 +147,7 @@ def test_program_state_in_an_old_export_does_not_reach_an_empty_cluster(site):
 def test_program_state_is_exported_only_if_prefix_names_it(site):
     site.set(PROGRAMS)
     assert "Warning: the manifest includes apps/pg/" in site.export("-prefix=apps/", "-prefix=apps/pg/")[2]
-    assert set(files_in(site.root)) == {MANIFEST, "kv/apps/pg/initialize", "kv/apps/pg/config"}
+    assert set(read_tree(site.root)) == {MANIFEST, "kv/apps/pg/initialize", "kv/apps/pg/config"}
 
 
 @pytest.mark.parametrize(("name", "text"), [("policies/app.hcl", "# none\n"), ("roles/team.json", "{}")])
@@ -185,10 +185,10 @@ def test_export_removes_a_policy_file_only_if_the_cluster_had_that_policy(site):
     acl = site.agent.client.acl
     acl.delete_policy(next(policy.id for policy in acl.policies(token=ROOT) if policy.name == "old"), token=ROOT)
     site.write({"policies/foreign.hcl": RULES})
-    before = files_in(site.root)
-    assert (site.export()[0], files_in(site.root)) == (1, before)
+    before = read_tree(site.root)
+    assert (site.export()[0], read_tree(site.root)) == (1, before)
     (site.root / "policies/foreign.hcl").unlink()
-    assert (site.export()[0], set(files_in(site.root))) == (0, {"policies/admin.hcl"})
+    assert (site.export()[0], set(read_tree(site.root))) == (0, {"policies/admin.hcl"})
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ def test_prefix_inside_vault_state_warns_on_export_and_apply(site):
 def test_program_state_is_skipped_when_marker_keys_are_excluded(site):
     site.set(PROGRAMS | {"apps/color": "blue"})
     assert site.export("-prefix", "apps", "-exclude", "apps/safe/core", "-exclude", "apps/pg/initialize")[0] == 0
-    assert set(files_in(site.root)) == {MANIFEST, "kv/apps/color"}
+    assert set(read_tree(site.root)) == {MANIFEST, "kv/apps/color"}
     assert site.apply("-prune")[0] == 0
     assert site.keys() == PROGRAMS | {"apps/color": b"blue"}
 

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot import write_archive
 from pyconsul_agent.wire.snapshot_records import RECORD_TYPE_NAMES, count_records
-from tests.unit.cli.golden_support import CLOSED, assert_same, case, replay, runs
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, recorded_runs, replay
 from tests.unit.cli.snapshot_support import SNAP_B, VECTORS, server
 
 KINDS = {name: kind for kind, name in RECORD_TYPE_NAMES.items()}
@@ -23,7 +23,7 @@ def here(tmp_path, monkeypatch):
     return tmp_path
 
 
-def stream_of(stats):
+def make_state_stream(stats):
     """A state stream with these sums and counts."""
     header = pack({"LastIndex": 1})
     parts, first = [header], len(header)
@@ -45,9 +45,9 @@ def record(size):
     return pack([b"x" * 31, b"y" * (size - 34)])
 
 
-def archive_of(text, stats):
+def make_archive(text, stats):
     """The archive that a recorded `snapshot inspect` told of."""
-    state = stream_of(stats)
+    state = make_state_stream(stats)
     words = dict(line.split() for line in text.split("\n\n")[0].splitlines())
     server_row = Server(id="a", address="127.0.0.1:8300")
     meta = SnapshotMeta(
@@ -63,7 +63,7 @@ INSPECTIONS = ("snapshot-inspect", "snapshot-inspect-json", "snapshot-inspect-kv
 @pytest.mark.parametrize("name", INSPECTIONS)
 def test_inspect_output_matches_recording(name, here):
     stats = json.loads(case("snapshot", "snapshot-inspect-json")["stdout"])["Stats"]
-    (here / "s.snap").write_bytes(archive_of(case("snapshot", "snapshot-inspect")["stdout"], stats))
+    (here / "s.snap").write_bytes(make_archive(case("snapshot", "snapshot-inspect")["stdout"], stats))
     run = case("snapshot", name)
     assert_same(run, replay(run, CLOSED), CLOSED)
 
@@ -71,7 +71,7 @@ def test_inspect_output_matches_recording(name, here):
 def test_every_snapshot_recording_is_covered():
     replayed = {*INSPECTIONS, *SAVES, *RESTORES, "snapshot-save-none", "snapshot-restore-missing"}
     # Sizes of ACL rows in KB do not tell their bytes; its types and layout are those of the other inspection.
-    assert replayed | {"acl-snapshot-inspect"} == {p.id for p in runs("snapshot")}
+    assert replayed | {"acl-snapshot-inspect"} == {p.id for p in recorded_runs("snapshot")}
 
 
 @pytest.mark.parametrize("name", ["snapshot-save-none", "snapshot-restore-missing"])
@@ -100,10 +100,10 @@ def test_save_writes_archive(name, here):
     with server(answer) as address:
         assert_same(run, replay(run, address), address)
     if index:
-        (saved,) = here.iterdir()
-        assert saved.name == run["argv"][-1]
-        assert saved.read_bytes() == SNAP_B.read_bytes()
-        assert stat.S_IMODE(saved.stat().st_mode) == 0o600
+        (saved_file,) = here.iterdir()
+        assert saved_file.name == run["argv"][-1]
+        assert saved_file.read_bytes() == SNAP_B.read_bytes()
+        assert stat.S_IMODE(saved_file.stat().st_mode) == 0o600
     else:
         assert not list(here.iterdir())
 
@@ -122,26 +122,26 @@ def test_restore_of_bad_archive_shows_server_error(here):
 
 def test_restore_sends_the_file_and_the_flags(here):
     (here / "s.snap").write_bytes(SNAP_B.read_bytes())
-    seen = []
+    requests = []
 
     def answer(method, path, body, headers):
-        seen.append((method, path, body))
+        requests.append((method, path, body))
         return 200, {}, b"", False
 
     with server(answer) as address:
         run = {"argv": ["consul", "snapshot", "restore", "-datacenter=dc2", "s.snap"]}
         assert replay(run, address) == (0, "Restored snapshot\n", "")
-    assert seen == [("PUT", "/v1/snapshot?dc=dc2", SNAP_B.read_bytes())]
+    assert requests == [("PUT", "/v1/snapshot?dc=dc2", SNAP_B.read_bytes())]
 
 
 def test_damaged_download_does_not_replace_existing_archive(here):
-    good = SNAP_B.read_bytes()
+    intact = SNAP_B.read_bytes()
     (here / "s.snap").write_bytes(b"the old one")
     run = {"argv": ["consul", "snapshot", "save", "-stale", "s.snap"]}
-    damaged = good[:1000] + bytes([good[1000] ^ 1]) + good[1001:]
+    damaged = intact[:1000] + bytes([intact[1000] ^ 1]) + intact[1001:]
     for data, cut, words in (
-        (good[:1000], True, "Error writing unverified snapshot file: unexpected EOF"),
-        (good[:1000], False, "Error verifying snapshot file: failed to read snapshot file: "),
+        (intact[:1000], True, "Error writing unverified snapshot file: unexpected EOF"),
+        (intact[:1000], False, "Error verifying snapshot file: failed to read snapshot file: "),
         (damaged, False, "Error verifying snapshot file: "),
         (b"", False, "Error verifying snapshot file: failed to decompress snapshot: EOF"),
     ):
@@ -170,10 +170,10 @@ def test_inspect_accounts_for_all_bytes_of_consul_archives(name, here):
     decoded = json.loads((VECTORS / f"{name}.decoded.json").read_text())
     run = {"argv": ["consul", "snapshot", "inspect", "-format=json", os.fspath(VECTORS / f"{name}.snap")]}
     code, out, err = replay(run, CLOSED)
-    shown = json.loads(out)
+    report = json.loads(out)
     assert (code, err) == (0, "")
-    assert shown["TotalSize"] == shown["Meta"]["Size"] == sum(row["Sum"] for row in shown["Stats"])
-    assert sum(row["Count"] for row in shown["Stats"]) == len(decoded["records"])
+    assert report["TotalSize"] == report["Meta"]["Size"] == sum(row["Sum"] for row in report["Stats"])
+    assert sum(row["Count"] for row in report["Stats"]) == len(decoded["records"])
 
 
 def test_keys_are_grouped_by_prefix_and_filtered(here):

@@ -15,7 +15,7 @@ class Terminal(io.StringIO):
         return True
 
 
-def shown(line, address, *, out=None, err=None, **environ):
+def run_command(line, address, *, out=None, err=None, **environ):
     out, err = out or io.StringIO(), err or io.StringIO()
     environ = {"CONSUL_HTTP_ADDR": address, **environ}
     code = main(line.split(), out=out, err=err, stdin=io.BytesIO(b""), environ=environ)
@@ -30,48 +30,48 @@ MEMBERS = [
 
 def test_only_member_status_is_colored():
     with server(lambda *_: (200, MEMBERS)) as address:
-        plain = shown("members", address)
-        colored = shown("members", address, out=Terminal())
-        off = [shown("members", address, out=Terminal(), **{name: value}) for name, value in
+        piped_result = run_command("members", address)
+        tty_result = run_command("members", address, out=Terminal())
+        off = [run_command("members", address, out=Terminal(), **{name: value}) for name, value in
                (("NO_COLOR", "1"), ("TERM", "dumb"))]  # fmt: skip
-    assert "\x1b" not in plain[1]
-    assert [part[:2] + part[3:].partition("\x1b")[0] for part in colored[1].split("\x1b[")[1::2]] == [
+    assert "\x1b" not in piped_result[1]
+    assert [part[:2] + part[3:].partition("\x1b")[0] for part in tty_result[1].split("\x1b[")[1::2]] == [
         "32alive", "31failed", "33left",
     ]  # fmt: skip
-    assert colored[1].replace("\x1b[0m", "").replace("\x1b[32m", "").replace("\x1b[31m", "").replace(
+    assert tty_result[1].replace("\x1b[0m", "").replace("\x1b[32m", "").replace("\x1b[31m", "").replace(
         "\x1b[33m", ""
-    ) == plain[1]  # fmt: skip
-    assert off == [plain, plain]
+    ) == piped_result[1]  # fmt: skip
+    assert off == [piped_result, piped_result]
 
 
 def test_errors_are_red_on_a_terminal():
-    code, _, err = shown("kv get x", CLOSED, err=Terminal())
+    code, _, err = run_command("kv get x", CLOSED, err=Terminal())
     assert code == 1
     assert err.startswith("\x1b[31mError querying Consul agent: ") and err.endswith("\x1b[0m\n")
-    assert "\x1b" not in shown("kv get x", CLOSED)[2]
+    assert "\x1b" not in run_command("kv get x", CLOSED)[2]
 
 
 @pytest.mark.parametrize(("out", "err"), [(io.StringIO, io.StringIO), (Terminal, Terminal)])
 def test_export_hides_progress_when_it_would_mix_with_output(out, err):
     with server(lambda *_: (200, [])) as address:
-        assert shown("kv export", address, out=out(), err=err()) == (0, "[]\n", "")
+        assert run_command("kv export", address, out=out(), err=err()) == (0, "[]\n", "")
 
 
 def test_file_import_and_export_show_progress(tmp_path):
     pairs = [{"Key": f"k{n}", "Flags": 0, "Value": "eA=="} for n in range(4)]
-    big = [{"Key": "k", "Flags": 0, "Value": "eA==" * PROGRESS_STEP_BYTES}]
-    with server(lambda method, target, *_: (200, big if target.startswith("/v1/kv/") else [])) as address:
-        _, out, err = shown("kv export", address, err=Terminal())
+    large_entries = [{"Key": "k", "Flags": 0, "Value": "eA==" * PROGRESS_STEP_BYTES}]
+    with server(lambda method, target, *_: (200, large_entries if target.startswith("/v1/kv/") else [])) as address:
+        _, out, err = run_command("kv export", address, err=Terminal())
     assert json.loads(out)
     assert err.startswith("\rExporting: 0.0 MiB\x1b[K\rExporting: 0.2 MiB") and err.endswith("\r\x1b[K")
     path = tmp_path / "keys.json"
     path.write_text(json.dumps([{"key": pair["Key"], "flags": 0, "value": pair["Value"]} for pair in pairs]))
     with server(lambda *_: (200, b"true")) as address:
-        code, out, err = shown(f"kv import @{path}", address, err=Terminal())
+        code, out, err = run_command(f"kv import @{path}", address, err=Terminal())
     assert (code, out.count("Imported: ")) == (0, 4)
     assert [text for text in err.split("\r") if "%" in text][-1] == "Importing: 100 % of 4 keys\x1b[K"
     with server(lambda *_: (500, b"no")) as address:
-        _, _, err = shown(f"kv import @{path}", address, err=Terminal())
+        _, _, err = run_command(f"kv import @{path}", address, err=Terminal())
     assert err == "\x1b[31mError! Failed writing data for key k0: Unexpected response code: 500 (no)\x1b[0m\n"
 
 

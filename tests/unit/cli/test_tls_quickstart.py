@@ -37,7 +37,7 @@ def made(tmp_path, monkeypatch):
     return tmp_path / "consul-tls"
 
 
-def contexts(folder):
+def load_tls_contexts(folder):
     sources = Sources(flags={"data_dir": "/d", "datacenter": "dc7", "server": True}, paths=[str(folder / "tls.hcl")])
     options = configure(sources, files=RealFiles(), interfaces=INTERFACES, hostname="h")
     assert options.warnings == ()
@@ -47,10 +47,10 @@ def contexts(folder):
 
 def test_generated_settings_give_mutual_tls(made):
     for kind in ("server", "client"):
-        found = contexts(made / kind)
-        assert found.rpc_settings.verify_incoming
-        assert found.rpc_settings.verify_server_hostname
-        assert f"{kind}.dc7.consul" in read_certificate(found.rpc_certificate).names
+        tls_contexts = load_tls_contexts(made / kind)
+        assert tls_contexts.rpc_settings.verify_incoming
+        assert tls_contexts.rpc_settings.verify_server_hostname
+        assert f"{kind}.dc7.consul" in read_certificate(tls_contexts.rpc_certificate).names
 
 
 def test_key_files_are_private(made):
@@ -78,7 +78,7 @@ def test_certificates_are_regenerated_only_on_request_with_same_ca(made):
     assert quickstart("-dc=dc7", "-renew", "-days=9")[0] == 0
     after = {name: (made / name).read_bytes() for name in names}
     assert [name for name in names if after[name] == before[name]] == ["ca/ca.pem", "ca/key.pem"]
-    contexts(made / "server")
+    load_tls_contexts(made / "server")
     assert not [name for name in os.listdir(made / "server") if name.startswith("tmp")]
 
 
@@ -112,21 +112,24 @@ def test_invalid_input_gives_one_line_error(tmp_path, monkeypatch, arguments, te
 def test_utf16_ca_files_can_sign(made):
     for path in (made / "ca").glob("*.pem"):
         path.write_text(path.read_text(), "utf-16", newline="\r\n")
-    before = contexts(made / "server").rpc_certificate
+    before = load_tls_contexts(made / "server").rpc_certificate
     assert quickstart("-dc=dc7", "-renew")[::2] == (0, "")
-    assert contexts(made / "server").rpc_certificate != before
+    assert load_tls_contexts(made / "server").rpc_certificate != before
 
 
 def test_renewal_keeps_names_and_paths(tmp_path, monkeypatch):
     def state():
         folders = [tmp_path / "consul-tls" / kind for kind in ("server", "client")]
-        found = [x509.load_pem_x509_certificate((folder / "cert.pem").read_bytes()) for folder in folders]
-        names = [each.extensions.get_extension_for_class(x509.SubjectAlternativeName).value for each in found]
+        certificates = [x509.load_pem_x509_certificate((folder / "cert.pem").read_bytes()) for folder in folders]
+        names = [
+            certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            for certificate in certificates
+        ]
         return names, [(folder / "tls.hcl").read_text() for folder in folders]
 
     monkeypatch.chdir(tmp_path)
-    more = "-additional-dnsname=a.example", "-additional-ipaddress=10.0.0.1"
-    assert quickstart("-dc=dc7", "-domain=corp.example", "-installed=/etc/tls", *more)[0] == 0
+    extra_flags = "-additional-dnsname=a.example", "-additional-ipaddress=10.0.0.1"
+    assert quickstart("-dc=dc7", "-domain=corp.example", "-installed=/etc/tls", *extra_flags)[0] == 0
     before = state()
     assert quickstart("-renew")[0] == 0
     assert state() == before
@@ -143,7 +146,7 @@ def test_renewal_reports_ca_expiry_and_rejects_expired_ca(made):
         (made / "ca/key.pem").write_bytes(key)
         return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.astimezone(), *quickstart("-renew")
 
-    ends, code, out, _ = renewed(40)
-    assert code == 0 and f"They expire on {ends.date()}" in out and "Their CA expires on the same date" in out
-    ends, code, _, err = renewed(0)
-    assert code == 1 and f"the CA expired on {ends.date()}" in err
+    expires_at, code, out, _ = renewed(40)
+    assert code == 0 and f"They expire on {expires_at.date()}" in out and "Their CA expires on the same date" in out
+    expires_at, code, _, err = renewed(0)
+    assert code == 1 and f"the CA expired on {expires_at.date()}" in err

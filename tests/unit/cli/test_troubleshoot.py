@@ -19,14 +19,14 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.support.certificates import Authority, ServerFiles
-from tests.unit.cli.commands_support import ask
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
 
 WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",
     "reason": "", "catalog": {"a": "1", "s": "2"}, "health": "passing",
 }  # fmt: skip
-ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": "No known Consul servers"}
+ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": "No known Consul servers"}
 
 
 @pytest.mark.parametrize(
@@ -36,20 +36,20 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
         ({"is_server": True, "members": {"a": 1}, "catalog": {"a": "1"}}, []),
         ({"leader": "", "reason": "no quorum"}, ["there is no leader: no quorum"]),
         ({"leader": "", "reason": "missing: s (DialRefused: dial tcp: refused)"}, [r"s \(dial tcp: refused\)"]),
-        (ALONE, ["cannot reach any of the members that it knows", "no leader: No known Consul servers"]),
-        ({**ALONE, "members": {"a": 1}}, ["has not found other members and has no join address", "no leader"]),
-        ({**ALONE, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
+        (ISOLATED, ["cannot reach any of the members that it knows", "no leader: No known Consul servers"]),
+        ({**ISOLATED, "members": {"a": 1}}, ["has not found other members and has no join address", "no leader"]),
+        ({**ISOLATED, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
         (
-            {**ALONE, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
+            {**ISOLATED, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
             ["s1 responds, but does not accept this agent as a member: no installed keys could decrypt", "no leader"],
         ),
         ({"catalog": {"s": "2"}}, ["the node a is not in the catalog yet"]),
         ({"catalog": {"a": "9", "s": "2"}}, [r"another node is named a \(ID 9\)"]),
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
-        ({"has_acls": True, **ALONE}, ["cannot reach any of the members", "no leader"]),
+        ({"has_acls": True, **ISOLATED}, ["cannot reach any of the members", "no leader"]),
         ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
-            {**ALONE, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
+            {**ISOLATED, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
             [r"as a member: a: EOF; b: EOF\Z", "s:8500 uses the usual port for HTTP", "no leader"],
         ),
         ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),
@@ -65,10 +65,10 @@ ALONE = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": 
     ],
 )
 def test_fault_messages_include_cause(change, faults):
-    found = find_faults(AgentObservations(**{**WELL, **change}))
-    assert len(found) == len(faults)
-    for text, wanted in zip(found, faults, strict=True):
-        assert re.search(wanted, text), text
+    messages = find_faults(AgentObservations(**{**WELL, **change}))
+    assert len(messages) == len(faults)
+    for text, pattern in zip(messages, faults, strict=True):
+        assert re.search(pattern, text), text
 
 
 def test_dial_uses_explicit_or_pool_port():
@@ -121,11 +121,14 @@ def with_finding(severity):
 
 def test_server_without_release_tag_counts_as_older():
     members = [{"Name": "a", "Status": 1, "Tags": {"build": "1.16.4:", "pyconsul": "1"}}]
-    assert "an earlier pyconsul: a\n" in ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))[1]
+    assert (
+        "an earlier pyconsul: a\n"
+        in run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))[1]
+    )
 
 
 def test_healthy_agent_passes():
-    code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER))
+    code, out, err, _ = run_command(["troubleshoot"], agent(IN_CLUSTER))
     assert (code, err) == (0, "")
     assert out.splitlines() == [
         "a is in a cluster of 3, its leader is 10.0.0.1:8300",
@@ -136,14 +139,14 @@ def test_healthy_agent_passes():
 @pytest.mark.parametrize(("severity", "code"), [("critical", 1), ("warning", 0), ("unknown", 0)])
 def test_only_critical_findings_fail_command(severity, code):
     finding, answer = with_finding(severity)
-    ended, out, err, _ = ask(["troubleshoot"], answer)
-    assert (ended, err, "all is well" in out) == (code, f"{severity}: b: k since then\n    So.\n    Do.\n", False)
-    ended, out, err, _ = ask(["troubleshoot", "-format=json"], answer)
-    assert (ended, err, json.loads(out)["Findings"]) == (code, "", [finding])
+    exit_code, out, err, _ = run_command(["troubleshoot"], answer)
+    assert (exit_code, err, "all is well" in out) == (code, f"{severity}: b: k since then\n    So.\n    Do.\n", False)
+    exit_code, out, err, _ = run_command(["troubleshoot", "-format=json"], answer)
+    assert (exit_code, err, json.loads(out)["Findings"]) == (code, "", [finding])
 
 
 def test_agent_without_findings_api_is_not_reported_healthy():
-    code, out, err, _ = ask(["troubleshoot"], agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Reason": ""}}))
+    code, out, err, _ = run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Reason": ""}}))
     assert (code, "all is well" in out) == (0, False)
     assert err.startswith("unknown: a: agent-unobserved since ")
 
@@ -184,8 +187,8 @@ def test_divergence_is_reported_with_and_without_leader(leader, code):
         "/v1/status/diagnosis": {"Divergence": ["one", "two"]},
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}],
     }
-    ended, _, err, _ = ask(["troubleshoot"], agent(answers))
-    assert (ended, re.findall(r"divergence since .*\n +(.*)", err)) == (code, ["one", "two"])
+    exit_code, _, err, _ = run_command(["troubleshoot"], agent(answers))
+    assert (exit_code, re.findall(r"divergence since .*\n +(.*)", err)) == (code, ["one", "two"])
 
 
 def test_restarted_follower_is_unhealthy_until_gossip_rejoins():
@@ -196,7 +199,7 @@ def test_restarted_follower_is_unhealthy_until_gossip_rejoins():
         "/v1/status/diagnosis": {"Findings": []},
         "/v1/catalog/nodes": [{"Node": "a", "ID": "1"}, {"Node": "b", "ID": "2"}],
     }
-    assert ask(["troubleshoot"], agent(answers))[:3] == (
+    assert run_command(["troubleshoot"], agent(answers))[:3] == (
         1, "", "the agent follows the leader, but gossip shows no other members yet: is port 8301 open?\n"
     )  # fmt: skip
 
@@ -205,13 +208,13 @@ def test_status_does_not_blame_the_token_while_there_is_no_leader():
     def answer(method, target, body, headers):
         return (403, b"Permission denied") if "/diagnosis" in target else (500, b"No known Consul servers")
 
-    out = ask(["status", "-token=valid"], answer)[1]
+    out = run_command(["status", "-token=valid"], answer)[1]
     assert "cannot be checked without a leader" in out and "The token lacks" not in out
 
 
 def test_isolated_agent_gets_advice():
     answers = {"/v1/agent/self": SELF, "/v1/agent/members": [{"Name": "a", "Status": 1}]}
-    code, out, err, _ = ask(["troubleshoot"], agent(answers))
+    code, out, err, _ = run_command(["troubleshoot"], agent(answers))
     assert (code, out) == (1, "")
     assert err.splitlines()[-2:] == [
         "the agent has not found other members and has no join address: start it with -retry-join=<member address>"
@@ -221,7 +224,7 @@ def test_isolated_agent_gets_advice():
 
 
 def test_unreachable_agent_exits_1_with_advice():
-    code, _, err, _ = ask(["troubleshoot", f"-http-addr={CLOSED}"])
+    code, _, err, _ = run_command(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
     assert err.startswith("no agent is responding: ")
     assert "connection refused. Check that the agent is running" in err
@@ -238,7 +241,9 @@ def test_untrusted_certificate_is_not_reported_as_stopped_agent(tmp_path):
         address = f"https://127.0.0.1:{listener.getsockname()[1]}"
         with ThreadPoolExecutor(1) as pool:
             pool.submit(listener.accept)
-            code, _, err, _ = ask(["troubleshoot", f"-http-addr={address}", f"-ca-file={tmp_path / 'other.pem'}"])
+            code, _, err, _ = run_command(
+                ["troubleshoot", f"-http-addr={address}", f"-ca-file={tmp_path / 'other.pem'}"]
+            )
     assert code == 1
     assert err.startswith("a server responded, but its certificate is not accepted: ")
     assert "unknown authority. Check the CA" in err
@@ -247,13 +252,13 @@ def test_untrusted_certificate_is_not_reported_as_stopped_agent(tmp_path):
 def test_hung_agent_times_out(monkeypatch):
     monkeypatch.setattr(troubleshoot, "RESPONSE_TIMEOUT_S", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as paused:
-        code, _, err, _ = ask(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
+        code, _, err, _ = run_command(["troubleshoot", f"-http-addr=127.0.0.1:{paused.getsockname()[1]}"])
     assert (code, '/v1/agent/self": no response in 0.05 s' in err) == (1, True)
 
 
 def test_unreadable_catalog_is_not_reported_as_empty():
     answers = {path: answer for path, answer in IN_CLUSTER.items() if path != "/v1/catalog/nodes"}
-    code, _, err, _ = ask(["troubleshoot"], agent(answers))
+    code, _, err, _ = run_command(["troubleshoot"], agent(answers))
     assert code == 1
     assert err.splitlines() == [
         "the leader is 10.0.0.1:8300, but the catalog cannot be read: Unexpected response code: 500 (No cluster leader)"
@@ -263,26 +268,26 @@ def test_unreadable_catalog_is_not_reported_as_empty():
 def test_http_429_fails_fast_naming_connection_limit(monkeypatch):
     monkeypatch.setattr(troubleshoot, "RATE_LIMIT_RETRY_S", 0.5)
     refusal = 429, b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
-    began = time.monotonic()
-    code, _, err, _ = ask(["troubleshoot"], lambda *_: refusal)
-    assert time.monotonic() - began < troubleshoot.RESPONSE_TIMEOUT_S / 2
+    started_at = time.monotonic()
+    code, _, err, _ = run_command(["troubleshoot"], lambda *_: refusal)
+    assert time.monotonic() - started_at < troubleshoot.RESPONSE_TIMEOUT_S / 2
     assert (code, "limits.http_max_conns_per_client" in err, "token" in err) == (1, True, False)
 
 
 def test_rate_limit_is_not_reported_as_missing_leader(monkeypatch):
     monkeypatch.setattr(troubleshoot, "RATE_LIMIT_RETRY_S", 0.5)
-    finding, unlimited = with_finding("warning")
+    finding, respond_normally = with_finding("warning")
 
     def answer(method, target, body, headers):
         is_limited = target.startswith("/v1/status/leader")
-        return (429, b"RPC rate limit exceeded") if is_limited else unlimited(method, target, body, headers)
+        return (429, b"RPC rate limit exceeded") if is_limited else respond_normally(method, target, body, headers)
 
-    code, _, err, _ = ask(["troubleshoot"], answer)
+    code, _, err, _ = run_command(["troubleshoot"], answer)
     assert (code, finding["Summary"] in err, "rate limit" in err, "no leader" in err) == (1, True, True, False)
 
 
 def test_denial_names_required_permissions():
-    code, _, err, _ = ask(["troubleshoot"], lambda *_: (403, b"Permission denied"))
+    code, _, err, _ = run_command(["troubleshoot"], lambda *_: (403, b"Permission denied"))
     assert code == 1
     refusal, advice = err.splitlines()
     assert refusal == "the agent refused to report its status: Unexpected response code: 403 (Permission denied)"
@@ -291,14 +296,14 @@ def test_denial_names_required_permissions():
 
 def test_dns_check_looks_up_own_node():
     with Agent() as consul:
-        assert ask(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
-        assert f"pyconsul={VERSION}" in ask(["members", "-detailed", f"-http-addr={consul.url}"])[1]
-        seen = AgentObservations(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
+        assert run_command(["troubleshoot", f"-http-addr={consul.url}"])[:3:2] == (0, "")
+        assert f"pyconsul={VERSION}" in run_command(["members", "-detailed", f"-http-addr={consul.url}"])[1]
+        observations = AgentObservations(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
         assert (
-            dns_fault(seen)
+            dns_fault(observations)
             == f"but its DNS server at {consul.dns} cannot resolve its name: NXDOMAIN for other.node.consul"
         )
-        assert dns_fault(replace(seen, name="x" * 64)).endswith(
+        assert dns_fault(replace(observations, name="x" * 64)).endswith(
             f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )
 
@@ -314,28 +319,28 @@ def test_wait_flag_waits_for_server_promotion(monkeypatch, servers, promoted_at,
         diagnosis = {"Release": VERSION, "Findings": [warning] if len(pauses) < promoted_at else []}
         return agent(IN_CLUSTER | {"/v1/agent/members": members, "/v1/status/diagnosis": diagnosis})(*request)
 
-    code, out, _, _ = ask(["troubleshoot", "-wait=30s"], answer)
+    code, out, _, _ = run_command(["troubleshoot", "-wait=30s"], answer)
     assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
 
 
-def only_routes(answers):
+def respond_or_404(answers):
     """Respond like `agent`, but with 404 for other paths."""
     return lambda method, target, *_: (200, answers[path]) if (path := target.split("?")[0]) in answers else (404, b"")
 
 
 def test_agent_unable_to_list_problems_is_not_reported_healthy():
-    older = only_routes(
+    older = respond_or_404(
         {path: json.dumps(body).encode() for path, body in IN_CLUSTER.items() if "problems" not in path}
     )
-    code, out, err, _ = ask(["troubleshoot"], older)
+    code, out, err, _ = run_command(["troubleshoot"], older)
     assert (code, "all is well" in out) == (0, False)
     assert "unknown: Missing services and machines are not known" in out + err
-    code, _, err, _ = ask(["notify", "dismiss", "db"], older)
+    code, _, err, _ = run_command(["notify", "dismiss", "db"], older)
     assert code == 1 and "upgraded pyconsul agent" in err
 
 
 @pytest.mark.parametrize("command", ["troubleshoot", "status"])
 def test_nomad_is_not_mistaken_for_agent(command):
-    nomad = only_routes({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
-    code, out, err, _ = ask([command], nomad)
+    nomad = respond_or_404({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
+    code, out, err, _ = run_command([command], nomad)
     assert code == 1 and "not from a Consul agent" in out + err and "4647" not in out

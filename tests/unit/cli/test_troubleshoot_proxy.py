@@ -21,11 +21,11 @@ def listener(identifier, *chains, host="127.0.0.1", direction="OUTBOUND"):
 
 
 def chain(*addresses, **config):
-    ranges = [{"address_prefix": each} for each in addresses]
+    ranges = [{"address_prefix": address} for address in addresses]
     return {"filter_chain_match": {"prefix_ranges": ranges}, "filters": [{"typed_config": config}]}
 
 
-def status(name, **health):
+def cluster_status(name, **health):
     return {"name": name, "host_statuses": [{"health_status": health}]}
 
 
@@ -54,8 +54,8 @@ ADMIN = {
     },
     "/clusters": {
         "cluster_statuses": [
-            status("up", eds_health_status="HEALTHY"),
-            status("ejected", eds_health_status="HEALTHY", failed_outlier_check=True),
+            cluster_status("up", eds_health_status="HEALTHY"),
+            cluster_status("ejected", eds_health_status="HEALTHY", failed_outlier_check=True),
         ]
     },
     "/certs": {"certificates": [{"cert_chain": [{"expiration_time": "2020-01-01T00:00:00Z"}]}]},
@@ -96,7 +96,7 @@ def test_upstreams_are_listed_by_id_and_by_address():
 def test_each_broken_component_is_reported(flag, failures):
     code, out, _ = troubleshoot("proxy", flag, "-format=json")
     assert code == 0 and ("Upstream resources are valid" in out) == (not failures)
-    assert [each["Message"] for each in json.loads(out) if not each["Success"]] == [
+    assert [result["Message"] for result in json.loads(out) if not result["Success"]] == [
         "Certificate chain expired at 2020-01-01T00:00:00Z",
         "Envoy is not connected to its agent, so it gets no updates",
         "Envoy has 2 rejected configurations",
@@ -115,13 +115,16 @@ def test_missing_upstream_or_wrong_admin_endpoint_exits_1_with_reason():
         assert (code, out) == (1, "") and words in err
 
 
-def gateway_with(listeners, clusters, routes=()):
+def gateway_responses(listeners, clusters, routes=()):
     sections = [
-        {"dynamic_active_clusters": [{"cluster": {"name": each}} for each in clusters]},
+        {"dynamic_active_clusters": [{"cluster": {"name": cluster}} for cluster in clusters]},
         {"dynamic_listeners": listeners},
         {"dynamic_route_configs": [{"route_config": {"name": "80", "virtual_hosts": [{"routes": routes}]}}]},
     ]
-    statuses = [status(each, eds_health_status="UNHEALTHY" if "sick" in each else "HEALTHY") for each in clusters]
+    statuses = [
+        cluster_status(cluster, eds_health_status="UNHEALTHY" if "sick" in cluster else "HEALTHY")
+        for cluster in clusters
+    ]
     return {**ADMIN, "/config_dump": {"configs": sections}, "/clusters": {"cluster_statuses": statuses}}
 
 
@@ -131,16 +134,16 @@ def by_server_name(name, **config):
 
 SHOP, SICK = "v1.shop.default.dc1.internal.x.consul", "sick.default.dc1.internal.x.consul"
 GATEWAYS = {
-    "api": gateway_with(
+    "api": gateway_responses(
         [listener("http", chain(rds={"route_config_name": "80"}, stat_prefix="ingress_upstream_80"))],
         [SHOP, SICK],
         [{"route": {"cluster": SHOP}}, {"route": {"cluster": SICK}}, {"direct_response": {"status": 503}}],
     ),
-    "mesh": gateway_with(
+    "mesh": gateway_responses(
         [listener("lan", by_server_name("*.dc1.internal.x.consul", cluster="*.dc1.internal.x.consul"), direction="")],
         [SHOP, SICK, "dc2.internal.x.consul"],
     ),
-    "terminating": gateway_with(
+    "terminating": gateway_responses(
         [listener("default", *(by_server_name(each, cluster=each) for each in (SHOP, SICK)), {}, direction="INBOUND")],
         [SHOP, SICK],
     ),
@@ -152,8 +155,8 @@ def test_gateway_upstreams_are_its_services(kind):
     def checked(name):
         return troubleshoot("proxy", f"-upstream-envoy-id={name}", responses=GATEWAYS[kind])[1]
 
-    listed = json.loads(troubleshoot("upstreams", "-format=json", responses=GATEWAYS[kind])[1])
-    assert listed["Upstreams"] == ["sick", "v1.shop"]
+    report = json.loads(troubleshoot("upstreams", "-format=json", responses=GATEWAYS[kind])[1])
+    assert report["Upstreams"] == ["sick", "v1.shop"]
     assert "Upstream resources are valid" in checked("shop")
     assert "Upstream resources are valid" in checked("v1.shop")
     assert "No healthy endpoints" in checked("sick")
@@ -173,18 +176,18 @@ def test_only_the_certificates_of_the_current_configuration_are_checked():
     text = certificate("shop")["Certificate"]
     serial = load_certificate(text).serial_number
     socket = {"typed_config": {"tls_certificates": [{"certificate_chain": {"inline_string": text}}]}}
-    secured = gateway_with([listener("db", {**chain(cluster="db"), "transport_socket": socket})], ["db"])
+    tls_gateway = gateway_responses([listener("db", {**chain(cluster="db"), "transport_socket": socket})], ["db"])
 
-    def first_line(responses, *ends):
+    def first_line(responses, *expiries):
         rows = [
             {"path": "<inline>", "serial_number": f"{number:x}", "expiration_time": f"{year}-01-01T00:00Z"}
-            for number, year in ends
+            for number, year in expiries
         ]
-        listed = {"certificates": [{"cert_chain": [row]} for row in rows]}
-        output = troubleshoot("proxy", "-upstream-envoy-id=db", responses={**responses, "/certs": listed})[1]
+        certs_response = {"certificates": [{"cert_chain": [row]} for row in rows]}
+        output = troubleshoot("proxy", "-upstream-envoy-id=db", responses={**responses, "/certs": certs_response})[1]
         return output.splitlines()[1]
 
-    assert first_line(secured, (serial, 2999), (7, 2020)) == " ✓ Certificates are valid"
-    assert "expired" in first_line(secured, (serial, 2020), (7, 2999))
-    assert first_line(secured) == first_line(gateway_with([], [])) == " ! No certificates found"
+    assert first_line(tls_gateway, (serial, 2999), (7, 2020)) == " ✓ Certificates are valid"
+    assert "expired" in first_line(tls_gateway, (serial, 2020), (7, 2999))
+    assert first_line(tls_gateway) == first_line(gateway_responses([], [])) == " ! No certificates found"
     assert first_line(GATEWAYS["mesh"]) == " ✓ This proxy needs no certificates"

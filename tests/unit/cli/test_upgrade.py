@@ -39,15 +39,15 @@ def fake_pip(words, environ, failed):
     if "venv" in words:
         make_environment(Path(words[-1]))
         return
-    for wanted in words[words.index("--disable-pip-version-check") + 1 :]:
-        name, version = wanted.split("==") if "==" in wanted else ("pyconsul_agent", Path(wanted).name)
+    for requirement in words[words.index("--disable-pip-version-check") + 1 :]:
+        name, version = requirement.split("==") if "==" in requirement else ("pyconsul_agent", Path(requirement).name)
         add_package(releases.environment_directory(words), name, version)
 
 
 @pytest.fixture
 def system(tmp_path, monkeypatch):
     """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process switches."""
-    made = fake_system(tmp_path, monkeypatch)
+    fake = fake_system(tmp_path, monkeypatch)
     monkeypatch.setattr(releases, "_run", fake_pip)
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 3, 0))
     monkeypatch.setattr("os.sync", lambda: None)
@@ -59,7 +59,7 @@ def system(tmp_path, monkeypatch):
     add_package(releases.INSTALL_DIR, "pyconsul_agent", "1")
     releases.OPTIONAL_COMMAND_LINKS[0].symlink_to(releases.INSTALL_DIR / "bin/pyconsul")
     assert command("install", "-bind=10.0.0.9", "-node-meta=a:b c")[0] == 0
-    return made
+    return fake
 
 
 def active():
@@ -69,7 +69,7 @@ def active():
     return releases.version_of(program).split()[1]
 
 
-def kept():
+def installed_releases():
     return sorted(path.name for path in releases.RELEASES_DIR.iterdir() if path.is_dir())
 
 
@@ -97,7 +97,7 @@ def test_unit_keeps_the_comments_that_earlier_releases_match():
 def test_upgrade_and_rollback_are_idempotent(system):
     command("upgrade", "2")
     assert command("upgrade", "2")[1].startswith("Nothing to do")
-    assert (len(system.starts), kept()) == (2, ["1"])
+    assert (len(system.starts), installed_releases()) == (2, ["1"])
     assert [command("upgrade", "-rollback")[0] for _ in range(2)] == [0, 1]
     assert (active(), len(system.starts)) == ("1", 3)
 
@@ -105,7 +105,7 @@ def test_upgrade_and_rollback_are_idempotent(system):
 def test_only_the_active_and_the_previous_release_are_kept(system):
     for version in "234":
         command("upgrade", version)
-    assert kept() == ["2", "3"]
+    assert installed_releases() == ["2", "3"]
     command("upgrade", "-rollback")
     assert active() == "3"
 
@@ -123,7 +123,7 @@ def test_failed_release_is_reverted_and_rollback_target_kept(system):
     command("upgrade", "2")
     system.after_start, system.log = "activating auto-restart", "==> it is broken\n"
     code, _, err = command("upgrade", "3")
-    assert (code, active(), kept(), len(system.starts)) == (1, "2", ["1"], 4)
+    assert (code, active(), installed_releases(), len(system.starts)) == (1, "2", ["1"], 4)
     assert "it is broken\nThe service stays on pyconsul 2" in err
     assert releases.previous_program() == releases.release_program(releases.INSTALL_DIR)
 
@@ -227,7 +227,7 @@ def test_release_that_cannot_share_a_cluster_is_refused(system, monkeypatch):
     assert (code, active()) == (1, "1") and "0.1.0 cannot share a cluster" in err
 
 
-def servers(health):
+def make_servers(health):
     """One letter for each server from n1 on: L leads, h is healthy, u is unhealthy, n has no vote."""
     return [
         {"Name": f"n{number}", "Leader": letter == "L", "Voter": letter != "n", "Healthy": letter != "u"}
@@ -251,14 +251,14 @@ def servers(health):
     ],
 )
 def test_server_may_stop_if_others_have_quorum(health, may_stop):
-    assert (install_switch.quorum_obstacle(servers(health), "n1") is None) == may_stop
+    assert (install_switch.quorum_obstacle(make_servers(health), "n1") is None) == may_stop
 
 
 def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
     enroll("server")
     health, requests = ["Lhu"], []
     api = SimpleNamespace(
-        reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": servers(health[0])}).encode()),
+        reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": make_servers(health[0])}).encode()),
         json=requests.append,
     )
     monkeypatch.setattr(install_switch, "operator_client", lambda *_: api)

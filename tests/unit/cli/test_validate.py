@@ -38,18 +38,20 @@ def validate(run, tmp_path):
 
 
 def test_auto_encrypt_without_retry_join_is_valid_with_warning(validate):
-    code, said = validate({"ca_file": "ca.pem", "auto_encrypt": {"tls": True}}, ca=CA.pem)
-    assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in said) == (0, True)
+    code, output = validate({"ca_file": "ca.pem", "auto_encrypt": {"tls": True}}, ca=CA.pem)
+    assert (code, "auto_encrypt.tls needs retry_join or -retry-join" in output) == (0, True)
 
 
 def test_validate_detects_exhausted_sidecar_ports_and_disabled_scripts(validate):
     def services(*sidecars):
-        return [{"name": f"s{n}", "port": 80, "connect": {"sidecar_service": each}} for n, each in enumerate(sidecars)]
+        return [
+            {"name": f"s{n}", "port": 80, "connect": {"sidecar_service": sidecar}} for n, sidecar in enumerate(sidecars)
+        ]
 
     ports = {"sidecar_min_port": 21000, "sidecar_max_port": 21000}
     assert validate({"ports": ports, "services": services({}, {"port": 9})}) == (0, "")
-    code, said = validate({"ports": ports, "services": services({}, {})})
-    assert code == 1 and "none left in the configured range" in said
+    code, output = validate({"ports": ports, "services": services({}, {})})
+    assert code == 1 and "none left in the configured range" in output
     assert "Scripts are disabled" in validate({"services": services({"check": {"args": ["x"], "interval": "1s"}})})[1]
 
 
@@ -67,8 +69,8 @@ def test_missing_tls_key_only_warns_but_mismatched_key_fails_validation(validate
     missing = "open key.pem: no such file or directory: an agent cannot start without it\n"
     assert validate(TLS, ca=CA.pem, cert=certificate) == (0, missing)
     assert validate(TLS, key=key) == (0, "")
-    code, said = validate(TLS, key=CA.sign("b")[1])
-    assert (code, "private key does not match public key (cert.pem, key.pem)" in said) == (1, True)
+    code, output = validate(TLS, key=CA.sign("b")[1])
+    assert (code, "private key does not match public key (cert.pem, key.pem)" in output) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -92,49 +94,49 @@ def test_missing_tls_key_only_warns_but_mismatched_key_fails_validation(validate
 )
 def test_validate_warns_about_missing_directories_certificates_and_bad_address(validate, keys, warning):
     certificate, key = CA.sign("a", valid=(-DAY, 90 * DAY))
-    code, said = validate(keys, ca=CA.pem, cert=certificate, key=key)
-    assert (code, said.strip()) == (0, warning)
+    code, output = validate(keys, ca=CA.pem, cert=certificate, key=key)
+    assert (code, output.strip()) == (0, warning)
 
 
 def test_file_as_data_dir_is_rejected(validate):
-    code, said = validate({"data_dir": "a.json"})
-    assert (code, 'data_dir "a.json" is not a directory' in said) == (1, True)
+    code, output = validate({"data_dir": "a.json"})
+    assert (code, 'data_dir "a.json" is not a directory' in output) == (1, True)
 
 
 def test_non_pem_file_error_describes_actual_format(validate, tmp_path):
     certificate, key = CA.sign("a")
-    said = validate(TLS, ca=CA.pem, cert=certificate, key=base64.b64encode(key.encode()).decode())[1]
-    assert "key.pem contains no private key in PEM form: the file is base64-encoded PEM" in said
+    output = validate(TLS, ca=CA.pem, cert=certificate, key=base64.b64encode(key.encode()).decode())[1]
+    assert "key.pem contains no private key in PEM form: the file is base64-encoded PEM" in output
     (tmp_path / "cert.pem").write_bytes(certificates(certificate)[0])
     assert "cert.pem contains no certificate in PEM form: the file is binary" in validate(TLS, key=key)[1]
 
 
 def test_expired_certificate_error_names_file(validate):
     certificate, key = CA.sign("a", valid=(-2 * DAY, -DAY))
-    said = 'this agent\'s certificate has expired certificate="CN=a" file="cert.pem"\n'
-    assert validate(TLS, ca=CA.pem, cert=certificate, key=key) == (0, said)
+    expected_output = 'this agent\'s certificate has expired certificate="CN=a" file="cert.pem"\n'
+    assert validate(TLS, ca=CA.pem, cert=certificate, key=key) == (0, expected_output)
 
 
 def test_certificate_names_forbidden_by_ca_constraints_give_warning(validate):
-    authority = Authority(make_key=p256_key, permitted=["consul"])
+    authority = Authority(make_key=p256_key, permitted_domains=["consul"])
     certificate, key = authority.sign("client.dc1.consul", "db.example.com", "10.0.0.1", valid=(-DAY, 90 * DAY))
-    code, said = validate(TLS, ca=authority.pem, cert=certificate, key=key)
+    code, output = validate(TLS, ca=authority.pem, cert=certificate, key=key)
     assert code == 0
-    assert 'name constraints forbid names in this agent\'s certificate names="db.example.com"' in said
+    assert 'name constraints forbid names in this agent\'s certificate names="db.example.com"' in output
 
 
 def test_root_constraints_apply_through_intermediate():
-    root = Authority("root", permitted=["Consul", ".example.com"])
+    root = Authority("root", permitted_domains=["Consul", ".example.com"])
     middle = Authority("middle", signed_by=root)
     leaf, _ = middle.sign("consul", "a.consul", "notconsul", "example.com", "a.example.com")
-    found = forbidden_names(certificates(leaf)[0], certificates(CA.pem + root.pem + middle.pem))
-    assert found == ["notconsul", "example.com"]
+    forbidden = forbidden_names(certificates(leaf)[0], certificates(CA.pem + root.pem + middle.pem))
+    assert forbidden == ["notconsul", "example.com"]
 
 
 def test_certificate_creation_honors_ca_constraints(run, tmp_path):
     assert run("tls ca create -name-constraint")[0] == 0
-    code, said = run("tls cert create -server -additional-dnsname=db.example.com")
-    assert (code, "name constraints forbid db.example.com" in said) == (1, True)
+    code, output = run("tls cert create -server -additional-dnsname=db.example.com")
+    assert (code, "name constraints forbid db.example.com" in output) == (1, True)
     assert not list(tmp_path.glob("dc1-*"))
     assert run("tls cert create -server")[0] == 0
 
@@ -149,8 +151,8 @@ def test_certificate_creation_honors_ca_constraints(run, tmp_path):
     ],
 )
 def test_malformed_token_file_is_rejected_without_showing_secret(run, text, cause):
-    code, said = run("members -http-addr=unix://none -token-file=token.pem", token=text)
-    assert (code, cause in said, "HUSH" in said) == (1, True, False)
+    code, output = run("members -http-addr=unix://none -token-file=token.pem", token=text)
+    assert (code, cause in output, "HUSH" in output) == (1, True, False)
 
 
 def test_unstartable_config_is_invalid(validate, capsys):

@@ -36,8 +36,8 @@ def test_members_are_filtered(address):
 
 def test_watch_applies_filter(address, monkeypatch):
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
-    for name, found in (("consul", {"consul": []}), ("web", {})):
-        assert json.loads(consul(address, "watch", "-type=services", f"-filter=ServiceName=={name}")[1]) == found
+    for name, expected in (("consul", {"consul": []}), ("web", {})):
+        assert json.loads(consul(address, "watch", "-type=services", f"-filter=ServiceName=={name}")[1]) == expected
 
 
 def test_watch_filter_is_rejected_on_reference_version():
@@ -52,25 +52,25 @@ def test_snapshot_saved_with_append_filename_can_be_decoded(address, tmp_path):
     consul(address, "config", "write", tmp_path / "web.json")
     assert consul(address, "snapshot", "save", "-append-filename=status,node,dc,version", tmp_path / "b.snap")[0] == 0
     lines = consul(CLOSED, "snapshot", "decode", tmp_path / "b-1.22.0-dc1-n1-leader.snap")[1].splitlines()
-    records = {each["Type"]: each["Data"] for each in map(json.loads, lines)}
+    records = {record["Type"]: record["Data"] for record in map(json.loads, lines)}
     assert (records["KVS"]["Key"], records["KVS"]["Value"]) == ("k", "dg==")
     assert (records["Register"]["Node"], records["ConfigEntry"]["Entry"]["Name"]) == ("n1", "web")
 
 
 def test_snapshot_decode_prints_records_and_rejects_damage(tmp_path):
     header, *records = map(json.loads, consul(CLOSED, "snapshot", "decode", SNAP_B)[1].splitlines())
-    counted = json.loads(consul(CLOSED, "snapshot", "inspect", "-format=json", SNAP_B)[1])
-    assert (header["Type"], header["Data"]["ID"]) == ("SnapshotHeader", counted["Meta"]["ID"])
-    assert len(records) == sum(each["Count"] for each in counted["Stats"])
+    inspection = json.loads(consul(CLOSED, "snapshot", "inspect", "-format=json", SNAP_B)[1])
+    assert (header["Type"], header["Data"]["ID"]) == ("SnapshotHeader", inspection["Meta"]["ID"])
+    assert len(records) == sum(stat["Count"] for stat in inspection["Stats"])
     (tmp_path / "cut").write_bytes(SNAP_B.read_bytes()[:-40])
     assert consul(CLOSED, "snapshot", "decode", tmp_path / "cut")[:2] == (1, "")
 
 
 def test_ports_are_reported_open_or_closed(address):
     host, _, port = address.rpartition(":")
-    with socket.socket() as unused:
-        unused.bind((host, 0))
-        closed = unused.getsockname()[1]
+    with socket.socket() as unused_socket:
+        unused_socket.bind((host, 0))
+        closed = unused_socket.getsockname()[1]
         assert consul(address, "troubleshoot", "ports", f"-ports={port},{closed}")[1].splitlines() == [
             f"TCP: Port {port} on {host} is open.",
             f"TCP: Port {closed} on {host} is closed, unreachable, or the connection timed out.",
@@ -78,8 +78,8 @@ def test_ports_are_reported_open_or_closed(address):
 
 
 def test_transfer_leader_sends_target_and_reports_failure(address):
-    wanted = ("POST", "/v1/operator/raft/transfer-leader?id=x")
-    with server(lambda method, target, *_: (200, {"Success": (method, target) == wanted})) as other:
+    expected_request = ("POST", "/v1/operator/raft/transfer-leader?id=x")
+    with server(lambda method, target, *_: (200, {"Success": (method, target) == expected_request})) as other:
         assert consul(other, "operator", "raft", "transfer-leader", "-id=x") == (0, "Success\n", "")
     assert "there is no other voter" in consul(address, "operator", "raft", "transfer-leader")[2]
 

@@ -24,7 +24,7 @@ from tests.support.certificates import Authority, p256_key
 from tests.support.memory_files import MemoryFiles
 from tests.support.memory_net import run
 from tests.unit.config.tls_support import INTERFACES
-from tests.unit.runtime.rpc_tls_support import CA, FILES, VERIFIED, leader_of
+from tests.unit.runtime.rpc_tls_support import CA, FILES, VERIFYING_TLS, query_leader
 
 CONNECT = Authority("Connect CA", make_key=p256_key)
 LIFE_S = 72 * 3600
@@ -47,7 +47,7 @@ class Servers:
         csr = x509.load_pem_x509_csr(request.csr.encode())
         now = datetime.now(UTC)
         names = csr.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-        made = (
+        certificate = (
             x509.CertificateBuilder()
             .subject_name(csr.subject)
             .issuer_name(CONNECT.name)
@@ -58,10 +58,12 @@ class Servers:
             .add_extension(names.value, critical=True)
             .sign(CONNECT.key, csr.signature_hash_algorithm)
         )
-        ends = GoTime(int(self.clock.wall_ns() / 1e9) + LIFE_S)
+        expires_at = GoTime(int(self.clock.wall_ns() / 1e9) + LIFE_S)
         return msgpack.encode(
             SignedResponse(
-                issued_cert=IssuedCert(cert_pem=made.public_bytes(Encoding.PEM).decode(), valid_before=ends),
+                issued_cert=IssuedCert(
+                    cert_pem=certificate.public_bytes(Encoding.PEM).decode(), valid_before=expires_at
+                ),
                 connect_ca_roots=IndexedCARoots(roots=(CARoot(root_cert=CONNECT.pem),)),
                 manual_ca_roots=(CA.pem,),
                 verify_server_hostname=True,
@@ -78,13 +80,13 @@ class Names:
         raise NetError(f"lookup {host}: no such host")
 
 
-def client_of(world, taken, servers=("127.0.0.1:8301",), ca="ca"):
+def make_client(world, certificates, servers=("127.0.0.1:8301",), ca="ca"):
     """What asks, of an agent that has nothing but a CA."""
     tls = AgentTLS(load_contexts(FILES, TLSSettings(ca_file=ca, verify_outgoing=True), TLSSettings(), is_issued=True))
-    wanted = CertificateRequest("Node-7", "dc1", ["seven.example"], ["10.0.0.7"], servers, 8300)
+    request = CertificateRequest("Node-7", "dc1", ["seven.example"], ["10.0.0.7"], servers, 8300)
     dialer = ServerDialer(world.net, tls=tls, datacenter="dc1")
     return AutoEncrypt(
-        wanted, dialer, Names(), world.clock, random.Random(1), world.log, taken.append, lambda: "secret"
+        request, dialer, Names(), world.clock, random.Random(1), world.log, certificates.append, lambda: "secret"
     )
 
 
@@ -93,7 +95,7 @@ def with_servers(test, refusals=0):
 
     async def main():
         servers = Servers(None, refusals)
-        async with World(tls=VERIFIED, datacenter="dc1", anonymous=servers) as world:
+        async with World(tls=VERIFYING_TLS, datacenter="dc1", anonymous=servers) as world:
             servers.clock = world.clock
             return await test(world, servers)
 
@@ -102,12 +104,12 @@ def with_servers(test, refusals=0):
 
 def test_certificate_is_requested_and_presented():
     async def test(world, servers):
-        taken = []
-        await client_of(world, taken, ["no.example", "servers.example:9999"]).obtain()
-        [issued] = taken
+        certificates = []
+        await make_client(world, certificates, ["no.example", "servers.example:9999"]).obtain()
+        [issued] = certificates
         settings = TLSSettings(ca_file="ca", verify_outgoing=True)
         contexts = load_contexts(FILES, settings, TLSSettings(), issued_certificate=issued, is_issued=True)
-        return servers.asked, issued, contexts, await leader_of(world, AgentTLS(contexts))
+        return servers.asked, issued, contexts, await query_leader(world, AgentTLS(contexts))
 
     [(_, method, request)], issued, contexts, answer = with_servers(test)
     assert (method, request.datacenter, request.token) == ("AutoEncrypt.Sign", "dc1", "secret")
@@ -125,29 +127,29 @@ def test_certificate_is_requested_and_presented():
 
 def test_certificate_request_is_retried():
     async def test(world, servers):
-        taken = []
-        await client_of(world, taken).obtain()
-        return [when for when, _, _ in servers.asked], taken, world.log.messages("error")
+        certificates = []
+        await make_client(world, certificates).obtain()
+        return [timestamp for timestamp, _, _ in servers.asked], certificates, world.log.messages("error")
 
-    times, taken, errors = with_servers(test, refusals=5)
+    times, certificates, errors = with_servers(test, refusals=5)
     pauses = [after - before for before, after in itertools.pairwise(times)]
-    assert len(taken) == 1
+    assert len(certificates) == 1
     assert pauses[0] < 0.1
-    for pause, least in zip(pauses[1:], (1, 2, 4, 8), strict=True):
-        assert least <= pause < 1.3 * least
+    for pause, min_pause in zip(pauses[1:], (1, 2, 4, 8), strict=True):
+        assert min_pause <= pause < 1.3 * min_pause
     assert errors.count("No servers successfully responded to the auto-encrypt request") == 5
 
 
 def test_certificate_is_renewed_in_last_third_of_lifetime():
     async def test(world, servers):
-        taken = []
-        source = client_of(world, taken)
+        certificates = []
+        source = make_client(world, certificates)
         await source.obtain()
         task = asyncio.ensure_future(source.run())
         await asyncio.sleep(3 * LIFE_S)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        return [when for when, _, _ in servers.asked]
+        return [timestamp for timestamp, _, _ in servers.asked]
 
     times = with_servers(test)
     assert len(times) >= 4
@@ -157,15 +159,15 @@ def test_certificate_is_renewed_in_last_third_of_lifetime():
 
 def test_first_responder_is_not_implicitly_trusted():
     async def test(world, servers):
-        taken = []
-        task = asyncio.ensure_future(client_of(world, taken, ca="other-ca").obtain())
+        certificates = []
+        task = asyncio.ensure_future(make_client(world, certificates, ca="other-ca").obtain())
         await asyncio.sleep(5)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        return taken, servers.asked, [pairs.get("error") for _, _, pairs in world.log.lines]
+        return certificates, servers.asked, [pairs.get("error") for _, _, pairs in world.log.lines]
 
-    taken, asked, errors = with_servers(test)
-    assert (taken, asked) == ([], [])
+    certificates, requests, errors = with_servers(test)
+    assert (certificates, requests) == ([], [])
     assert "x509: certificate signed by unknown authority" in errors
 
 
@@ -187,6 +189,6 @@ def test_first_responder_is_not_implicitly_trusted():
 )
 def test_missing_prerequisites_are_reported_at_startup(keys, text):
     sources = Sources(flags={"data_dir": "/d"}, fragments=[keys, "auto_encrypt { tls = true }"])
-    with pytest.raises(ConfigError) as raised:
+    with pytest.raises(ConfigError) as exc_info:
         configure(sources, files=MemoryFiles(), interfaces=INTERFACES, hostname="h")
-    assert text in str(raised.value)
+    assert text in str(exc_info.value)

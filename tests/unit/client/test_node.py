@@ -18,8 +18,8 @@ KEY = "AQEBAQEBAQEBAQEBAQEBAQ=="
 
 def client(world, **changes):
     env = make_env(world, world.host("10.0.0.1"))
-    at = Resolved(bind="10.0.0.1", serf_lan_bind="10.0.0.1", advertise="10.0.0.1")
-    options = replace(Options(), node_name="c1", datacenter="dc1", data_dir="/data", resolved=at, **changes)
+    addresses = Resolved(bind="10.0.0.1", serf_lan_bind="10.0.0.1", advertise="10.0.0.1")
+    options = replace(Options(), node_name="c1", datacenter="dc1", data_dir="/data", resolved=addresses, **changes)
     listeners = Listeners(lambda event: None, lambda: None, lambda datacenter: None, lambda: None, lambda: None)
     return env, ClientNode(client_config(options, "id-1"), env, Recorder(), listeners)
 

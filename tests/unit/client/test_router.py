@@ -27,35 +27,35 @@ def server(number):
 ONE, TWO, THREE = server(1), server(2), server(3)
 
 
-def listing(*servers, seed=1):
+def make_server_list(*servers, seed=1):
     result = ServerList(random.Random(seed))
-    for each in servers:
-        result.add(each)
+    for server in servers:
+        result.add(server)
     return result
 
 
 def test_new_server_is_appended_to_list():
-    servers = listing(ONE, TWO)
+    servers = make_server_list(ONE, TWO)
     servers.add(THREE)
     assert servers.servers == (ONE, TWO, THREE)
     assert servers.first == ONE
 
 
 def test_repeated_failure_of_same_server_rotates_list_once():
-    servers = listing(ONE, TWO, THREE)
+    servers = make_server_list(ONE, TWO, THREE)
     servers.mark_failed(ONE)
     servers.mark_failed(ONE)  # another call that was under way at the time
     assert servers.servers == (TWO, THREE, ONE)
 
 
 def test_failed_server_moves_to_end():
-    servers = listing(ONE, TWO, THREE)
+    servers = make_server_list(ONE, TWO, THREE)
     servers.mark_failed(TWO)
     assert servers.servers == (ONE, THREE, TWO)
 
 
 def test_unreachable_server_is_last_resort():
-    servers = listing(ONE, TWO, THREE)
+    servers = make_server_list(ONE, TWO, THREE)
     servers.avoid([ONE])
     servers.mark_failed(TWO)
     servers.mark_failed(THREE)
@@ -68,27 +68,27 @@ def test_unreachable_server_is_last_resort():
 
 
 def test_sole_server_is_kept_after_failure():
-    servers = listing(ONE)
+    servers = make_server_list(ONE)
     servers.mark_failed(ONE)
     assert servers.first == ONE
 
 
 def test_readdressed_server_keeps_position():
-    servers = listing(ONE, TWO)
-    moved = ServerAddress("srv1", "10.9.9.9", 8300, "dc1")
-    servers.add(moved)
-    assert servers.servers == (moved, TWO)
+    servers = make_server_list(ONE, TWO)
+    moved_server = ServerAddress("srv1", "10.9.9.9", 8300, "dc1")
+    servers.add(moved_server)
+    assert servers.servers == (moved_server, TWO)
 
 
 def test_server_removal_is_idempotent():
-    servers = listing(ONE, TWO)
+    servers = make_server_list(ONE, TWO)
     assert servers.remove("srv1") == ONE
     assert servers.remove("srv1") is None
     assert servers.servers == (TWO,)
 
 
 def test_reordering_keeps_concurrent_changes():
-    servers = listing(ONE, TWO, THREE)
+    servers = make_server_list(ONE, TWO, THREE)
     order = [THREE, ONE, TWO]
     servers.remove("srv1")
     servers.add(server(4))
@@ -97,7 +97,7 @@ def test_reordering_keeps_concurrent_changes():
 
 
 def test_reordering_is_rejected_if_first_server_was_removed():
-    servers = listing(ONE, TWO)
+    servers = make_server_list(ONE, TWO)
     servers.remove("srv2")
     assert not servers.set_order([TWO, ONE])
     assert not servers.set_order([])
@@ -106,7 +106,7 @@ def test_reordering_is_rejected_if_first_server_was_removed():
 
 @given(seed=st.integers(), nodes=st.integers(0, 100_000), count=st.integers(0, 7))
 def test_rebalance_interval_scales_with_cluster_size(seed, nodes, count):
-    after = listing(*(server(i) for i in range(count)), seed=seed).rebalance_after_s(nodes)
+    after = make_server_list(*(server(i) for i in range(count)), seed=seed).rebalance_after_s(nodes)
     slow = nodes * 0.015625 / count if count else 0
     assert max(120.0, slow) <= after <= max(180.0, slow)
 
@@ -122,8 +122,8 @@ class Pool:
     async def call(self, to, method, request):
         await asyncio.sleep(0.001)
         self.calls.append((to.name, method.name))
-        given = self.answers.get(to.name, [Empty()])
-        answer = given.pop(0) if len(given) > 1 else given[0]
+        scripted_answers = self.answers.get(to.name, [Empty()])
+        answer = scripted_answers.pop(0) if len(scripted_answers) > 1 else scripted_answers[0]
         if isinstance(answer, Exception):
             raise answer
         return answer
@@ -134,17 +134,19 @@ class Pool:
 
 def make_router(pool, *servers, **options):
     router = Router(pool, Clock(), random.Random(1), Recorder(), node_count=lambda: 3, **options)
-    for each in servers:
-        router.server_joined(each)
+    for server in servers:
+        router.server_joined(server)
     return router
 
 
 GET = KeyRequest(key=b"a")
-FOUND = IndexedDirEntries(index=5)
+OK_REPLY = IndexedDirEntries(index=5)
 EOF = RPCError("rpc error making call: EOF")
-REFUSED = RPCError("rpc error getting client: failed to get conn: dial tcp 10.0.0.1:8300: connect: connection refused")
+DIAL_ERROR = RPCError(
+    "rpc error getting client: failed to get conn: dial tcp 10.0.0.1:8300: connect: connection refused"
+)
 NO_LEADER = RPCError("rpc error making call: No cluster leader")
-DENIED = RPCError("rpc error making call: Must provide node")
+SERVER_ERROR = RPCError("rpc error making call: Must provide node")
 
 
 def outcome(router, method=KVS_GET, request=GET):
@@ -167,44 +169,44 @@ def test_call_fails_without_servers():
 
 @pytest.mark.parametrize("call", [(KVS_GET, GET), (KVS_APPLY, KVSRequest())], ids=["read", "write"])
 def test_unsent_call_fails_over_immediately(call):
-    pool = Pool(srv1=[REFUSED], srv2=[REFUSED], srv3=[FOUND])
+    pool = Pool(srv1=[DIAL_ERROR], srv2=[DIAL_ERROR], srv3=[OK_REPLY])
     result = outcome(make_router(pool, ONE, TWO, THREE), *call)
-    assert result.reply == FOUND and result.waited < 0.004
+    assert result.reply == OK_REPLY and result.waited < 0.004
 
 
-@pytest.mark.parametrize("last", [FOUND, NO_LEADER, REFUSED], ids=["state", "no state", "down"])
+@pytest.mark.parametrize("last", [OK_REPLY, NO_LEADER, DIAL_ERROR], ids=["state", "no state", "down"])
 def test_call_without_hold_tries_each_server_once(last):
-    pool = Pool(srv1=[NO_LEADER], srv2=[REFUSED], srv3=[last])
+    pool = Pool(srv1=[NO_LEADER], srv2=[DIAL_ERROR], srv3=[last])
     router = make_router(pool, ONE, TWO, THREE)
     result = outcome(SimpleNamespace(call=partial(router.call, wait_for_leader=False)))
-    assert (result.reply if last is FOUND else result.error) is last
+    assert (result.reply if last is OK_REPLY else result.error) is last
     assert [name for name, _ in pool.calls] == ["srv1", "srv2", "srv3"] and result.waited < 0.004
 
 
 def test_servers_that_refuse_connections_are_tried_once_each():
-    pool = Pool(srv1=[REFUSED], srv2=[REFUSED])
-    assert outcome(make_router(pool, ONE, TWO)).error is REFUSED
+    pool = Pool(srv1=[DIAL_ERROR], srv2=[DIAL_ERROR])
+    assert outcome(make_router(pool, ONE, TWO)).error is DIAL_ERROR
     assert [name for name, _ in pool.calls] == ["srv1", "srv2"]
 
 
 def test_method_unknown_to_consul_is_tried_on_each_server():
     unknown = RPCError("rpc error making call: rpc: can't find service History.Changes")
-    pool = Pool(srv1=[unknown], srv2=[unknown], srv3=[FOUND, unknown])
+    pool = Pool(srv1=[unknown], srv2=[unknown], srv3=[OK_REPLY, unknown])
     router = make_router(pool, ONE, TWO, THREE)
-    assert outcome(router, HISTORY_CHANGES, ChangesRequest()).reply == FOUND
+    assert outcome(router, HISTORY_CHANGES, ChangesRequest()).reply == OK_REPLY
     assert outcome(router, HISTORY_CHANGES, ChangesRequest()).error is unknown
     assert outcome(router).error is unknown
     assert "".join(name[-1] for name, _ in pool.calls) == "123" + "312" + "3"
 
 
 def test_no_further_server_is_dialed_after_the_hold_timeout():
-    pool = Pool(srv1=[REFUSED], srv2=[FOUND])
-    assert outcome(make_router(pool, ONE, TWO, hold_timeout_s=0.0005)).error is REFUSED
+    pool = Pool(srv1=[DIAL_ERROR], srv2=[OK_REPLY])
+    assert outcome(make_router(pool, ONE, TWO, hold_timeout_s=0.0005)).error is DIAL_ERROR
 
 
 def test_read_is_retried_on_next_server_after_eof():
-    pool = Pool(srv1=[EOF], srv2=[FOUND])
-    assert outcome(make_router(pool, ONE, TWO)).reply == FOUND
+    pool = Pool(srv1=[EOF], srv2=[OK_REPLY])
+    assert outcome(make_router(pool, ONE, TWO)).reply == OK_REPLY
     assert pool.calls == [("srv1", "KVS.Get"), ("srv2", "KVS.Get")]
 
 
@@ -222,9 +224,9 @@ def test_write_is_retried_after_no_leader_error():
 
 
 def test_application_error_rotates_servers_without_retry():
-    pool = Pool(srv1=[DENIED])
+    pool = Pool(srv1=[SERVER_ERROR])
     router = make_router(pool, ONE, TWO)
-    assert outcome(router).error is DENIED
+    assert outcome(router).error is SERVER_ERROR
     assert router.servers == (TWO, ONE)
 
 
@@ -246,15 +248,15 @@ def test_departed_or_moved_server_is_removed_from_pool():
     router = make_router(pool, ONE, TWO)
     router.server_left("srv1")
     router.server_left("srv9")
-    moved = ServerAddress("srv2", "10.9.9.9", 8300, "dc1")
-    router.server_joined(moved)
-    assert router.servers == (moved,)
+    moved_server = ServerAddress("srv2", "10.9.9.9", 8300, "dc1")
+    router.server_joined(moved_server)
+    assert router.servers == (moved_server,)
     assert pool.forgotten == [ONE, TWO]
 
 
 @pytest.mark.parametrize("alive", ["srv1", "srv2", "srv3"])
 def test_rebalance_prefers_responsive_server(alive):
-    pool = Pool(**{name: [DENIED] for name in ("srv1", "srv2", "srv3") if name != alive})
+    pool = Pool(**{name: [SERVER_ERROR] for name in ("srv1", "srv2", "srv3") if name != alive})
     router = make_router(pool, ONE, TWO, THREE)
     assert run(router.rebalance())
     assert router.servers[0].name == alive
@@ -262,7 +264,7 @@ def test_rebalance_prefers_responsive_server(alive):
 
 
 def test_rebalance_changes_nothing_when_no_server_answers():
-    pool = Pool(srv1=[DENIED], srv2=[DENIED])
+    pool = Pool(srv1=[SERVER_ERROR], srv2=[SERVER_ERROR])
     router = make_router(pool, ONE, TWO)
     assert not run(router.rebalance())
     assert router.servers == (ONE, TWO)
@@ -289,38 +291,38 @@ def test_rebalance_runs_every_two_to_three_minutes():
 # --- limit on calls ------------------------------------------------------------------------------------------------
 
 
-def taken(bucket, now, tries=100):
+def count_granted(bucket, now, tries=100):
     return sum(bucket.take(now) for _ in range(tries))
 
 
 def test_bucket_allows_burst_then_refills_at_rate():
     bucket = TokenBucket(2.0, 5, 10.0)
-    assert taken(bucket, 10.0) == 5
-    assert taken(bucket, 10.4) == 0
-    assert taken(bucket, 10.5) == 1
-    assert taken(bucket, 12.0) == 3
-    assert taken(bucket, 1000.0) == 5
+    assert count_granted(bucket, 10.0) == 5
+    assert count_granted(bucket, 10.4) == 0
+    assert count_granted(bucket, 10.5) == 1
+    assert count_granted(bucket, 12.0) == 3
+    assert count_granted(bucket, 1000.0) == 5
 
 
 def test_bucket_handles_unlimited_and_zero_rate():
-    assert taken(TokenBucket(-1.0, 0, 0.0), 0.0) == 100
+    assert count_granted(TokenBucket(-1.0, 0, 0.0), 0.0) == 100
     bucket = TokenBucket(0.0, 3, 0.0)
-    assert (taken(bucket, 0.0), taken(bucket, 1e6)) == (3, 0)
+    assert (count_granted(bucket, 0.0), count_granted(bucket, 1e6)) == (3, 0)
 
 
 def test_bucket_reconfiguration_caps_tokens():
     bucket = TokenBucket(1.0, 10, 0.0)
     bucket.set_limits(1.0, 4, 0.0)
-    assert taken(bucket, 0.0) == 4
+    assert count_granted(bucket, 0.0) == 4
     bucket.set_limits(-1.0, 4, 0.0)
-    assert taken(bucket, 0.0) == 100
+    assert count_granted(bucket, 0.0) == 100
     bucket.set_limits(1.0, 2, 0.0)
-    assert taken(bucket, 0.0) == 2
+    assert count_granted(bucket, 0.0) == 2
 
 
 def test_bucket_does_not_refill_on_stopped_or_reversed_clock():
     bucket = TokenBucket(1.0, 1, 5.0)
-    assert taken(bucket, 5.0) == 1
-    assert taken(bucket, 4.0) == 0
-    assert taken(bucket, 5.9) == 0
-    assert taken(bucket, 6.0) == 1
+    assert count_granted(bucket, 5.0) == 1
+    assert count_granted(bucket, 4.0) == 0
+    assert count_granted(bucket, 5.9) == 0
+    assert count_granted(bucket, 6.0) == 1

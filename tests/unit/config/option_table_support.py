@@ -82,7 +82,7 @@ VALUES = {
     **{f"advertise_addr{name}": "10.0.0.9" for name in ("", "_ipv4", "_wan", "_wan_ipv4")},
     **dict.fromkeys(("advertise_addr_ipv6", "advertise_addr_wan_ipv6"), "fd00::9"),
 }
-NEEDS = {
+PREREQUISITES = {
     **{key: {"backup": {"s3": {"bucket": "other"}}} for key in TABLE if key.startswith("backup.s3.")},
     **{key: {"external_checks": {"enabled": True}} for key in TABLE if key.startswith("external_checks.")},
     "external_checks.enabled": {},
@@ -114,21 +114,21 @@ NEEDS = {
 """What has to be set beside a key for it to mean something."""
 
 
-def value_of(key):
+def sample_value(key):
     kind, default = TABLE[key]
     number = default if isinstance(default, int) else 0
-    usual = {
+    values_by_kind = {
         "text": "x", "flag": not default, "integer": number + 1, "number": 7.5, "duration": "8s", "texts": ["x"],
         "text_map": {"a": "b"}, "duration_map": {"a": "3s"}, "blocks": [{}], "block": {"a": 1},
     }  # fmt: skip
-    return VALUES.get(key, usual[kind])
+    return VALUES.get(key, values_by_kind[kind])
 
 
-def nested(key, value):
+def nest_key(key, value):
     if key.startswith("telemetry.disable_compat_1"):
         return {"telemetry": {"disable_compat_1.9": value}}
     head, _, rest = key.partition(".")
-    return {head: nested(rest, value)} if rest else {head: value}
+    return {head: nest_key(rest, value)} if rest else {head: value}
 
 
 class Folders:
@@ -139,14 +139,14 @@ class Folders:
         return True
 
 
-def configured(*blocks):
+def load_options(*blocks):
     raw = {"data_dir": "/d"}
     for block in blocks:
         raw |= build.check(block)[0]
     return configure(Sources(flags=raw), files=Folders(), interfaces=INTERFACES, hostname="h")
 
 
-def effectless():
+def ignored_key_patterns():
     """Patterns of keys that docs/reference/differences.md lists as without effect."""
     page = (ROOT / "docs/reference/differences.md").read_text()
     section = page.partition("## Keys without effect\n")[2].partition("\n## ")[0]
@@ -155,4 +155,4 @@ def effectless():
 
 
 def is_listed(key):
-    return any(fnmatch.fnmatchcase(key, pattern) for pattern in effectless())
+    return any(fnmatch.fnmatchcase(key, pattern) for pattern in ignored_key_patterns())

@@ -39,9 +39,9 @@ def options(tmp_path, monkeypatch):
     ],
 )
 def test_join_token_from_any_source_sets_role(options, given, environ):
-    found = options(given, environ)
-    assert (found.server, found.enrolled.join_token.strip(), found.warnings) == (True, TOKEN, ())
-    assert TOKEN not in repr(found)
+    parsed = options(given, environ)
+    assert (parsed.server, parsed.enrolled.join_token.strip(), parsed.warnings) == (True, TOKEN, ())
+    assert TOKEN not in repr(parsed)
 
 
 @pytest.mark.parametrize("key", ["node_name", "datacenter", "domain"])
@@ -50,17 +50,17 @@ def test_name_mismatch_error_has_file_and_line(options, tmp_path, key):
         (tmp_path / "enrollment.json").write_bytes(archive.extractfile("data/enrollment.json").read())
     assert options({}).enrolled.role == "server"
     (tmp_path / "names.hcl").write_text(f'{key} = "other"\n')
-    with pytest.raises(ConfigError, match=f'{key} is "other", but this machine is enrolled with') as refused:
+    with pytest.raises(ConfigError, match=f'{key} is "other", but this machine is enrolled with') as exc_info:
         options({"paths": ["names.hcl"]})
-    assert "names.hcl:1" in str(refused.value)
+    assert "names.hcl:1" in str(exc_info.value)
 
 
 def test_defaults_are_secure_and_overridable(options):
-    found = options({"init": True})
-    rpc = found.tls.internal_rpc
+    parsed = options({"init": True})
+    rpc = parsed.tls.internal_rpc
     assert (rpc.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname) == (True, True, True)
-    assert (found.acl.enabled, found.acl.default_policy, found.resolved.http) == (True, "deny", ("127.0.0.1",))
-    assert found.performance.raft_multiplier == 1
+    assert (parsed.acl.enabled, parsed.acl.default_policy, parsed.resolved.http) == (True, "deny", ("127.0.0.1",))
+    assert parsed.performance.raft_multiplier == 1
     assert options({"init": True, "hcl": ["performance { raft_multiplier = 3 }"]}).performance.raft_multiplier == 3
     assert options({}).enrolled is None
 
@@ -97,10 +97,10 @@ def test_https_keeps_loopback_grpc_plaintext(options, given, has_tls):
     ],
 )
 def test_invalid_input_gives_one_line_error_without_secret(options, given, cause):
-    with pytest.raises(ConfigError, match=cause) as raised:
+    with pytest.raises(ConfigError, match=cause) as exc_info:
         options(given)
-    assert "\n" not in str(raised.value)
-    assert TOKEN[-40:-10] not in str(raised.value)
+    assert "\n" not in str(exc_info.value)
+    assert TOKEN[-40:-10] not in str(exc_info.value)
 
 
 def test_unenrolled_data_dir_and_corrupt_enrollment_file_are_rejected(options, tmp_path):
@@ -113,9 +113,9 @@ def test_unenrolled_data_dir_and_corrupt_enrollment_file_are_rejected(options, t
 
 
 def test_join_token_typo_is_detected_at_any_position():
-    for place, character in enumerate(TOKEN):
+    for position, character in enumerate(TOKEN):
         with pytest.raises(DecodeError):
-            parse_join_token(TOKEN[:place] + ("a" if character != "a" else "b") + TOKEN[place + 1 :])
+            parse_join_token(TOKEN[:position] + ("a" if character != "a" else "b") + TOKEN[position + 1 :])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])

@@ -19,9 +19,9 @@ def read(*paths, format=""):
 
 
 def refusal(*paths, format=""):
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         read(*paths, format=format)
-    return str(refused.value)
+    return str(exc_info.value)
 
 
 @pytest.mark.parametrize(
@@ -75,8 +75,8 @@ def test_subdirectories_are_not_traversed(tmp_path):
 def test_special_files_in_directory_are_skipped_with_warning(tmp_path):
     os.mkfifo(tmp_path / "pipe.json")
     (tmp_path / "zero.hcl").symlink_to("/dev/zero")
-    with socket.socket(socket.AF_UNIX) as made:
-        made.bind(str(tmp_path / "s.json"))
+    with socket.socket(socket.AF_UNIX) as unix_socket:
+        unix_socket.bind(str(tmp_path / "s.json"))
         options = read(tmp_path)
     for name in ("pipe.json", "zero.hcl", "s.json"):
         assert f"skipping file {tmp_path}/{name}, it is not a regular file" in options.warnings
@@ -140,9 +140,9 @@ def test_file_extension_is_case_insensitive(tmp_path):
 
 def test_config_error_lists_skipped_files(tmp_path):
     (tmp_path / "agent.conf").write_text('data_dir = "/d"')
-    with pytest.raises(ConfigError) as refused:
+    with pytest.raises(ConfigError) as exc_info:
         configure(Sources(paths=[str(tmp_path)]), files=RealFiles(), interfaces=[], hostname="h")
-    first, second = str(refused.value).split("\n")
+    first, second = str(exc_info.value).split("\n")
     assert first == "data_dir cannot be empty"
     assert second.startswith(f"skipping file {tmp_path}/agent.conf, extension must be .hcl or .json")
 

@@ -18,11 +18,11 @@ TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
 
 def host(text):
     """Parse `eth0=10.0.0.1* eth1=...`. The star marks the default route."""
-    found = [InterfaceAddress("lo", "127.0.0.1", is_loopback=True, prefix_length=8)]
+    interfaces = [InterfaceAddress("lo", "127.0.0.1", is_loopback=True, prefix_length=8)]
     for word in text.split():
         name, _, ip = word.rstrip("*").partition("=")
-        found.append(InterfaceAddress(name, ip, False, is_default_route=word.endswith("*"), prefix_length=24))
-    return found
+        interfaces.append(InterfaceAddress(name, ip, False, is_default_route=word.endswith("*"), prefix_length=24))
+    return interfaces
 
 
 def enroll(directory, servers=()):
@@ -72,13 +72,13 @@ def test_advertise_address_is_chosen_only_from_previously_used_network(tmp_path,
 
 def test_bind_address_is_remembered_until_overridden(tmp_path):
     enroll(tmp_path)
-    both = "eth0=192.168.1.5* eth1=10.0.0.5"
-    start(tmp_path, both, bind_addr="10.0.0.5")
+    two_interfaces = "eth0=192.168.1.5* eth1=10.0.0.5"
+    start(tmp_path, two_interfaces, bind_addr="10.0.0.5")
     assert "10.0.0.5 on eth1" in start(tmp_path, "eth0=192.168.1.5*").resolved.missing_network
-    assert start(tmp_path, both).resolved.bind == "10.0.0.5"
-    resolved = start(tmp_path, both, bind_addr="0.0.0.0").resolved
+    assert start(tmp_path, two_interfaces).resolved.bind == "10.0.0.5"
+    resolved = start(tmp_path, two_interfaces, bind_addr="0.0.0.0").resolved
     assert (resolved.bind, resolved.advertise) == ("0.0.0.0", "10.0.0.5")
-    assert start(tmp_path, both, bind_addr="192.168.1.5").resolved.advertise == "192.168.1.5"
+    assert start(tmp_path, two_interfaces, bind_addr="192.168.1.5").resolved.advertise == "192.168.1.5"
 
 
 @pytest.mark.parametrize("flags", [{}, {"bind_addr": "127.0.0.2"}, {"advertise_addr": "203.0.113.5"}])

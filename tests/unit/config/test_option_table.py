@@ -1,8 +1,9 @@
 """The table of options, key by key: each is seen to change something, or docs/reference/differences.md says why not.
 
-*Seen* is a difference in what the parts of an agent are constructed with (`parts`), in what an agent holds (`inside`),
-or in what its process does (`process`), between a configuration with the key and one without. Keys of optional
-parts are seen in what those are constructed with (`optional_parts`), or in a server that founds a cluster.
+*Seen* is a difference in what the parts of an agent are constructed with (`component_configs`), in what an agent holds
+(`observe_agent`), or in what its process does (`observe_process`), between a configuration with the key and one
+without. Keys of optional parts are seen in what those are constructed with (`optional_parts`), or in a server that
+founds a cluster.
 """
 
 import asyncio
@@ -36,14 +37,14 @@ from pyconsul_agent.telemetry.logging import LogStream
 from tests.sim.enrollment_support import simulate
 from tests.unit.config.option_table_support import (
     IP,
-    NEEDS,
+    PREREQUISITES,
     ROOT,
     TABLE,
-    configured,
-    effectless,
+    ignored_key_patterns,
     is_listed,
-    nested,
-    value_of,
+    load_options,
+    nest_key,
+    sample_value,
 )
 
 KEYS_OF_CONSUL = (ROOT / "conformance/golden/config/keys.txt").read_text().split()
@@ -59,11 +60,11 @@ NO_TOKENS = OwnTokens()
 UNUSED = MagicMock()
 
 
-def secrets(state):
+def token_secrets(state):
     return [state._tokens._secret(kind) for kind in own_tokens.KINDS]
 
 
-def parts(options):
+def component_configs(options):
     """What the parts are constructed with."""
     return (
         made.server_config(options, "id"),
@@ -80,7 +81,7 @@ def parts(options):
     )
 
 
-def measured(registry, metrics):
+def metrics_settings(registry, metrics):
     """How metrics are named, filtered, kept and sent."""
     return (
         registry._prefix, registry._hostname, registry._rules, registry._filter_default, registry.retention_s,
@@ -89,42 +90,45 @@ def measured(registry, metrics):
     )  # fmt: skip
 
 
-def inside(options):
+def observe_agent(options):
     """What a client agent holds, where it listens, and whom it would join."""
-    joins, seen = [], {}
+    joins, observations = [], {}
 
-    async def joined(join, addresses, *rest, **named):
+    async def joined(join, addresses, *rest, **kwargs):
         rules = [word for word in rest if isinstance(word, RetryRules)]
-        joins.append((addresses, rules, named.get("pool")))
+        joins.append((addresses, rules, kwargs.get("pool")))
 
     async def look(env):
         logs = LogStream(write=lambda text: None, wall_ns=env.clock.wall_ns, level=0, role="client")
         agent = Agent(replace(options, server=False, bootstrap=False, bootstrap_expect=0), env, logs, lambda _: None)
         try:
             await agent.start()
-            seen["listening"] = (
+            observations["listening"] = (
                 agent._http.addresses,
                 agent._dns.addresses,
                 agent._ipc and agent._ipc.addresses,
                 agent._grpc.addresses,
             )
-            seen["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
+            observations["tasks"] = sorted(task.get_name() for task in agent._tasks._tasks)
             agent._joins._options = replace(agent.options, server=True)
             await agent._joins.start(agent._tasks, agent._join_failed)
             await asyncio.sleep(0)
             state, http = agent.state, agent._http
-            seen["held"] = (
+            observations["held"] = (
                 agent.node_id, http._clients.each_max, http.head_bytes_max, http._handshake_timeout_s, http.timeouts,
-                agent._registry._settings, secrets(state),
+                agent._registry._settings, token_secrets(state),
                 state._discard_output, sorted(state.live_services()), sorted(state.live_checks()), len(agent._watches),
                 agent.options.disable_remote_exec, agent._cache._table._limits, agent._registry.sidecar_ports,
                 agent._registry.exposed._range,
                 sorted((route.pattern, route.body_bytes_max or 0) for route in agent._pipeline._table.routes),
             )  # fmt: skip
-            outside, metrics = agent._pipeline._fallback, agent._metrics
-            ui = outside._ui
-            seen["shown"] = (ui and (ui.content_path, ui._settings, ui._folder), outside._profiles is None)
-            seen["measured"] = measured(metrics.registry, metrics)
+            non_api_paths, metrics = agent._pipeline._fallback, agent._metrics
+            ui = non_api_paths._ui
+            observations["shown"] = (
+                ui and (ui.content_path, ui._settings, ui._folder),
+                non_api_paths._profiles is None,
+            )
+            observations["measured"] = metrics_settings(metrics.registry, metrics)
         finally:
             await agent.stop()
 
@@ -139,10 +143,10 @@ def inside(options):
         env.files.make_dirs("/etc")
         env.files.write_atomic("/etc/machine-id", b"0" * 32)
         world.run(look(env))
-    return seen, joins
+    return observations, joins
 
 
-def process(options):
+def observe_process(options):
     """What the process does with its log and with signals."""
 
     async def told(word):
@@ -158,20 +162,20 @@ def process(options):
     sinks = []
 
     class Sink:
-        def __init__(self, *arguments, **named):
-            named.pop("wall_ns", None)
-            sinks.append((arguments, named))
+        def __init__(self, *arguments, **kwargs):
+            kwargs.pop("wall_ns", None)
+            sinks.append((arguments, kwargs))
 
         def close(self):
             pass
 
-    with pytest.MonkeyPatch.context() as patch, World(seed=1) as world, contextlib.ExitStack() as opened:
+    with pytest.MonkeyPatch.context() as patch, World(seed=1) as world, contextlib.ExitStack() as stack:
         env = make_env(world, world.host(IP))
         patch.setattr(files, "FileSink", Sink)
         patch.setattr(files, "SyslogSink", Sink)
         patch.setattr("pyconsul_agent.app.process._write", lambda text: None)
         logs = log_stream(options, env)
-        opened.enter_context(files.log_sinks(options, SimpleNamespace(add_sink=lambda sink: None), lambda: 0))
+        stack.enter_context(files.log_sinks(options, SimpleNamespace(add_sink=lambda sink: None), lambda: 0))
         return logs.level, logs.format, sinks, [world.run(told(word)) for word in (INTERRUPT, TERMINATED)]
 
 
@@ -185,7 +189,7 @@ def optional_parts(options):
             "pyconsul_agent.app.backups.Backups",
             "pyconsul_agent.app.backups.S3Bucket",
         ):
-            patch.setattr(name, lambda *arguments, **named: (arguments, named))
+            patch.setattr(name, lambda *arguments, **kwargs: (arguments, kwargs))
         external = factories.make_external_checks(options, *[UNUSED] * 4, NO_TOKENS, UNUSED)
         return (
             external and (external[0][1], external[0][3]()),
@@ -195,7 +199,7 @@ def optional_parts(options):
         )
 
 
-def founded(flags):
+def observe_founder(flags):
     """What a server has after it founds an enrolled cluster."""
 
     async def scenario(site):
@@ -203,14 +207,14 @@ def founded(flags):
         await asyncio.sleep(6)
         certificate = issuing.load_certificate(site.grant(server)["Certificate"])
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        seen["lifetime"] = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-        seen["names"] = names.get_values_for_type(x509.DNSName)
-        seen["has_copy"] = site.files(server).exists("/ca.pem")
-        seen["receivers"] = server.agent._notifications is not None
+        observations["lifetime"] = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+        observations["names"] = names.get_values_for_type(x509.DNSName)
+        observations["has_copy"] = site.files(server).exists("/ca.pem")
+        observations["receivers"] = server.agent._notifications is not None
 
-    seen = {}
+    observations = {}
     simulate(scenario)
-    return seen
+    return observations
 
 
 OF_A_FOUNDER = {
@@ -225,12 +229,12 @@ OF_A_FOUNDER = {
 @pytest.mark.heavy
 @pytest.mark.parametrize("key", OF_A_FOUNDER)
 def test_init_option_affects_new_cluster(key):
-    assert founded(nested(key, OF_A_FOUNDER[key])) != founded({})
+    assert observe_founder(nest_key(key, OF_A_FOUNDER[key])) != observe_founder({})
 
 
 def test_raft_protocol_other_than_3_is_refused():
     with pytest.raises(ConfigError, match="raft_protocol version 2 is not supported"):
-        configured({"raft_protocol": 2})
+        load_options({"raft_protocol": 2})
 
 
 TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file", "heartbeat.interval"}
@@ -247,17 +251,22 @@ def outcome(look, options):
 
 @pytest.mark.parametrize("key", [key for key in TABLE if key not in TESTED_SEPARATELY])
 def test_every_key_has_effect_or_documented_reason(key):
-    needs = NEEDS.get(key, {})
-    without, with_it = configured(needs), configured(needs, nested(key, value_of(key)))
-    changed = any(outcome(look, without) != outcome(look, with_it) for look in (parts, optional_parts, process, inside))
+    prerequisites = PREREQUISITES.get(key, {})
+    without, with_it = load_options(prerequisites), load_options(prerequisites, nest_key(key, sample_value(key)))
+    has_effect = any(
+        outcome(look, without) != outcome(look, with_it)
+        for look in (component_configs, optional_parts, observe_process, observe_agent)
+    )
     if is_listed(key):
-        assert not changed, f"{key} has an effect: take it out of docs/reference/differences.md, 'Keys without effect'"
+        assert not has_effect, (
+            f"{key} has an effect: take it out of docs/reference/differences.md, 'Keys without effect'"
+        )
     else:
-        assert changed, f"{key} changes nothing: give it an effect, or list it in docs/reference/differences.md"
+        assert has_effect, f"{key} changes nothing: give it an effect, or list it in docs/reference/differences.md"
 
 
 def test_docs_list_only_existing_keys():
-    for pattern in effectless():
+    for pattern in ignored_key_patterns():
         assert fnmatch.filter([*TABLE, *KEYS_OF_CONSUL], pattern), f"{pattern} is no key"
 
 
@@ -265,7 +274,7 @@ def test_docs_list_only_existing_keys():
 def test_every_key_of_consul_is_known(key):
     """What Consul's files may hold is no "invalid config key" here, even where it has no effect."""
     try:
-        build.check(nested(key, value_of(key)) if key in TABLE else nested(key, {}))
+        build.check(nest_key(key, sample_value(key)) if key in TABLE else nest_key(key, {}))
     except ConfigError as error:
         assert "invalid config key" not in str(error)
 
@@ -276,7 +285,7 @@ def test_legacy_and_foreign_keys_are_flagged():
         if key in TABLE or key in ("service", "check") or any(name.startswith(f"{key}.") for name in TABLE):
             continue
         with contextlib.suppress(ConfigError):
-            _, warnings = build.check(nested(key, {}))
+            _, warnings = build.check(nest_key(key, {}))
             if not warnings and not build.is_silently_ignored(key):
                 quiet.append(key)
     assert quiet == []
@@ -285,7 +294,7 @@ def test_legacy_and_foreign_keys_are_flagged():
 # --- values that nobody should give ---------------------------------------------------------------------------------
 
 NUMBERS = [key for key, (kind, _) in TABLE.items() if kind in ("integer", "duration", "number")]
-ODD = {
+EDGE_VALUES = {
     "integer": st.sampled_from([-(2**63), -1, 0, 1, 2**16, 2**63]),
     "number": st.sampled_from([-1.0, 0.0, 1e-300, 1e300]),
     "duration": st.sampled_from(["-1s", "0s", "1ns", "87600h", "x", ""]),
@@ -297,9 +306,9 @@ ODD = {
 def test_unusual_numbers_parse_or_give_one_line_error(data):
     """Whatever numbers a file holds: the configuration is refused with a text, or the parts can be constructed."""
     keys = data.draw(st.lists(st.sampled_from(NUMBERS), min_size=1, max_size=3, unique=True))
-    blocks = [nested(key, data.draw(ODD[TABLE[key][0]], label=key)) for key in keys]
+    blocks = [nest_key(key, data.draw(EDGE_VALUES[TABLE[key][0]], label=key)) for key in keys]
     try:
-        parts(configured(*blocks))
+        component_configs(load_options(*blocks))
     except ConfigError as error:
         assert str(error)
 

@@ -47,7 +47,7 @@ class Disk:
         return self.files[path][:bytes_max]
 
 
-def options(flags=None, *, files=None, interfaces=(LOOPBACK, ETH0), **sources):
+def make_options(flags=None, *, files=None, interfaces=(LOOPBACK, ETH0), **sources):
     flags = {"data_dir": "/d", **(flags or {})}
     return configure(
         Sources(flags=flags, **sources), files=Disk(**(files or {})), interfaces=list(interfaces), hostname="host1"
@@ -62,7 +62,7 @@ def read(**files):
 
 
 def test_client_options_have_expected_defaults():
-    result = options()
+    result = make_options()
     assert (result.node_name, result.datacenter, result.domain) == ("host1", "dc1", "consul.")
     assert (result.leave_on_terminate, result.skip_leave_on_interrupt) == (True, False)
     assert result.resolved.advertise == "172.17.0.2"
@@ -71,14 +71,14 @@ def test_client_options_have_expected_defaults():
 
 
 def test_server_does_not_leave_on_signals_by_default():
-    result = options({"server": True})
+    result = make_options({"server": True})
     assert (result.leave_on_terminate, result.skip_leave_on_interrupt) == (False, True)
 
 
 def test_dev_mode_allows_only_bootstrap_expect_1():
-    assert options({"bootstrap_expect": 1}, dev_mode=True).bootstrap
+    assert make_options({"bootstrap_expect": 1}, dev_mode=True).bootstrap
     with pytest.raises(ConfigError, match="not allowed in dev mode"):
-        options({"bootstrap_expect": 3}, dev_mode=True)
+        make_options({"bootstrap_expect": 3}, dev_mode=True)
 
 
 def test_flags_win_over_files_and_list_flags_come_first():
@@ -86,7 +86,7 @@ def test_flags_win_over_files_and_list_flags_come_first():
         "a.json": '{"node_name": "a", "retry_join": ["2"], "ports": {"http": 1, "dns": 2}}',
         "b.hcl": 'ports { http = 3 } retry_join = ["3"]',
     }
-    result = options({"node_name": "f"}, files=files, paths=("a.json", "b.hcl"), list_flags={"retry_join": ["1"]})
+    result = make_options({"node_name": "f"}, files=files, paths=("a.json", "b.hcl"), list_flags={"retry_join": ["1"]})
     assert result.node_name == "f"
     assert result.retry_join == ("1", "2", "3")
     assert (result.ports.http, result.ports.dns) == (3, 2)
@@ -107,13 +107,15 @@ def test_config_directory_is_read_in_name_order_and_skips_other_extensions():
 
 def test_log_format_variable_overrides_files_but_not_flags():
     files = {"a.json": '{"log_format": "classic"}'}
-    assert options(files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_format == "modern"
+    assert (
+        make_options(files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_format == "modern"
+    )
     flags = {"log_format": "json"}
-    assert options(flags, files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_json
+    assert make_options(flags, files=files, paths=("a.json",), environ={"PYCONSUL_LOG_FORMAT": "modern"}).log_json
 
 
 def test_hcl_fragment_has_highest_precedence():
-    assert options({"ports": {"dns": 1}}, fragments=("ports { dns = 2 }",)).ports.dns == 2
+    assert make_options({"ports": {"dns": 1}}, fragments=("ports { dns = 2 }",)).ports.dns == 2
 
 
 def test_service_and_services_keys_are_merged():
@@ -133,7 +135,7 @@ def test_legacy_image_config_is_accepted():
             "recursor": "8.8.8.8", "disable_update_check": True, "atlas_token": "x", "statsd_addr": "s:1",
         }
     )  # fmt: skip
-    result = options(files={"consul.json": text}, paths=("consul.json",))
+    result = make_options(files={"consul.json": text}, paths=("consul.json",))
     assert result.recursors == ("8.8.8.8",)
     assert (result.ports.dns, result.ports.rpc) == (53, 8400)
     assert result.telemetry.statsd_address == "s:1"
@@ -142,7 +144,7 @@ def test_legacy_image_config_is_accepted():
 
 
 def test_dev_mode_defaults_to_server_with_fast_timing():
-    result = options({"data_dir": ""}, dev_mode=True)
+    result = make_options({"data_dir": ""}, dev_mode=True)
     assert result.dev_mode
     assert result.server
     assert result.ports.grpc == 8502
@@ -184,7 +186,7 @@ def test_file_errors_match_consul(name, text, error):
         assert str(caught.value) == error
 
 
-REFUSED = [
+INVALID_CONFIGS = [
     ({"data_dir": ""}, "data_dir cannot be empty"),
     ({"datacenter": "dc 1"}, 'datacenter can only contain lowercase alphanumeric, - or _ characters. received: "dc 1"'),
     ({"bootstrap": True}, "'bootstrap = true' requires 'server = true'"),
@@ -225,22 +227,22 @@ REFUSED = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("flags", "error"), REFUSED, ids=[row[1][:40] for row in REFUSED])
+@pytest.mark.parametrize(("flags", "error"), INVALID_CONFIGS, ids=[row[1][:40] for row in INVALID_CONFIGS])
 def test_config_errors_match_consul(flags, error):
     with pytest.raises(ConfigError) as caught:
-        options(flags)
+        make_options(flags)
     assert str(caught.value) == error
 
 
 def test_warning_order_matches_consul():
-    assert start_warnings(options({"server": True, "bootstrap_expect": 1})) == [
+    assert start_warnings(make_options({"server": True, "bootstrap_expect": 1})) == [
         "BootstrapExpect is set to 1; this is the same as Bootstrap mode.",
         "bootstrap = true: do not enable unless necessary",
     ]
-    assert start_warnings(options({"server": True, "bootstrap_expect": 3})) == [
+    assert start_warnings(make_options({"server": True, "bootstrap_expect": 3})) == [
         "bootstrap_expect > 0: expecting 3 servers"
     ]
-    assert "will not be discoverable via DNS" in start_warnings(options({"node_name": "has space!"}))[0]
+    assert "will not be discoverable via DNS" in start_warnings(make_options({"node_name": "has space!"}))[0]
 
 
 def test_gossip_key_length_is_validated():
@@ -264,13 +266,13 @@ def test_private_address_selection_prefers_default_route():
 
 @pytest.mark.parametrize("ip", ["2600::1", "2002:c000:204::1", "fd00::2", "2001:db8::1", "64:ff9b:1::1"])
 def test_ipv6_is_public_unless_link_local_or_loopback(ip):
-    others = [InterfaceAddress("eth0", other, is_loopback=False) for other in ("fe80::1", "fc00::1", "10.0.0.1")]
-    others.append(InterfaceAddress("lo", "::1", is_loopback=True))
-    assert public_ipv6([*others, InterfaceAddress("eth0", ip, is_loopback=False)]) == ip
+    non_public = [InterfaceAddress("eth0", other, is_loopback=False) for other in ("fe80::1", "fc00::1", "10.0.0.1")]
+    non_public.append(InterfaceAddress("lo", "::1", is_loopback=True))
+    assert public_ipv6([*non_public, InterfaceAddress("eth0", ip, is_loopback=False)]) == ip
     with pytest.raises(ConfigError, match="No public IPv6 address found"):
-        public_ipv6(others)
+        public_ipv6(non_public)
     with pytest.raises(ConfigError, match="Multiple public IPv6 addresses found"):
-        public_ipv6([InterfaceAddress("eth0", each, is_loopback=False) for each in (ip, "2600::2")])
+        public_ipv6([InterfaceAddress("eth0", address, is_loopback=False) for address in (ip, "2600::2")])
 
 
 TEMPLATES = [
@@ -293,7 +295,7 @@ TEMPLATES = [
     ('{{ GetAllInterfaces | include "name" "^br" | limit 1 | math "address" "-2" | attr "address" }}', "10.9.0.3"),
     ('{{ GetAllInterfaces | exclude "flags" "forwardable" | join "address" " " }}', "127.0.0.1"),
 ]
-ROUTED = [("10.7.0.1", 32), ("fd00::5", 64)]
+ROUTED_ADDRESSES = [("10.7.0.1", 32), ("fd00::5", 64)]
 BRIDGE = [
     InterfaceAddress("br0", "10.9.0.5", is_loopback=False, prefix_length=24),
     InterfaceAddress("br0", "10.8.0.5", is_loopback=False, prefix_length=16),
@@ -311,19 +313,21 @@ BRIDGE = [
     ],
 )
 def test_templates_handle_dual_stack_loopback_on_routed_host(template, text):
-    routed = [InterfaceAddress("lo", ip, is_loopback=True, prefix_length=bits) for ip, bits in ROUTED]
-    assert expand(template, [LOOPBACK, *routed]) == text
+    routed_addresses = [
+        InterfaceAddress("lo", ip, is_loopback=True, prefix_length=bits) for ip, bits in ROUTED_ADDRESSES
+    ]
+    assert expand(template, [LOOPBACK, *routed_addresses]) == text
 
 
 def test_unknown_function_in_bind_addr_template_raises_config_error():
     with pytest.raises(ConfigError, match=r'bind_addr: .* function "GetPrivatIP" not defined'):
-        options({"bind_addr": "{{ GetPrivatIP }}"})
+        make_options({"bind_addr": "{{ GetPrivatIP }}"})
 
 
 @pytest.mark.parametrize(("template", "text"), TEMPLATES)
 def test_address_template_is_evaluated(template, text):
-    others = BRIDGE if "br" in template else []
-    assert expand(template, [LOOPBACK, ETH1, ETH0, PUBLIC, *others]) == text
+    extra_interfaces = BRIDGE if "br" in template else []
+    assert expand(template, [LOOPBACK, ETH1, ETH0, PUBLIC, *extra_interfaces]) == text
 
 
 @pytest.mark.parametrize(
@@ -338,7 +342,7 @@ def test_bad_template_is_refused(template):
 def test_template_error_names_option_and_function():
     for key in ("client_addr", "advertise_addr", "serf_wan"):
         with pytest.raises(ConfigError) as caught:
-            options({key: "{{ GetFoo }}"})
+            make_options({key: "{{ GetFoo }}"})
         assert str(caught.value) == (
             f'1 error occurred:\n\t* {key}: error parsing "{{{{ GetFoo }}}}": unable to parse template '
             '"{{ GetFoo }}": template: sockaddr.Parse:1: function "GetFoo" not defined\n\n'
@@ -348,23 +352,23 @@ def test_template_error_names_option_and_function():
 def test_invalid_or_multiple_addresses_raise_error_naming_key():
     for key in ("client_addr", "advertise_addr", "advertise_addr_ipv4", "serf_lan"):
         with pytest.raises(ConfigError, match=rf"\* {key}: invalid ip address: node1\.example\n"):
-            options({key: "node1.example"})
+            make_options({key: "node1.example"})
     with pytest.raises(ConfigError, match=r"\* serf_lan: multiple addresses found: 10\.0\.0\.1 10\.0\.0\.2"):
-        options({"serf_lan": "10.0.0.1 10.0.0.2"})
+        make_options({"serf_lan": "10.0.0.1 10.0.0.2"})
 
 
 def test_unmatched_advertise_template_uses_private_address():
-    found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}'})
-    assert found.resolved.advertise == "172.17.0.2"
-    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so the default is used' in found.warnings
+    parsed = make_options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}'})
+    assert parsed.resolved.advertise == "172.17.0.2"
+    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so the default is used' in parsed.warnings
 
 
 def test_unmatched_advertise_template_warns_and_uses_bind_address():
-    found = options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
-    assert found.resolved.advertise == "10.1.0.2"
-    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so 10.1.0.2 is used' in found.warnings
+    parsed = make_options({"advertise_addr": '{{ GetInterfaceIP "eth7" }}', "bind_addr": "10.1.0.2"})
+    assert parsed.resolved.advertise == "10.1.0.2"
+    assert 'advertise_addr: {{ GetInterfaceIP "eth7" }} matches no address, so 10.1.0.2 is used' in parsed.warnings
 
 
 def test_templates_work_in_lists():
-    found = options({"recursors": ["{{ GetPrivateIP }}"], "retry_join": ["a", '{{ GetInterfaceIP "eth7" }}']})
-    assert (found.recursors, found.retry_join) == (("172.17.0.2",), ("a",))
+    parsed = make_options({"recursors": ["{{ GetPrivateIP }}"], "retry_join": ["a", '{{ GetInterfaceIP "eth7" }}']})
+    assert (parsed.recursors, parsed.retry_join) == (("172.17.0.2",), ("a",))

@@ -18,7 +18,7 @@ from pyconsul_agent.errors import ConfigError
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.5", 24)]
 
 
-def error_of(folder, **flags):
+def config_error(folder, **flags):
     sources = Sources(flags=flags, paths=[str(folder)])
     with pytest.raises(ConfigError) as caught:
         configure(sources, files=RealFiles(), interfaces=INTERFACES, hostname="h")
@@ -61,19 +61,19 @@ def test_merged_config_error_names_file_and_line(tmp_path, name):
     for file, content in {**BASE, **files}.items():
         (tmp_path / file).write_text(content)
     flags = {"encrypt": "*"} if name.startswith("a nested") else {}
-    said = error_of(tmp_path, **flags)
-    assert text in said
-    assert said.endswith(end), said
+    message = config_error(tmp_path, **flags)
+    assert text in message
+    assert message.endswith(end), message
 
 
 def test_flag_error_has_no_file_location(tmp_path):
     (tmp_path / "a.hcl").write_text(BASE["a.hcl"])
-    assert error_of(tmp_path, log_level="loud").endswith("Valid log levels are: [TRACE DEBUG INFO WARN ERR ERROR]")
+    assert config_error(tmp_path, log_level="loud").endswith("Valid log levels are: [TRACE DEBUG INFO WARN ERR ERROR]")
 
 
 def test_error_names_no_unrelated_key(tmp_path):
     (tmp_path / "a.hcl").write_text(BASE["a.hcl"] + "ports { dns = 53 }")
-    assert error_of(tmp_path, register_containers="yes").endswith("published or internal")
+    assert config_error(tmp_path, register_containers="yes").endswith("published or internal")
 
 
 FILES = (
@@ -110,8 +110,8 @@ def test_element_without_file_has_no_location():
 
 @given(st.text(alphabet='{}[]=:,"\\\n#/*<-a$ \t1', max_size=200))
 def test_scanner_terminates_on_arbitrary_text(text):
-    located = Origins((("f", text),)).add_locations("services[0]: a")
-    assert located.startswith("services[0]: a")
+    message = Origins((("f", text),)).add_locations("services[0]: a")
+    assert message.startswith("services[0]: a")
 
 
 def test_pathological_input_is_scanned_quickly():

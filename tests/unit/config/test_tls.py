@@ -14,7 +14,7 @@ from tests.unit.config.tls_support import INTERFACES
 FILES = {"ca_file": "ca.pem", "cert_file": "server.pem", "key_file": "server-key.pem"}
 
 
-def options(**keys):
+def make_options(**keys):
     sources = Sources(flags={"data_dir": "/d"}, fragments=[f"{name} = {_hcl(value)}" for name, value in keys.items()])
     return configure(sources, files=MemoryFiles(), interfaces=INTERFACES, hostname="h")
 
@@ -25,9 +25,9 @@ def _hcl(value):
     return {True: "true", False: "false"}.get(value, f'"{value}"')
 
 
-def verified(made):
+def verify_flags(agent_options):
     """(8300 incoming, HTTPS incoming, outgoing, names)."""
-    rpc, https, _ = tls_settings(made)
+    rpc, https, _ = tls_settings(agent_options)
     return rpc.verify_incoming, https.verify_incoming, rpc.verify_outgoing, rpc.verify_server_hostname
 
 
@@ -58,7 +58,7 @@ def verified(made):
     ids=str,
 )
 def test_legacy_keys_and_tls_block_set_verification(keys, expected):
-    assert verified(options(**FILES, **keys)) == expected
+    assert verify_flags(make_options(**FILES, **keys)) == expected
 
 
 def test_tls_settings_can_differ_per_port():
@@ -66,7 +66,7 @@ def test_tls_settings_can_differ_per_port():
         "defaults": {**FILES, "tls_min_version": "TLSv1_3"},
         "https": {"cert_file": "api.pem", "key_file": "api-key.pem", "ca_path": "cas", "tls_min_version": "TLSv1_2"},
     }
-    rpc, https, _ = tls_settings(options(tls=block))
+    rpc, https, _ = tls_settings(make_options(tls=block))
     assert (rpc.ca_file, rpc.cert_file, rpc.key_file, rpc.min_version) == (*FILES.values(), "tls13")
     assert (https.cert_file, https.key_file, https.min_version) == ("api.pem", "api-key.pem", "tls12")
     assert (https.ca_file, https.ca_path) == ("", "cas")
@@ -74,8 +74,11 @@ def test_tls_settings_can_differ_per_port():
 
 def test_cipher_suites_are_parsed_from_string():
     suites = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256"
-    for made in (options(tls_cipher_suites=suites), options(tls={"defaults": {"tls_cipher_suites": suites}})):
-        assert tls_settings(made)[0].cipher_suites == tuple(suites.split(", "))
+    for agent_options in (
+        make_options(tls_cipher_suites=suites),
+        make_options(tls={"defaults": {"tls_cipher_suites": suites}}),
+    ):
+        assert tls_settings(agent_options)[0].cipher_suites == tuple(suites.split(", "))
 
 
 @pytest.mark.parametrize(
@@ -98,9 +101,9 @@ def test_cipher_suites_are_parsed_from_string():
     ids=str,
 )
 def test_invalid_tls_settings_are_rejected(keys, text):
-    with pytest.raises(ConfigError) as raised:
-        options(**keys)
-    assert text in str(raised.value)
+    with pytest.raises(ConfigError) as exc_info:
+        make_options(**keys)
+    assert text in str(exc_info.value)
 
 
 @pytest.mark.parametrize(
@@ -118,23 +121,23 @@ def test_invalid_tls_settings_are_rejected(keys, text):
     ids=str,
 )
 def test_weak_settings_give_one_line_warning(keys, words):
-    warnings = options(**keys).warnings
+    warnings = make_options(**keys).warnings
     assert len(warnings) == (words is not None)
     assert words is None or words in warnings[0]
 
 
 def test_only_tls_block_requires_proxy_certificates():
-    assert not options(**FILES, verify_incoming=True).tls.grpc.verify_incoming
+    assert not make_options(**FILES, verify_incoming=True).tls.grpc.verify_incoming
     for block in ("defaults", "grpc"):
-        grpc = options(**FILES, tls={block: {"verify_incoming": True}}).tls.grpc
+        grpc = make_options(**FILES, tls={block: {"verify_incoming": True}}).tls.grpc
         assert (grpc.verify_incoming, grpc.cert_file) == (True, FILES["cert_file"])
 
 
 @pytest.mark.parametrize("keys", [{"verify_incoming": True}, {"tls": {"defaults": {"verify_incoming": True}}}], ids=str)
 def test_banner_and_api_show_effective_settings(keys):
-    made = options(**FILES, verify_server_hostname=True, **keys)
-    screen = banner(made, node_id="id", encrypted=False)
+    agent_options = make_options(**FILES, verify_server_hostname=True, **keys)
+    screen = banner(agent_options, node_id="id", encrypted=False)
     assert "TLS-Outgoing: true, TLS-Incoming: true, Auto-Encrypt-TLS: false" in screen
-    shown = debug_config(made, "id")
+    debug_fields = debug_config(agent_options, "id")
     names = ("CAFile", "VerifyIncoming", "VerifyIncomingRPC", "VerifyOutgoing", "VerifyServerHostname", "KeyFile")
-    assert [shown[name] for name in names] == ["ca.pem", True, False, True, True, "hidden"]
+    assert [debug_fields[name] for name in names] == ["ca.pem", True, False, True, True, "hidden"]

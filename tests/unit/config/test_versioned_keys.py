@@ -9,7 +9,15 @@ from pyconsul_agent.config import build
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
-from tests.unit.config.option_table_support import NEEDS, ROOT, TABLE, configured, is_listed, nested, value_of
+from tests.unit.config.option_table_support import (
+    PREREQUISITES,
+    ROOT,
+    TABLE,
+    is_listed,
+    load_options,
+    nest_key,
+    sample_value,
+)
 
 LINES = (ROOT / "conformance/golden/config/keys-2.1.txt").read_text().splitlines()
 OUTCOMES = dict(line.split() for line in LINES if not line.startswith("#"))
@@ -26,14 +34,14 @@ VALUES = {"raft_protocol": 3, "disable_update_check": False, "disable_anonymous_
 
 def outcome(key):
     option = SPELLINGS.get(key, key)
-    block = nested(key, VALUES.get(key, value_of(option) if option in TABLE else True))
+    block = nest_key(key, VALUES.get(key, sample_value(option) if option in TABLE else True))
     try:
         _, warnings = parse_file("agent.json", json.dumps(block), "json")
-        options = configured(merge([NEEDS.get(option, {}), block]))
+        options = load_options(merge([PREREQUISITES.get(option, {}), block]))
     except ConfigError as error:
         return "refused" if f"{key} is set, but this " in str(error) else str(error)
-    if said := [line for line in (*warnings, *ignored_option_warnings(options)) if "no effect" in line]:
-        (line,) = said
+    if no_effect_lines := [line for line in (*warnings, *ignored_option_warnings(options)) if "no effect" in line]:
+        (line,) = no_effect_lines
         assert key.startswith(line.split()[0].strip('"')), line
         return "no-effect"
     # unit/config/test_option_table.py shows the effect of each option that the manual does not list as having none.
@@ -46,8 +54,8 @@ def test_documented_key_is_applied_reported_as_ignored_or_rejected(key, expected
 
 
 def test_disabled_security_option_is_accepted():
-    kept, _ = parse_file("a.hcl", 'auto_config { enabled = false }\ntls { https { tls_ecdh_curves = "" } }', "hcl")
-    assert kept == {"tls": {"https": {}}}
+    parsed, _ = parse_file("a.hcl", 'auto_config { enabled = false }\ntls { https { tls_ecdh_curves = "" } }', "hcl")
+    assert parsed == {"tls": {"https": {}}}
     with pytest.raises(ConfigError, match=r"a\.hcl: auto_config\.enabled is set"):
         parse_file("a.hcl", 'auto_config { intro_token = "x" }\nauto_config { Enabled = true }', "hcl")
 
@@ -63,4 +71,4 @@ def test_disabled_security_option_is_accepted():
 )
 def test_invalid_value_error_lists_allowed_values(key, value, text):
     with pytest.raises(ConfigError, match=f"{key} .*{text}"):
-        configured(nested(key, value))
+        load_options(nest_key(key, value))

@@ -39,7 +39,7 @@ class StoppedClock:
     monotonic = boottime = lambda self: 0.0
 
 
-class Asker:
+class DNSHarness:
     """A DNS server without sockets: `ask` hands it a datagram and returns the reply, None when there is none."""
 
     def __init__(self, catalog, config, local=None, cache=None):
@@ -53,7 +53,7 @@ class Asker:
         self.quick = 0
 
     async def questions(self, try_fast_reply, receive, host, port):
-        self._quick, self._receive = try_fast_reply, receive
+        self._fast_path, self._receive = try_fast_reply, receive
 
     async def open(self):
         await self.server._listen_udp("", 0)
@@ -61,14 +61,14 @@ class Asker:
 
     async def ask(self, data, seed):
         self.draw.seed(seed)
-        reply = self._quick(data)
+        reply = self._fast_path(data)
         if reply is not None:
             self.quick += 1
             return reply
         replies = []
         self._receive(data, PEER, replies.append)
         while self.server._in_flight:
-            await asyncio.wait([each.job for each in self.server._in_flight])
+            await asyncio.wait([pending.job for pending in self.server._in_flight])
         return replies[0] if replies else None
 
 

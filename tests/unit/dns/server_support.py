@@ -14,7 +14,7 @@ from tests.support.memory_net import Clock, Recorder
 
 HOST, CLIENT, UPSTREAM, PORT = "10.0.0.1", "10.0.0.2", "10.0.0.9", 8600
 
-REPLAYED = [
+REPLAYED_SCENARIOS = [
     "ingress-lookup", "addr-names", "domain-alt", "domain-custom", "edns",
     "limit-udp-answer-zero", "malformed", "node-lookup",
     "node-meta-txt", "node-meta-txt-off", "opcodes-classes", "reverse", "service-addresses", "service-checks",
@@ -26,7 +26,7 @@ REPLAYED = [
 class Setup:
     """A server at HOST with a client beside it."""
 
-    def __init__(self, world, caller, config, **more):
+    def __init__(self, world, caller, config, **kwargs):
         self.net = world.network.host(HOST)
         self.client = world.network.host(CLIENT)
         self.log = Recorder()
@@ -38,7 +38,7 @@ class Setup:
             random.Random(1),
             self.log,
             token_bytes=random.Random(2).randbytes,
-            **more,
+            **kwargs,
         )
 
     async def __aenter__(self):
@@ -73,8 +73,8 @@ class Setup:
         finally:
             writer.close()
 
-    async def ask(self, name, type_="A", **more):
-        reply = await self.udp(packet({"name": name, "type": type_, **more}))
+    async def ask(self, name, type_="A", **fields):
+        reply = await self.udp(packet({"name": name, "type": type_, **fields}))
         return None if reply is None else dns.parse_message(reply)
 
 
@@ -91,8 +91,8 @@ class Upstream:
             self.seen.append((query, from_))
             record = dns.Record(query.name, 1, 60, (self.answer,))
             reply = dns.Message(query.id, dns.QR | dns.RA | dns.RD | self.rcode, (query.name, query.type, 1), [record])
-            for one in self.mangle(reply):
-                self.socket.send(one if isinstance(one, bytes) else dns.pack(one), from_)
+            for message in self.mangle(reply):
+                self.socket.send(message if isinstance(message, bytes) else dns.pack(message), from_)
 
         self.socket = await self.net.datagrams(receive, UPSTREAM, 53)
         return self

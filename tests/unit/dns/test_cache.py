@@ -18,7 +18,7 @@ from pyconsul_agent.structs.requests import PreparedQueryExecuteResponse
 from pyconsul_agent.wire import dns
 from tests.support.loops import run_sim
 from tests.support.memory_net import Clock, Recorder
-from tests.unit.dns.prepared_support import Asker, Local, StoppedClock, web
+from tests.unit.dns.prepared_support import DNSHarness, Local, StoppedClock, web
 from tests.unit.dns.server_support import Setup
 
 CACHING = DNSConfig(node_name="golden", use_cache=True)
@@ -57,7 +57,7 @@ class Servers(Catalog):
         return replace(await super().call(method, request), index=self.index)
 
     def times(self, method):
-        return sum(asked is method for asked, _ in self.asked)
+        return sum(called_method is method for called_method, _ in self.asked)
 
 
 class Cached(Setup):
@@ -65,9 +65,9 @@ class Cached(Setup):
         self.cache = Cache(servers, Clock(), random.Random(3), Recorder())
         super().__init__(world, servers, config, cache=self.cache)
 
-    async def __aexit__(self, *more):
+    async def __aexit__(self, *exc_info):
         await self.cache.close()
-        await super().__aexit__(*more)
+        await super().__aexit__(*exc_info)
 
     async def addresses(self, name="web.service.consul."):
         reply = await self.ask(name)
@@ -93,8 +93,11 @@ def test_lookups_are_cached_and_refreshed_by_blocking_queries():
         for _ in range(5):
             assert await setup.addresses() == [0, 1, 2]
             assert await setup.addresses("n1.node.consul.") == [1]
-        answered = [request for _, request in servers.asked if not request.min_query_index]
-        assert [type(request).__name__ for request in answered] == ["ServiceSpecificRequest", "NodeSpecificRequest"]
+        nonblocking_requests = [request for _, request in servers.asked if not request.min_query_index]
+        assert [type(request).__name__ for request in nonblocking_requests] == [
+            "ServiceSpecificRequest",
+            "NodeSpecificRequest",
+        ]
         servers.register({"Node": "n1", "Address": "10.1.0.77", "Service": {"Service": "web", "Port": 80}})
         servers.change()
         await asyncio.sleep(1)
@@ -147,8 +150,8 @@ def test_lookup_older_than_max_stale_is_refetched_from_leader():
         servers = Old()
         async with Cached(world, servers, replace(CACHING, max_stale_s=5.0)) as setup:
             assert await setup.addresses() == [0, 1, 2]
-            answered = [request for _, request in servers.asked if not request.min_query_index]
-            assert [request.allow_stale for request in answered] == [True, False]
+            nonblocking_requests = [request for _, request in servers.asked if not request.min_query_index]
+            assert [request.allow_stale for request in nonblocking_requests] == [True, False]
 
     run_sim(1, main)
 
@@ -162,9 +165,9 @@ def test_server_prefers_local_state_to_cache(local, config, cached):
     async def main():
         catalog = web(3)
         cache = Cache(catalog, StoppedClock(), random.Random(3), Recorder())
-        asker = await Asker(catalog, config, local, cache).open()
+        harness = await DNSHarness(catalog, config, local, cache).open()
         for number in range(2):
-            assert dns.parse_message(await asker.ask(packet({"name": "web.service.consul."}), number)).answers
+            assert dns.parse_message(await harness.ask(packet({"name": "web.service.consul."}), number)).answers
         assert bool(len(cache)) == cached
         await cache.close()
 

@@ -21,21 +21,23 @@ from tests.unit.dns.prepared_support import StoppedClock
 CONFIG = DNSConfig(enable_truncate=True)
 
 
-def instances(count, address):
+def make_instances(count, address):
     return tuple(
-        CheckServiceNode(node=Node(node=f"n{at:04}", address=address(at)), service=NodeService(service="web", port=80))
-        for at in range(count)
+        CheckServiceNode(
+            node=Node(node=f"n{number:04}", address=address(number)), service=NodeService(service="web", port=80)
+        )
+        for number in range(count)
     )
 
 
 KINDS = {
-    "own addresses": instances(1100, lambda at: f"10.0.{at // 250}.{at % 250}"),
-    "shared addresses": instances(1100, lambda at: f"10.0.0.{at % 20}" if at % 3 else "fd00::1"),
-    "host names": instances(1100, lambda at: f"h{at % 2}.example"),
+    "own addresses": make_instances(1100, lambda at: f"10.0.{at // 250}.{at % 250}"),
+    "shared addresses": make_instances(1100, lambda at: f"10.0.0.{at % 20}" if at % 3 else "fd00::1"),
+    "host names": make_instances(1100, lambda at: f"h{at % 2}.example"),
 }
 
 
-def answered(rows, query, config=CONFIG):
+def resolve_query(rows, query, config=CONFIG):
     class Catalog:
         async def call(self, method, request):
             return IndexedCheckServiceNodes(nodes=rows)
@@ -58,11 +60,11 @@ def question(type_, size, name="web.service.consul."):
 )
 def test_sliced_reply_matches_unsliced_reply(kind, type_, size, tcp, limit, monkeypatch):
     query, config = question(type_, size), replace(CONFIG, a_record_limit=limit)
-    in_slices = answered(KINDS[kind], query, config)
+    in_slices = resolve_query(KINDS[kind], query, config)
     monkeypatch.setattr(lookup, "LARGE_ROW_COUNT", 10_000)
     replies = [
-        pack_outcome(query, each, config, tcp=tcp, may_trim=True)
-        for each in (in_slices, answered(KINDS[kind], query, config))
+        pack_outcome(query, outcome, config, tcp=tcp, may_trim=True)
+        for outcome in (in_slices, resolve_query(KINDS[kind], query, config))
     ]
     assert replies[0] == replies[1]
 
@@ -70,10 +72,12 @@ def test_sliced_reply_matches_unsliced_reply(kind, type_, size, tcp, limit, monk
 @pytest.mark.parametrize(("type_", "size"), [("A", 0), ("A", 4096), ("SRV", 0), ("SRV", 1232)])
 def test_cached_replies_keep_size_and_sample_all_instances(type_, size):
     query = question(type_, size)
-    outcome = answered(KINDS["own addresses"], query)
+    outcome = resolve_query(KINDS["own addresses"], query)
     first = parse_message(pack_outcome(query, outcome, CONFIG, tcp=False, may_trim=True))
     reply = prepare_reply(outcome.made_of, query, random.Random(2), StoppedClock(), lambda size: None)
-    later = [parse_message(b"\0\0" + reply()) for _ in range(10)]
-    assert {(each.flags, len(set(each.answers))) for each in later} == {(first.flags, len(first.answers))}
-    assert len({record for each in later for record in each.answers}) > 3 * len(first.answers)
+    cached_replies = [parse_message(b"\0\0" + reply()) for _ in range(10)]
+    assert {(message.flags, len(set(message.answers))) for message in cached_replies} == {
+        (first.flags, len(first.answers))
+    }
+    assert len({record for message in cached_replies for record in message.answers}) > 3 * len(first.answers)
     assert outcome.made_of.enough < 300

@@ -16,7 +16,7 @@ from pyconsul_agent.interfaces.dns.server import may_recurse
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import run
-from tests.unit.dns.prepared_support import Asker, web
+from tests.unit.dns.prepared_support import DNSHarness, web
 from tests.unit.dns.server_support import CLIENT, RECURSING, recursive
 
 
@@ -27,12 +27,12 @@ def test_udp_reply_fits_client_limit(type_, udp_size):
     catalog = web(200)
     for number in range(200):
         catalog.nodes[f"n{number}"] = replace(catalog.nodes[f"n{number}"], meta={"about": "x" * 100})
-    more = {} if udp_size is None else {"edns": {"udp_size": udp_size}}
+    edns_fields = {} if udp_size is None else {"edns": {"udp_size": udp_size}}
 
     async def main():
-        asker = await Asker(catalog, DNSConfig()).open()
+        harness = await DNSHarness(catalog, DNSConfig()).open()
         for name in ("web.service.consul.", "n1.node.consul.", "consul."):
-            reply = await asker.ask(packet({"name": name, "type": type_, **more}), 1)
+            reply = await harness.ask(packet({"name": name, "type": type_, **edns_fields}), 1)
             assert len(reply) <= max(512, udp_size or 0)
 
     asyncio.run(main())
@@ -79,10 +79,10 @@ def test_recursor_reply_is_limited_to_client_size():
 
 def test_replies_are_never_answered():
     async def main():
-        asker = await Asker(web(1), DNSConfig(recursors=(RECURSOR,))).open()
+        harness = await DNSHarness(web(1), DNSConfig(recursors=(RECURSOR,))).open()
         for data in recorded_queries():
             if len(data) >= 12:
-                assert await asker.ask(data[:2] + bytes((data[2] | 0x80,)) + data[3:], 1) is None
+                assert await harness.ask(data[:2] + bytes((data[2] | 0x80,)) + data[3:], 1) is None
 
     asyncio.run(main())
 
@@ -112,7 +112,7 @@ def test_reply_from_wrong_address_is_ignored():
 
 def test_forwarded_query_ids_are_random():
     """10,000 questions with one id: every bit of the ids sent on is set in half of them."""
-    sent = []
+    query_ids = []
 
     class Silent(Net):
         async def datagrams(self, receive, host, port, *, connected=None):
@@ -124,26 +124,26 @@ def test_forwarded_query_ids_are_random():
         local = ("10.0.0.1", 40000)
 
         def send(self, data, to):
-            sent.append(int.from_bytes(data[:2], "big"))
+            query_ids.append(int.from_bytes(data[:2], "big"))
 
         def close(self):
             return None
 
     async def main():
-        asked = Run(1, Catalog(), DNSConfig(recursors=(RECURSOR,), recursor_timeout_s=0.01), ())
-        asked.server._recursor._net = Silent(random.Random(1))
-        asked.server._recursor._token_bytes = random.Random(2).randbytes
+        fuzz_run = Run(1, Catalog(), DNSConfig(recursors=(RECURSOR,), recursor_timeout_s=0.01), ())
+        fuzz_run.server._recursor._net = Silent(random.Random(1))
+        fuzz_run.server._recursor._token_bytes = random.Random(2).randbytes
         query = dns.parse_query(packet({"name": "www.example.com."}, 4242))
         for _ in range(10_000):
-            await asked.server._recursor.forward(
+            await fuzz_run.server._recursor.forward(
                 packet({"name": "www.example.com."}, 4242), query, (CLIENT, 1), tcp=False
             )
 
     run(main())
-    assert len(sent) == 10_000
-    assert max(Counter(sent).values()) <= 6
+    assert len(query_ids) == 10_000
+    assert max(Counter(query_ids).values()) <= 6
     for bit in range(16):
-        assert abs(sum(id_ >> bit & 1 for id_ in sent) - 5000) < 300
+        assert abs(sum(id_ >> bit & 1 for id_ in query_ids) - 5000) < 300
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -151,18 +151,18 @@ def test_mutated_messages_get_valid_reply_or_none(seed):
     config = DNSConfig() if seed else DNSConfig(recursors=(RECURSOR,), recursor_timeout_s=0.5)
 
     async def main():
-        asked = Run(seed, web(6), config, recorded_queries())
-        await asked.server._listen_udp("", 0)
+        fuzz_run = Run(seed, web(6), config, recorded_queries())
+        await fuzz_run.server._listen_udp("", 0)
         for number in range(300):
-            await asked.one(number)
-        assert not asked.problems
-        assert not asked.server._in_flight
+            await fuzz_run.one(number)
+        assert not fuzz_run.problems
+        assert not fuzz_run.server._in_flight
 
     run(main())
 
 
 def test_mutations_reach_every_part_of_a_message():
     draw, data = random.Random(1), packet({"name": "web.service.consul.", "edns": {"udp_size": 4096}})
-    seen = [mutated(data, draw, (data,)) for _ in range(2000)]
-    for at in range(len(data)):
-        assert any(len(one) > at and one[at] != data[at] for one in seen)
+    mutations = [mutated(data, draw, (data,)) for _ in range(2000)]
+    for offset in range(len(data)):
+        assert any(len(mutation) > offset and mutation[offset] != data[offset] for mutation in mutations)

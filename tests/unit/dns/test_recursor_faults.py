@@ -60,11 +60,11 @@ def test_recursor_failure_is_logged_once_and_later_forgotten():
 @pytest.mark.parametrize("transport", ["udp", "tcp"])
 def test_agent_as_own_recursor_gets_fast_servfail_and_is_marked_failing(transport):
     async def work(setup, upstream):
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         for _ in range(FAILURE_THRESHOLD):
             reply = await getattr(setup, transport)(packet({"name": "www.example.com."}))
             assert dns.parse_message(reply).rcode == dns.SERVFAIL
-        assert asyncio.get_running_loop().time() - began < 0.5
+        assert asyncio.get_running_loop().time() - started_at < 0.5
         assert setup.server.failing_recursors() == {f"{HOST}:{PORT}": "the recursor is this agent itself"}
 
     recursive(work, replace(RECURSING, recursors=((HOST, PORT),)))

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from conformance.dns.cases import Catalog, config_of, load, register
+from conformance.dns.cases import Catalog, load, make_dns_config, register
 from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -19,23 +19,23 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.wire import dns
-from tests.unit.dns.prepared_support import Asker, Local, StoppedClock, web
-from tests.unit.dns.server_support import REPLAYED
+from tests.unit.dns.prepared_support import DNSHarness, Local, StoppedClock, web
+from tests.unit.dns.server_support import REPLAYED_SCENARIOS
 
 
-async def both_ways(catalog, config, questions, rounds=3):
+async def compare_with_uncached(catalog, config, questions, rounds=3):
     """Ask with and without preparation under the same random numbers; how many replies were prepared."""
-    fast = await Asker(catalog, config, Local()).open()
-    slow = await Asker(catalog, config).open()
+    fast = await DNSHarness(catalog, config, Local()).open()
+    slow = await DNSHarness(catalog, config).open()
     for number, data in enumerate(questions):
-        for again in range(rounds):
-            seed = 1000 * number + again
+        for round_number in range(rounds):
+            seed = 1000 * number + round_number
             fast.clock.second = slow.clock.second = 1_600_000_000 + seed
             assert await fast.ask(data, seed) == await slow.ask(data, seed), data
     return fast.quick
 
 
-@pytest.mark.parametrize("name", REPLAYED)
+@pytest.mark.parametrize("name", REPLAYED_SCENARIOS)
 def test_recorded_queries_match_with_and_without_cache(name):
     case, catalog, questions = load(name), Catalog(), []
     for step in case["steps"]:
@@ -43,7 +43,7 @@ def test_recorded_queries_match_with_and_without_cache(name):
             register(catalog, step)
         elif "dns" in step and step["dns"].get("transport") != "tcp":
             questions.append(packet(step["dns"], len(questions)))
-    asyncio.run(both_ways(catalog, config_of(case), questions))
+    asyncio.run(compare_with_uncached(catalog, make_dns_config(case), questions))
 
 
 ADDRESSES = st.sampled_from(["", "", "", "10.9.0.1", "10.9.0.2", "2001:db8::9", "web.example.com", "n0.node.consul"])
@@ -56,16 +56,18 @@ KINDS = ("alike", "few addresses", "two families", "many on a node", "wild")
 def catalogs(draw):
     """A catalog with instances of `web` that have one thing or another in common."""
     catalog, kind = Catalog(), draw(st.sampled_from(KINDS))
-    wild, crowded = kind == "wild", kind == "many on a node"
-    own = ADDRESSES if wild else st.sampled_from(["", "2001:db8::9"]) if kind == "two families" else st.just("")
-    own = st.sampled_from(["", "10.9.0.1", "10.9.0.2"]) if crowded else own
+    wild, is_crowded = kind == "wild", kind == "many on a node"
+    service_addresses = (
+        ADDRESSES if wild else st.sampled_from(["", "2001:db8::9"]) if kind == "two families" else st.just("")
+    )
+    service_addresses = st.sampled_from(["", "10.9.0.1", "10.9.0.2"]) if is_crowded else service_addresses
     for number in range(draw(st.integers(1, 14))):
-        node = f"n{number // 4 if crowded else number}"
+        node = f"n{number // 4 if is_crowded else number}"
         service = {
             "Service": "web",
             "ID": f"web{number}",
-            "Port": draw(st.integers(80, 81)) if wild or crowded else 80,
-            "Address": draw(own),
+            "Port": draw(st.integers(80, 81)) if wild or is_crowded else 80,
+            "Address": draw(service_addresses),
         }
         status = draw(st.sampled_from(["passing", "passing", "warning", "critical"])) if wild else "passing"
         catalog.register(
@@ -105,24 +107,24 @@ QUESTIONS = st.builds(
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(catalogs(), CONFIGS, st.lists(QUESTIONS, min_size=1, max_size=4))
 def test_cached_replies_equal_uncached_replies_for_arbitrary_queries(catalog, config, questions):
-    asyncio.run(both_ways(catalog, config, questions, rounds=4))
+    asyncio.run(compare_with_uncached(catalog, config, questions, rounds=4))
 
 
 @pytest.mark.parametrize("instances", [1, 3, 4, 5, 100])
 @pytest.mark.parametrize("type_", ["A", "SRV", "ANY"])
 @pytest.mark.parametrize("edns", [None, 4096])
 def test_common_queries_are_served_from_cache(instances, type_, edns):
-    more = {} if edns is None else {"edns": {"udp_size": edns}}
-    question = packet({"name": "web.service.consul.", "type": type_, **more})
-    assert asyncio.run(both_ways(web(instances), DNSConfig(), [question], rounds=6)) == 5
+    edns_fields = {} if edns is None else {"edns": {"udp_size": edns}}
+    question = packet({"name": "web.service.consul.", "type": type_, **edns_fields})
+    assert asyncio.run(compare_with_uncached(web(instances), DNSConfig(), [question], rounds=6)) == 5
 
 
 def test_reply_builder_depends_on_instance_count_and_query_type():
     def way(count, type_):
-        asked = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
+        context = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
         rows = list(web(count)._instances(request_for("web")))
         query = dns.parse_query(packet({"name": "web.service.consul.", "type": {1: "A", 33: "SRV"}[type_]}))
-        reply = reply_cache._strategy(Instances(rows, asked), query, random.Random(1), lambda size: None)
+        reply = reply_cache._strategy(Instances(rows, context), query, random.Random(1), lambda size: None)
         return reply.__qualname__.split(".")[0]
 
     assert (way(4, dns.A), way(4, dns.SRV)) == ("_sampled_builder", "_permuted_builder")
@@ -137,33 +139,33 @@ def request_for(service):
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5, 6])
 def test_shuffle_is_uniform(count):
-    draw, seen = random.Random(7), Counter()
+    draw, counts = random.Random(7), Counter()
     for _ in range(20_000):
-        seen[tuple(random_indexes(draw, count, 2))] += 1
+        counts[tuple(random_indexes(draw, count, 2))] += 1
     expected = 20_000 / (count * (count - 1))
-    assert len(seen) == count * (count - 1)
-    assert all(abs(times - expected) < 6 * expected**0.5 for times in seen.values())
+    assert len(counts) == count * (count - 1)
+    assert all(abs(times - expected) < 6 * expected**0.5 for times in counts.values())
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, PERMUTED_MAX, PERMUTED_MAX + 1, 40])
 def test_shuffle_prefix_is_independent_of_count(count):
-    whole = list(random_indexes(random.Random(3), count, count))
-    assert sorted(whole) == list(range(count))
-    for wanted in range(count + 2):
-        assert list(random_indexes(random.Random(3), count, wanted)) == whole[:wanted]
+    permutation = list(random_indexes(random.Random(3), count, count))
+    assert sorted(permutation) == list(range(count))
+    for prefix_length in range(count + 2):
+        assert list(random_indexes(random.Random(3), count, prefix_length)) == permutation[:prefix_length]
 
 
 def test_catalog_change_is_visible_to_next_query():
     async def main():
         catalog, local = web(3), Local()
-        asker = await Asker(catalog, DNSConfig(), local).open()
+        harness = await DNSHarness(catalog, DNSConfig(), local).open()
         question = packet({"name": "web.service.consul."})
         for number in range(3):
-            await asker.ask(question, number)
-        assert asker.quick == 2
+            await harness.ask(question, number)
+        assert harness.quick == 2
         catalog.register({"Node": "n0", "Address": "10.7.7.7", "Service": {"Service": "web", "Port": 80}})
         local.changed()
-        reply = dns.parse_message(await asker.ask(question, 9))
+        reply = dns.parse_message(await harness.ask(question, 9))
         assert bytes((10, 7, 7, 7)) in [record.data[0] for record in reply.answers]
 
     asyncio.run(main())
@@ -179,10 +181,10 @@ def test_reply_built_during_change_is_not_cached():
     local = Local()
 
     async def main():
-        asker = await Asker(Moving(), DNSConfig(), local).open()
+        harness = await DNSHarness(Moving(), DNSConfig(), local).open()
         for number in range(3):
-            assert await asker.ask(packet({"name": "golden.node.consul."}), number)
-        assert asker.quick == 0
+            assert await harness.ask(packet({"name": "golden.node.consul."}), number)
+        assert harness.quick == 0
 
     asyncio.run(main())
 
@@ -190,28 +192,28 @@ def test_reply_built_during_change_is_not_cached():
 def test_cache_is_bypassed_when_too_stale_or_leaderless():
     async def main():
         local = Local()
-        asker = await Asker(web(3), DNSConfig(max_stale_s=5.0), local).open()
+        harness = await DNSHarness(web(3), DNSConfig(max_stale_s=5.0), local).open()
         question = packet({"name": "web.service.consul."})
-        await asker.ask(question, 0)
-        for age_s, quick in ((4.0, 1), (6.0, 1), (None, 1), (0.0, 2)):
+        await harness.ask(question, 0)
+        for age_s, expected_hits in ((4.0, 1), (6.0, 1), (None, 1), (0.0, 2)):
             local.age_s = age_s
-            await asker.ask(question, 0)
-            assert asker.quick == quick
+            await harness.ask(question, 0)
+            assert harness.quick == expected_hits
 
     asyncio.run(main())
 
 
 def test_reload_invalidates_and_can_disable_cache():
     async def main():
-        asker = await Asker(web(3), DNSConfig(), Local()).open()
+        harness = await DNSHarness(web(3), DNSConfig(), Local()).open()
         question = packet({"name": "web.service.consul."})
-        await asker.ask(question, 0)
-        asker.server.reload(DNSConfig(service_ttl_s={"*": 30}))
-        assert dns.parse_message(await asker.ask(question, 0)).answers[0].ttl == 30
-        asker.server.reload(DNSConfig(allow_stale=False))
+        await harness.ask(question, 0)
+        harness.server.reload(DNSConfig(service_ttl_s={"*": 30}))
+        assert dns.parse_message(await harness.ask(question, 0)).answers[0].ttl == 30
+        harness.server.reload(DNSConfig(allow_stale=False))
         for _ in range(3):
-            await asker.ask(question, 0)
-        assert asker.quick == 0
+            await harness.ask(question, 0)
+        assert harness.quick == 0
 
     asyncio.run(main())
 
@@ -231,7 +233,7 @@ def test_reload_invalidates_and_can_disable_cache():
     ],
 )
 def test_uncacheable_query_kinds_bypass_cache(name, type_):
-    assert asyncio.run(both_ways(web(1), DNSConfig(), [packet({"name": name, "type": type_})])) == 0
+    assert asyncio.run(compare_with_uncached(web(1), DNSConfig(), [packet({"name": name, "type": type_})])) == 0
 
 
 @pytest.mark.parametrize(
@@ -248,8 +250,8 @@ def test_uncacheable_query_kinds_bypass_cache(name, type_):
 )
 def test_negative_replies_are_cached_with_fresh_serial(name, type_, edns):
     question = packet({"name": name, "type": type_, **({"edns": edns} if edns else {})})
-    quick = asyncio.run(both_ways(web(2), DNSConfig(soa_min_ttl_s=5), [question]))
-    assert quick == 2
+    cache_hits = asyncio.run(compare_with_uncached(web(2), DNSConfig(soa_min_ttl_s=5), [question]))
+    assert cache_hits == 2
 
 
 def test_ambiguous_serial_offset_is_not_patched():
@@ -263,50 +265,50 @@ def test_cache_memory_is_bounded(monkeypatch):
     monkeypatch.setattr(reply_cache, "QUESTIONS_MAX", 50)
 
     async def main():
-        asker = await Asker(web(3), DNSConfig(), Local()).open()
-        kept = asker.server._prepared
+        harness = await DNSHarness(web(3), DNSConfig(), Local()).open()
+        cache = harness.server._prepared
         popular = packet({"name": "web.service.consul."})
-        await asker.ask(popular, 0)
+        await harness.ask(popular, 0)
         for number in range(300):
-            name = "".join(c.upper() if number >> at & 1 else c for at, c in enumerate("web.service")) + ".consul."
-            await asker.ask(packet({"name": name, "type": "SRV"}), number)
-            before = asker.quick
-            await asker.ask(popular, number)
-            assert asker.quick == before + 1, "what is asked for all the time stays"
-        assert len(kept) <= 50
+            name = "".join(c.upper() if number >> bit & 1 else c for bit, c in enumerate("web.service")) + ".consul."
+            await harness.ask(packet({"name": name, "type": "SRV"}), number)
+            before = harness.quick
+            await harness.ask(popular, number)
+            assert harness.quick == before + 1, "what is asked for all the time stays"
+        assert len(cache) <= 50
         monkeypatch.setattr(reply_cache, "BYTES_MAX", 8000)
-        await asker.ask(packet({"name": "web.service.dc1.consul."}), 0)
-        assert 0 < kept.kept_bytes <= 8000
-        kept.clear()
-        assert (len(kept), kept.kept_bytes) == (0, 0)
+        await harness.ask(packet({"name": "web.service.dc1.consul."}), 0)
+        assert 0 < cache.kept_bytes <= 8000
+        cache.clear()
+        assert (len(cache), cache.kept_bytes) == (0, 0)
 
     asyncio.run(main())
 
 
 def test_cached_permutations_count_toward_size(monkeypatch):
     async def main():
-        asker = await Asker(web(4), DNSConfig(), Local()).open()
-        kept, question = asker.server._prepared, packet({"name": "web.service.consul.", "type": "SRV"})
-        await asker.ask(question, 0)
-        before = kept.kept_bytes
+        harness = await DNSHarness(web(4), DNSConfig(), Local()).open()
+        cache, question = harness.server._prepared, packet({"name": "web.service.consul.", "type": "SRV"})
+        await harness.ask(question, 0)
+        before = cache.kept_bytes
         for number in range(400):
-            await asker.ask(question, number)
-        assert kept.kept_bytes - before > 24 * 100
-        monkeypatch.setattr(reply_cache, "BYTES_MAX", kept.kept_bytes + 100)
+            await harness.ask(question, number)
+        assert cache.kept_bytes - before > 24 * 100
+        monkeypatch.setattr(reply_cache, "BYTES_MAX", cache.kept_bytes + 100)
         for number in range(100):
-            await asker.ask(packet({"name": "web.service.consul.", "edns": {"udp_size": 512 + number}}), number)
-            await asker.ask(question, number)
-        assert kept.kept_bytes <= reply_cache.BYTES_MAX
+            await harness.ask(packet({"name": "web.service.consul.", "edns": {"udp_size": 512 + number}}), number)
+            await harness.ask(question, number)
+        assert cache.kept_bytes <= reply_cache.BYTES_MAX
 
     asyncio.run(main())
 
 
 def test_long_datagrams_are_not_cached():
     async def main():
-        asker = await Asker(web(1), DNSConfig(), Local()).open()
+        harness = await DNSHarness(web(1), DNSConfig(), Local()).open()
         for number in range(3):
-            assert await asker.ask(packet({"name": "web.service.consul."}) + bytes(400), number)
-        assert asker.quick == 0
+            assert await harness.ask(packet({"name": "web.service.consul."}) + bytes(400), number)
+        assert harness.quick == 0
 
     asyncio.run(main())
 

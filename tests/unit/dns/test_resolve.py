@@ -67,9 +67,9 @@ def test_name_parses_to_lookup_plan(name, type_, expected):
 def test_parents_of_named_port_name_exist(name, datacenter):
     config, labels = DNSConfig(presented=DEFAULT), name.split(".")
     assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
-    for at in range(1, len(labels)):
-        above = plans.plan(".".join([*labels[at:], "consul."]), A, config)
-        assert above in (plans.EmptyNonTerminal("dc1"), plans.EmptyNonTerminal(datacenter)), labels[at:]
+    for start in range(1, len(labels)):
+        parent_plan = plans.plan(".".join([*labels[start:], "consul."]), A, config)
+        assert parent_plan in (plans.EmptyNonTerminal("dc1"), plans.EmptyNonTerminal(datacenter)), labels[start:]
 
 
 def test_external_names_and_zone_ds_go_to_recursors():

@@ -6,8 +6,8 @@ import struct
 
 import pytest
 
-from conformance.dns.cases import Catalog, config_of, load, register
-from conformance.dns.replies import differences, intended, normalised, packet
+from conformance.dns.cases import Catalog, load, make_dns_config, register
+from conformance.dns.replies import diff_reply, normalise_reply, packet, with_intended_replies
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import DialRefused, NoLeader, RPCError
 from pyconsul_agent.interfaces.dns import server as server_module
@@ -19,7 +19,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, PreparedQueryExecuteResponse
 from pyconsul_agent.wire import dns
 from tests.support.loops import run_sim
-from tests.unit.dns.server_support import CLIENT, HOST, PORT, RECURSING, REPLAYED, Setup, recursive
+from tests.unit.dns.server_support import CLIENT, HOST, PORT, RECURSING, REPLAYED_SCENARIOS, Setup, recursive
 
 OWN_PORT = "${a.server}"
 
@@ -38,43 +38,45 @@ def scenario(caller, config=None):
     return wrap
 
 
-@pytest.mark.parametrize("name", REPLAYED)
+@pytest.mark.parametrize("name", REPLAYED_SCENARIOS)
 def test_replies_match_consul_recording(name):
-    case = intended(name, load(name))
-    catalog, asked = Catalog(), 0
+    case = with_intended_replies(name, load(name))
+    catalog, query_count = Catalog(), 0
 
     async def main(world):
-        nonlocal asked
-        async with Setup(world, catalog, config_of(case)) as setup:
-            wrong = []
+        nonlocal query_count
+        async with Setup(world, catalog, make_dns_config(case)) as setup:
+            mismatches = []
             for number, step in enumerate(case["steps"]):
                 if "http" in step:
                     register(catalog, step)
                     continue
                 if "query." in step["dns"].get("name", "") or step.get("match"):
                     continue
-                asked += 1
+                query_count += 1
                 send = setup.tcp if step["dns"].get("transport") == "tcp" else setup.udp
                 wait_s = 1.0 if "outcome" in step["expect"] else 40.0
                 reply = await send(packet(step["dns"]), wait_s)
-                got = (
-                    {"outcome": "timeout"} if reply is None else normalised(reply, step["dns"], ports={8300: OWN_PORT})
+                actual = (
+                    {"outcome": "timeout"}
+                    if reply is None
+                    else normalise_reply(reply, step["dns"], ports={8300: OWN_PORT})
                 )
-                if lines := differences(step["expect"], timeless(got)):
-                    wrong.append(f"step {number} {step['dns']}: " + "; ".join(lines[:6]))
-            assert not wrong, "\n".join(wrong)
+                if lines := diff_reply(step["expect"], mask_serials(actual)):
+                    mismatches.append(f"step {number} {step['dns']}: " + "; ".join(lines[:6]))
+            assert not mismatches, "\n".join(mismatches)
 
     run_sim(1, main)
-    assert asked
+    assert query_count
 
 
-def timeless(got):
+def mask_serials(reply):
     """Serials are the simulated time here."""
     for section in ("answer", "authority"):
-        for record in got.get(section, []):
+        for record in reply.get(section, []):
             if record["type"] == "SOA":
                 record["data"]["serial"] = "$NOW"
-    return got
+    return reply
 
 
 class Failing:
@@ -161,18 +163,18 @@ def test_tcp_timeouts_are_2s_initial_and_8s_idle():
     async def _(setup):
         loop = asyncio.get_running_loop()
         reader, writer = await open_stream(setup.client, HOST, PORT)
-        began = loop.time()
+        started_at = loop.time()
         assert await reader.read() == b""
-        assert 1.9 < loop.time() - began < 2.2
+        assert 1.9 < loop.time() - started_at < 2.2
         writer.close()
 
         reader, writer = await open_stream(setup.client, HOST, PORT)
         query = packet({"name": "golden.node.consul."})
         writer.write(len(query).to_bytes(2, "big") + query)
         await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-        began = loop.time()
+        started_at = loop.time()
         assert await reader.read() == b""
-        assert 7.9 < loop.time() - began < 8.2
+        assert 7.9 < loop.time() - started_at < 8.2
         writer.close()
 
 
@@ -184,11 +186,11 @@ def test_tcp_queries_are_served_in_order():
             query = packet({"name": "golden.node.consul."}, number)
             writer.write(len(query).to_bytes(2, "big") + query)
         data = await reader.read(-1)
-        ids, at = [], 0
-        while at < len(data):
-            size = int.from_bytes(data[at : at + 2], "big")
-            ids.append(int.from_bytes(data[at + 2 : at + 4], "big"))
-            at += 2 + size
+        ids, offset = [], 0
+        while offset < len(data):
+            size = int.from_bytes(data[offset : offset + 2], "big")
+            ids.append(int.from_bytes(data[offset + 2 : offset + 4], "big"))
+            offset += 2 + size
         assert ids == list(range(300))
         writer.close()
 
@@ -197,10 +199,10 @@ def test_tcp_connections_are_limited_to_100_per_address():
     @scenario(Catalog())
     async def _(setup):
         idle = [await open_stream(setup.client, HOST, PORT) for _ in range(100)]
-        refused, writer = await open_stream(setup.client, HOST, PORT)
-        began = asyncio.get_running_loop().time()
-        assert await refused.read() == b""
-        assert asyncio.get_running_loop().time() - began < 1
+        rejected_reader, writer = await open_stream(setup.client, HOST, PORT)
+        started_at = asyncio.get_running_loop().time()
+        assert await rejected_reader.read() == b""
+        assert asyncio.get_running_loop().time() - started_at < 1
         writer.close()
         assert (await setup.ask("golden.node.consul.")).answers
         for _, writer in idle:
@@ -220,11 +222,11 @@ def test_stop_ends_connections_and_queries_at_once():
         reader, writer = await open_stream(setup.client, HOST, PORT)
         query = packet({"name": "x.node.consul."})
         writer.write(len(query).to_bytes(2, "big") + query)
-        waiting = asyncio.ensure_future(setup.udp(query, 3.0))
+        pending_query = asyncio.ensure_future(setup.udp(query, 3.0))
         await asyncio.sleep(0.5)
         await setup.server.stop()
         assert await reader.read() == b""
-        assert await waiting is None
+        assert await pending_query is None
         writer.close()
         with pytest.raises(DialRefused):
             await open_stream(setup.client, HOST, PORT)
@@ -245,12 +247,12 @@ def test_overlong_label_fails_only_its_node():
 def test_prepared_query_lookup_sends_source_and_uses_query_ttl():
     catalog = Catalog()
     catalog.register({"Node": "n1", "Address": "10.3.0.1", "Service": {"Service": "web", "Port": 1}})
-    seen = []
+    requests = []
 
     class Querying:
         async def call(self, method, request):
             assert method is methods.PREPARED_QUERY_EXECUTE
-            seen.append(request)
+            requests.append(request)
             if request.query_id_or_name != "find.it":
                 raise RPCError("rpc error making call: Query not found")
             row = CheckServiceNode(node=catalog.nodes["n1"], service=catalog.services["n1", "web"])
@@ -266,9 +268,9 @@ def test_prepared_query_lookup_sends_source_and_uses_query_ttl():
         assert (answer.ttl, answer.data[1]) == (65, "n1.node.dc2.consul.")
         (opt,) = [record for record in reply.additional if record.type == dns.OPT]
         assert opt.data[0][:8] == struct.pack("!HHHBB", 8, 7, 1, 24, 24)
-        assert (seen[0].source.ip, seen[0].agent.node) == ("192.0.2.0", "me")
+        assert (requests[0].source.ip, requests[0].agent.node) == ("192.0.2.0", "me")
         assert (await setup.ask("other.query.consul.")).rcode == dns.NXDOMAIN
-        assert seen[1].source.ip == CLIENT
+        assert requests[1].source.ip == CLIENT
 
 
 def test_instances_come_in_random_order():
@@ -346,9 +348,9 @@ def test_unusable_recursor_gives_servfail(options):
 @pytest.mark.parametrize("rcode", [1, dns.SERVFAIL, dns.NOTIMP, dns.REFUSED])
 def test_error_without_question_section_tries_next_recursor(rcode):
     async def work(setup, upstream):
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         assert (await setup.ask("www.example.com.")).rcode == dns.SERVFAIL
-        assert asyncio.get_running_loop().time() - began < 0.5
+        assert asyncio.get_running_loop().time() - started_at < 0.5
 
     recursive(work, rcode=rcode, mangle=lambda reply: [replace(reply, question=None, answers=[])])
 
@@ -408,9 +410,9 @@ def test_random_datagrams_never_stop_the_server():
     @scenario(Catalog())
     async def _(setup):
         draw = random.Random(5)
-        whole = packet({"name": "golden.node.consul.", "edns": {"udp_size": 4096}})
+        valid_query = packet({"name": "golden.node.consul.", "edns": {"udp_size": 4096}})
         for _ in range(200):
-            data = bytearray(whole if draw.random() < 0.7 else draw.randbytes(40))
+            data = bytearray(valid_query if draw.random() < 0.7 else draw.randbytes(40))
             data[draw.randrange(len(data))] = draw.randrange(256)
             await setup.udp(bytes(data), 0.1)
         assert (await setup.ask("golden.node.consul.")).answers

@@ -40,20 +40,20 @@ def nothing_stays(tmp_path, monkeypatch):
 def test_package_import_does_not_load_embed():
     code = "import sys, pyconsul_agent; print(*(name for name in sys.modules if name.startswith('pyconsul_agent')))"
     environment = {**os.environ, "PYTHONPATH": str(Path(pyconsul_agent.__file__).parents[1])}
-    told = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-    assert set(told.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.version"}
+    result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
+    assert set(result.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.version"}
 
 
 async def test_agent_stops_when_block_raises():
     with pytest.raises(ZeroDivisionError):
         async with Agent() as consul:
-            where = consul.http
+            address = consul.http
             1 / 0  # noqa: B018 - the program's own fault
     assert not consul.is_running
     with pytest.raises(ConsulError, match="server-1 has been stopped"):
         await consul.kv.get("a")
     with socket.socket() as port:
-        port.bind(where)
+        port.bind(address)
 
 
 @needs_loopback_addresses
@@ -99,26 +99,26 @@ async def test_leave_stops_agent(consul):
 async def test_pending_request_ends_on_stop(consul):
     await consul.kv.put("a", "1")
     index = (await consul.kv.entry("a")).index
-    waiting = asyncio.create_task(consul.send("GET", f"/v1/kv/a?index={index}&wait=10m"))
+    pending_request = asyncio.create_task(consul.send("GET", f"/v1/kv/a?index={index}&wait=10m"))
     await asyncio.sleep(0.05)
-    began = time.monotonic()
+    started_at = time.monotonic()
     await consul.kill()
     with pytest.raises(ConsulError, match="server-1 stopped before it responded to GET /v1/kv/a"):
-        await waiting
-    assert time.monotonic() - began < 5 * SLOWNESS
+        await pending_request
+    assert time.monotonic() - started_at < 5 * SLOWNESS
 
 
 async def test_cluster_survives_leader_restart_and_reports_quorum_loss():
     async with Cluster(servers=3, clients=1) as cluster:
         (client,) = cluster.clients
         await client.kv.put("a", "1")
-        lost = cluster.leader
-        await lost.kill()
+        old_leader = cluster.leader
+        await old_leader.kill()
         leader = await cluster.until_leader()
-        assert leader is not lost
+        assert leader is not old_leader
         await client.kv.put("a", "2")
-        await lost.restart()
-        assert await lost.kv.get("a") == "2"
+        await old_leader.restart()
+        assert await old_leader.kv.get("a") == "2"
         for server in cluster.servers[:2]:
             await server.kill()
         with pytest.raises(ConsulError, match="no leader"):
@@ -143,20 +143,20 @@ async def test_stopped_agents_are_garbage_collected():
 
 @needs_loopback_addresses
 def test_environment_sets_listen_address():
-    free = {"http": 0}
-    assert pick_free_address(free, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
+    ports = {"http": 0}
+    assert pick_free_address(ports, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"}).address in ("127.21.7.1", "127.21.7.2")
     for text in ("10.0.0.0/8", "127.21.7.1/32", "there"):
         with pytest.raises(ConfigError, match="PYCONSUL_LOOPBACK: "):
-            pick_free_address(free, {"PYCONSUL_LOOPBACK": text})
+            pick_free_address(ports, {"PYCONSUL_LOOPBACK": text})
 
 
 @needs_loopback_addresses
 def test_port_bound_on_wildcard_address_is_skipped():
     with socket.socket() as other:
         other.bind(("127.21.7.1", 0))
-        taken = other.getsockname()[1]
-        place = pick_free_address({"http": taken}, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"})
-        assert place.address == "127.21.7.2" or place.ports["http"] != taken
+        busy_port = other.getsockname()[1]
+        binding = pick_free_address({"http": busy_port}, {"PYCONSUL_LOOPBACK": "127.21.7.0/30"})
+        assert binding.address == "127.21.7.2" or binding.ports["http"] != busy_port
 
 
 async def test_config_accepts_python_values():
@@ -233,8 +233,8 @@ async def test_default_deny_cluster_uses_management_token():
         (client,) = cluster.clients
         assert client.env["CONSUL_HTTP_TOKEN"] == "root"
         await client.kv.put("a", "1")
-        async with pyconsul_agent.Consul(client.url, token="root") as known:
-            assert await known.kv.get("a") == "1"
+        async with pyconsul_agent.Consul(client.url, token="root") as root_client:
+            assert await root_client.kv.get("a") == "1"
         async with pyconsul_agent.Consul(client.url) as anonymous:
             with pytest.raises(ConsulError, match="Permission denied"):
                 await anonymous.kv.get("a")
@@ -253,7 +253,7 @@ async def test_ca_is_created_lazily_even_by_stale_follower_read():
     async with Cluster(servers=3) as cluster:
         follower = next(server for server in cluster.servers if server is not cluster.leader)
         await follower.kv.put("before", "the CA")
-        (written,) = (await follower.send("GET", "/v1/kv/before")).json()
+        (entry,) = (await follower.send("GET", "/v1/kv/before")).json()
         (root,) = (await follower.send("GET", "/v1/connect/ca/roots?stale")).json()["Roots"]
-        assert root["CreateIndex"] > written["ModifyIndex"]
+        assert root["CreateIndex"] > entry["ModifyIndex"]
         assert (await follower.send("GET", "/v1/agent/connect/ca/leaf/web")).json()["Service"] == "web"

@@ -61,9 +61,9 @@ def test_cluster_keeps_data_after_all_servers_restart(consul_cluster):
 def test_slow_link_delays_calls_and_drops_datagrams(consul_cluster):
     server, client = consul_cluster.agents
     consul_cluster.slow_link(server, client, "100ms", loss=1)
-    began = time.monotonic()
+    started_at = time.monotonic()
     assert client.kv.put("a", "1")
-    assert time.monotonic() - began >= 0.1
+    assert time.monotonic() - started_at >= 0.1
     consul_cluster.advance("5s")
     assert any("other probes failed" in line for line in client.log)
 
@@ -71,9 +71,9 @@ def test_slow_link_delays_calls_and_drops_datagrams(consul_cluster):
 async def test_agent_can_be_made_slow_or_hung(consul):
     async with Consul(consul.url) as client:
         await consul.slow_down("100ms")
-        began = time.monotonic()
+        started_at = time.monotonic()
         await client.kv.put("a", "1")
-        assert time.monotonic() - began >= 0.1
+        assert time.monotonic() - started_at >= 0.1
         await consul.hang()
         writing = asyncio.create_task(client.kv.put("a", "2"))
         assert not (await asyncio.wait([writing], timeout=0.2))[0]
@@ -99,11 +99,11 @@ async def test_full_disk_stops_server_without_data_loss(on_disk, tmp_path):
 
 
 def test_error_lists_injected_faults_and_seed():
-    with pytest.raises(KeyError) as raised, sync.Agent(seed=7) as consul:
+    with pytest.raises(KeyError) as exc_info, sync.Agent(seed=7) as consul:
         consul.hang()
         consul.kill()
         raise KeyError
-    assert raised.value.__notes__ == ["Consul ran with seed=7; faults: hang server-1; kill server-1"]
+    assert exc_info.value.__notes__ == ["Consul ran with seed=7; faults: hang server-1; kill server-1"]
 
 
 def test_randomness_depends_on_seed_and_agent_name():
@@ -142,11 +142,11 @@ async def test_requests_are_recorded_even_when_cached(consul):
             "PUT /v1/kv/app/color?cas=0 200", *["GET /v1/kv/app/color 200"] * 6, "GET /v1/kv/none?token=<hidden> 404",
         ]  # fmt: skip
         assert consul.requests[0].body == b"blue"
-        blocked = asyncio.create_task(client.send("GET", f"/v1/kv/app/color?index={entry.index}"))
+        blocking_query = asyncio.create_task(client.send("GET", f"/v1/kv/app/color?index={entry.index}"))
         async with asyncio.timeout(30):
             while len(consul.requests) < 9:
                 await asyncio.sleep(0.01)
         assert consul.requests[-1].status is None
         await consul.kv.put("app/color", "red")
-        await blocked
+        await blocking_query
         assert consul.requests[-1].status == 200

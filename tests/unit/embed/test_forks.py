@@ -16,7 +16,7 @@ def fork_a_child_that_stays():
         os.read(reading, 1)  # until its parent ends
         os._exit(0)
 """
-KILLED = """
+KILLED_SCRIPT = """
 with sync.Agent(data_dir=sys.argv[1]) as agent:
     where = (agent.http.host, agent.http.port)
     socket.setdefaulttimeout(60)
@@ -58,7 +58,7 @@ with sync.Agent() as agent, sync.Cluster(servers=1) as cluster:
 
 
 @pytest.mark.heavy_variants
-@pytest.mark.parametrize("program", [KILLED, CALLS], ids=["ports, connections and data", "calls and exit"])
+@pytest.mark.parametrize("program", [KILLED_SCRIPT, CALLS], ids=["ports, connections and data", "calls and exit"])
 def test_forked_child_does_not_affect_parent_agent(program, tmp_path):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", BEGINNING + program, str(tmp_path)]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120)

@@ -175,10 +175,10 @@ def test_cluster(consul_cluster):
         assert "cannot be fast-forwarded: it does not run in this process" in output
         assert [entry.key for entry in running.kv.entries()] == ["mine"]
         assert running.send("GET", "/v1/agent/services").json().keys() == {"old"}
-        gone = running.url
-    outcome, output = tests(code, "--consul-url", gone)
+        dead_url = running.url
+    outcome, output = tests(code, "--consul-url", dead_url)
     assert outcome == {"error": 2, "skipped": 1}, output
-    assert f"{gone} did not respond" in output
+    assert f"{dead_url} did not respond" in output
 
 
 def test_project_fixture_with_same_name_is_preserved(tests):

@@ -15,7 +15,7 @@ TWINS = [
 ]  # fmt: skip
 
 
-def parameters(method):
+def method_parameters(method):
     return [(p.name, p.kind, p.default) for p in list(inspect.signature(method).parameters.values())[1:]]
 
 
@@ -25,7 +25,7 @@ def test_sync_and_async_signatures_match(twin, blocking):
     assert names - set(dir(blocking)) == set()
     for name in names:
         if inspect.isfunction(getattr(twin, name)):
-            assert parameters(getattr(blocking, name)) == parameters(getattr(twin, name)), name
+            assert method_parameters(getattr(blocking, name)) == method_parameters(getattr(twin, name)), name
 
 
 def test_agent_and_client_share_store_type():
@@ -49,10 +49,10 @@ def test_agent_works_without_asyncio():
 
 def test_cluster_works_without_asyncio():
     with sync.Cluster(servers=3) as cluster:
-        lost = cluster.leader
-        lost.kill()
-        assert cluster.until_leader() is not lost
-        assert lost in cluster.servers
+        old_leader = cluster.leader
+        old_leader.kill()
+        assert cluster.until_leader() is not old_leader
+        assert old_leader in cluster.servers
 
 
 def test_sync_api_works_inside_running_loop():

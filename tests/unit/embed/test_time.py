@@ -31,7 +31,7 @@ async def test_ttl_checks_expire_and_sessions_end_without_waiting(consul):
     web = await consul.service("web", ttl="30s")
     session = (await consul.send("PUT", "/v1/session/create", b'{"TTL": "60s"}')).json()["ID"]
     assert (await consul.send("PUT", f"/v1/kv/lock?acquire={session}")).json()
-    began = time.monotonic()
+    started_at = time.monotonic()
     await consul.advance("20s")
     assert await web.status() == "passing"
     await consul.advance("11s")
@@ -39,7 +39,7 @@ async def test_ttl_checks_expire_and_sessions_end_without_waiting(consul):
     assert (await consul.kv.entry("lock")).session == session
     await consul.advance("10m")
     assert (await consul.kv.entry("lock")).session == ""
-    assert time.monotonic() - began < 30 * SLOWNESS
+    assert time.monotonic() - started_at < 30 * SLOWNESS
     assert consul.is_leader
 
 
@@ -57,11 +57,11 @@ async def test_advancing_time_ends_lock_delay(consul):
 
 def test_advancing_time_waits_for_application_server():
     """It needs longer than a turned clock would leave it."""
-    asked = []
+    paths = []
 
     class Slow(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
-            asked.append(self.path)
+            paths.append(self.path)
             time.sleep(0.05)
             self.send_response(200)
             self.end_headers()
@@ -85,25 +85,25 @@ def test_advancing_time_waits_for_application_server():
         finally:
             server.shutdown()
             thread.join()
-    assert len(asked) >= 5
+    assert len(paths) >= 5
 
 
 @pytest.mark.heavy
 async def test_cluster_shares_one_clock():
     async with Cluster(servers=3, clients=1) as cluster:
-        leader, (lost,) = cluster.leader, cluster.clients
-        await lost.kill()
+        leader, (victim,) = cluster.leader, cluster.clients
+        await victim.kill()
         await cluster.advance("30s")
         assert cluster.leader is leader
-        (check,) = (await leader.send("GET", f"/v1/health/node/{lost.name}")).json()
+        (check,) = (await leader.send("GET", f"/v1/health/node/{victim.name}")).json()
         assert (check["CheckID"], check["Status"]) == ("serfHealth", "critical")
 
 
 @needs_loopback_addresses
 async def test_unsupported_time_advance_reports_reason(consul):
-    for wrong in ("soon", "-1s", -1.0, float("inf"), float("nan")):
+    for invalid_duration in ("soon", "-1s", -1.0, float("inf"), float("nan")):
         with pytest.raises(ValueError):
-            await consul.advance(wrong)
+            await consul.advance(invalid_duration)
     host, port = consul.http[0], 8301
     async with Agent(node_name="other", bootstrap=False, retry_join=[f"{host}:{port}"]) as other:
         with pytest.raises(ConsulError, match="the clock of other cannot be changed"):
@@ -162,8 +162,8 @@ def test_advancing_time_keeps_application_connections(consul):
 @pytest.mark.consul(http_config={"read_header_timeout": "1s"})
 def test_slow_client_times_out_in_real_time(consul):
     with socket.create_connection(consul.http, timeout=5 * SLOWNESS) as slow:
-        began = time.monotonic()
+        started_at = time.monotonic()
         slow.sendall(b"GET /v1/status/leader HTTP/1.1\r\n")
         consul.advance("30s")
         assert not slow.recv(12).startswith(b"HTTP/1.1 200")
-        assert time.monotonic() - began >= 1
+        assert time.monotonic() - started_at >= 1

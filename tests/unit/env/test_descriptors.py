@@ -24,7 +24,7 @@ LOCAL = "127.0.0.1"
 
 
 @contextlib.contextmanager
-def used(part):
+def occupy_descriptors(part):
     """So much of this process's descriptors is in use."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (LIMIT, limits[1]))
@@ -44,15 +44,15 @@ async def hello(reader, writer):
     writer.close()
 
 
-async def greeting(port):
+async def read_greeting(port):
     """What a client hears, nothing when it is refused."""
     try:
         reader, writer = await open_stream(RealNet(), LOCAL, port)
-        heard = await reader.read()
+        data = await reader.read()
         writer.close()
     except (OSError, NetError):
         return b""
-    return heard
+    return data
 
 
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
@@ -61,25 +61,25 @@ def test_descriptors_are_reserved_for_cluster_traffic(uvloop, tmp_path):
         users = RealNet(for_users=True)
         clients = await serve_streams(users, hello, LOCAL, 0)
         servers = await serve_streams(RealNet(), hello, LOCAL, 0)
-        assert await greeting(clients.local[1]) == b"hello"
-        with used(0.8):
+        assert await read_greeting(clients.local[1]) == b"hello"
+        with occupy_descriptors(0.8):
             assert not has_room(FREE_FRACTION_TO_ACCEPT)
-            assert await greeting(clients.local[1]) == b"", "a further client is refused"
-            assert await greeting(servers.local[1]) == b"hello"
+            assert await read_greeting(clients.local[1]) == b"", "a further client is refused"
+            assert await read_greeting(servers.local[1]) == b"hello"
             _, writer = await open_stream(users, *servers.local)  # a check
             writer.close()
-            ended = await RealProcess().run(["/bin/true"], timeout_s=60, output_bytes_max=10)
-            assert ended.exit_code == 0
-        with used(0.9):
+            result = await RealProcess().run(["/bin/true"], timeout_s=60, output_bytes_max=10)
+            assert result.exit_code == 0
+        with occupy_descriptors(0.9):
             with pytest.raises(NetError, match="too many open files"):
                 await open_stream(users, *servers.local)
             with pytest.raises(NetError, match="too many open files"):
                 await users.datagrams(print, LOCAL, 0)
             with pytest.raises(OSError, match="Too many open files"):
                 await RealProcess().run(["/bin/true"], timeout_s=60, output_bytes_max=10)
-            assert await greeting(servers.local[1]) == b"hello"
+            assert await read_greeting(servers.local[1]) == b"hello"
             (tmp_path / "snapshot").write_text("as well")
-        assert await greeting(clients.local[1]) == b"hello"
+        assert await read_greeting(clients.local[1]) == b"hello"
         await clients.close()
         await servers.close()
 
@@ -91,30 +91,30 @@ def test_soft_limit_is_raised_to_hard_limit():
         "import resource; from pyconsul_agent.env.descriptors import raise_limit; raise_limit(); "
         "print(*resource.getrlimit(resource.RLIMIT_NOFILE))"
     )
-    limited = 'ulimit -Sn 1024; ulimit -Hn "$1"; shift; exec "$@"'
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    for allowed in {2000, hard}:
-        command = ["/bin/sh", "-c", limited, "sh", str(allowed), sys.executable, "-c", program]
-        told = subprocess.run(command, capture_output=True, text=True, check=True)
-        assert told.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
+    ulimit_script = 'ulimit -Sn 1024; ulimit -Hn "$1"; shift; exec "$@"'
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for allowed in {2000, hard_limit}:
+        command = ["/bin/sh", "-c", ulimit_script, "sh", str(allowed), sys.executable, "-c", program]
+        result = subprocess.run(command, capture_output=True, text=True, check=True)
+        assert result.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
 
 
 def test_connection_burst_is_accepted_in_one_loop_iteration(monkeypatch):
     monkeypatch.setattr(real_net, "has_plenty", lambda: True)
-    accepted = []
+    protocols = []
 
     def accept():
-        accepted.append(real_net.RejectingProtocol())
-        return accepted[-1]
+        protocols.append(real_net.RejectingProtocol())
+        return protocols[-1]
 
     async def scenario():
         listener = await RealNet(for_users=True).listen(accept, LOCAL, 0)
         with contextlib.ExitStack() as clients:
             for _ in range(real_net.LISTEN_SOCKET_COPIES):
                 clients.enter_context(socket.create_connection(listener.local))
-            while not accepted:
+            while not protocols:
                 await asyncio.sleep(0)
-            assert len(accepted) == real_net.LISTEN_SOCKET_COPIES
+            assert len(protocols) == real_net.LISTEN_SOCKET_COPIES
         await listener.close()
         with pytest.raises(ConnectionRefusedError):
             socket.create_connection(listener.local)
@@ -123,8 +123,8 @@ def test_connection_burst_is_accepted_in_one_loop_iteration(monkeypatch):
 
 
 def test_can_accept_clients_is_false_with_one_spare_descriptor():
-    with used(1 - FREE_FRACTION_TO_ACCEPT - 2 / LIMIT):
+    with occupy_descriptors(1 - FREE_FRACTION_TO_ACCEPT - 2 / LIMIT):
         assert has_room(FREE_FRACTION_TO_ACCEPT), "exactly one descriptor is left, and an accepted connection takes it"
         assert not RealHost().can_accept_clients()
-    with used(0.5):
+    with occupy_descriptors(0.5):
         assert RealHost().can_accept_clients()

@@ -11,7 +11,7 @@ from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.timeouts import timeout
 from tests.support.memory_net import run
 
-WHO = contextvars.ContextVar("who", default="nobody")
+JOB_NAME = contextvars.ContextVar("who", default="nobody")
 
 
 async def in_callback(action):
@@ -87,15 +87,15 @@ async def test_job_keeps_task_and_context_when_resuming_another(loop, seen):
     pending = inline.PendingResult(loop)
 
     async def work(name, step):
-        WHO.set(name)
-        me = asyncio.current_task()
+        JOB_NAME.set(name)
+        own_task = asyncio.current_task()
         await step()
-        seen.append((WHO.get(), asyncio.current_task() is me))
+        seen.append((JOB_NAME.get(), asyncio.current_task() is own_task))
 
     async def answer():
         pending.set(None)
 
-    await in_callback(lambda: [inline.start(loop, each) for each in (work("a", lambda: pending), work("b", answer))])
+    await in_callback(lambda: [inline.start(loop, job) for job in (work("a", lambda: pending), work("b", answer))])
     assert seen == [("a", True), ("b", True)]
 
 
@@ -118,8 +118,8 @@ async def test_job_errors_reach_loop_exception_handler(loop, seen):
             await awaited
         raise ValueError(text)
 
-    works = work("at once"), work("answered", pending), work("woken", asyncio.sleep(1))
-    await in_callback(lambda: ([inline.start(loop, each) for each in works], pending.set(None)))
+    jobs = work("at once"), work("answered", pending), work("woken", asyncio.sleep(1))
+    await in_callback(lambda: ([inline.start(loop, job) for job in jobs], pending.set(None)))
     await asyncio.sleep(2)
     assert seen == ["at once", "answered", "woken"]
 
@@ -142,15 +142,15 @@ async def test_jobs_bypass_create_task(loop, seen):
 @as_job_and_as_task
 async def test_context_variables_are_isolated(loop, start, seen):
     async def work(name, pending):
-        WHO.set(name)
+        JOB_NAME.set(name)
         await pending
         await asyncio.sleep(0)
-        seen.append(WHO.get())
+        seen.append(JOB_NAME.get())
 
     first, second = inline.PendingResult(loop), inline.PendingResult(loop)
-    both = [await start(work("a", first)), await start(work("b", second))]
-    assert await in_callback(lambda: (second.set(None), first.set(None), WHO.get())[2]) == "nobody"
-    await asyncio.gather(*both)
+    jobs = [await start(work("a", first)), await start(work("b", second))]
+    assert await in_callback(lambda: (second.set(None), first.set(None), JOB_NAME.get())[2]) == "nobody"
+    await asyncio.gather(*jobs)
     assert sorted(seen) == ["a", "b"]
 
 
@@ -192,9 +192,9 @@ async def test_two_jobs_can_await_one_future(loop, start, seen):
     async def waits():
         seen.append(await future)
 
-    both = [await start(waits()), await start(waits())]
+    jobs = [await start(waits()), await start(waits())]
     future.set_result("news")
-    await asyncio.gather(*both)
+    await asyncio.gather(*jobs)
     assert seen == ["news", "news"]
 
 

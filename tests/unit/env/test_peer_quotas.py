@@ -3,20 +3,27 @@
 from pyconsul_agent.env.peer_quotas import FEW_SLOTS, PeerQuotas
 
 
-def taken(shares, address):
+def count_acquired(shares, address):
     return sum(shares.try_acquire(address) for _ in range(1000))
 
 
 def test_reserve_is_kept_for_new_addresses():
     shares = PeerQuotas(128)
-    assert [taken(shares, address) for address in "abcdef"] == [112, FEW_SLOTS, FEW_SLOTS, FEW_SLOTS, FEW_SLOTS, 0]
+    assert [count_acquired(shares, address) for address in "abcdef"] == [
+        112,
+        FEW_SLOTS,
+        FEW_SLOTS,
+        FEW_SLOTS,
+        FEW_SLOTS,
+        0,
+    ]
     shares.release("b")
-    assert (taken(shares, "a"), taken(shares, "f"), shares.total) == (0, 1, 128)
+    assert (count_acquired(shares, "a"), count_acquired(shares, "f"), shares.total) == (0, 1, 128)
 
 
 def test_per_address_limit_is_enforced_and_slots_released():
     shares = PeerQuotas(128, 3)
-    assert taken(shares, "a") == 3
+    assert count_acquired(shares, "a") == 3
     for _ in range(3):
         shares.release("a")
-    assert (shares.total, taken(shares, "a")) == (0, 3)
+    assert (shares.total, count_acquired(shares, "a")) == (0, 3)

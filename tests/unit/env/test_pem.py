@@ -24,7 +24,7 @@ def reader(**files):
     return read
 
 
-def loaded(certificate, key):
+def load_pair(certificate, key):
     """Whether a context takes the pair of two files."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_key_pair(context, *read_key_pair("cert", "key", reader(cert=certificate, key=key)))
@@ -32,7 +32,7 @@ def loaded(certificate, key):
 
 # --- what is read right ---------------------------------------------------------------------------------------------
 
-SAVED = {
+ENCODERS = {
     "as it is": str.encode,
     "BOM": lambda text: text.encode("utf-8-sig"),
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
@@ -49,9 +49,9 @@ SAVED = {
 }
 
 
-@pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
+@pytest.mark.parametrize("save", ENCODERS.values(), ids=ENCODERS)
 def test_pem_is_read_in_any_editor_encoding(save):
-    loaded(save(CERTIFICATE), save(KEY))
+    load_pair(save(CERTIFICATE), save(KEY))
     assert read_ca_certificates("ca", reader(ca=save(CA.pem + CERTIFICATE))) == [
         ssl.PEM_cert_to_DER_cert(CA.pem), ssl.PEM_cert_to_DER_cert(CERTIFICATE)
     ]  # fmt: skip
@@ -62,18 +62,18 @@ def test_pem_is_read_in_any_editor_encoding(save):
 def test_all_key_formats_are_accepted(key, form):
     """PKCS#8, PKCS#1 for RSA, SEC 1 for curves."""
     certificate, _ = CA.sign("server.dc1.consul", key=key)
-    loaded(certificate, private(key, form))
+    load_pair(certificate, private(key, form))
 
 
 def test_key_file_starting_with_ec_parameters_loads():
     """As `openssl ecparam -genkey` writes them."""
     parameters = "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
-    loaded(CERTIFICATE, parameters + KEY)
+    load_pair(CERTIFICATE, parameters + KEY)
 
 
 def test_certificate_and_key_may_share_file():
-    both = KEY + CERTIFICATE + CA.pem
-    loaded(both, both)
+    combined_pem = KEY + CERTIFICATE + CA.pem
+    load_pair(combined_pem, combined_pem)
 
 
 # --- what is refused ------------------------------------------------------------------------------------------------
@@ -81,7 +81,7 @@ def test_certificate_and_key_may_share_file():
 MIDDLE = Authority("middle", signed_by=CA, make_key=p256_key)
 LEAF, LEAF_KEY = MIDDLE.sign("server.dc1.consul")
 
-REFUSED = {
+INVALID_PAIRS = {
     "no file": (None, KEY, "open cert: no such file or directory"),
     "empty": ("", KEY, "cert contains no certificate"),
     "a key instead of a certificate": (KEY, KEY, "cert contains no certificate"),
@@ -101,12 +101,12 @@ REFUSED = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("certificate", "key", "text"), REFUSED.values(), ids=REFUSED)
+@pytest.mark.parametrize(("certificate", "key", "text"), INVALID_PAIRS.values(), ids=INVALID_PAIRS)
 def test_mismatched_pair_is_rejected_with_reason(certificate, key, text):
     files = {"key": key} | ({"cert": certificate} if certificate is not None else {})
-    with pytest.raises(ValueError) as raised:
+    with pytest.raises(ValueError) as exc_info:
         load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), *read_key_pair("cert", "key", reader(**files)))
-    assert text in str(raised.value)
+    assert text in str(exc_info.value)
 
 
 @pytest.mark.parametrize(
@@ -121,10 +121,10 @@ def test_mismatched_pair_is_rejected_with_reason(certificate, key, text):
     ids=["CA and key", "key", "text", "DER", "damaged"],
 )
 def test_ca_file_with_non_certificates_is_rejected_and_not_shown(content, text):
-    with pytest.raises(ValueError) as raised:
+    with pytest.raises(ValueError) as exc_info:
         read_ca_certificates("ca", reader(ca=content))
-    assert text in str(raised.value)
-    assert len(str(raised.value)) < 100
+    assert text in str(exc_info.value)
+    assert len(str(exc_info.value)) < 100
 
 
 def test_unterminated_blocks_are_rejected_quickly():
@@ -143,4 +143,4 @@ def test_unterminated_blocks_are_rejected_quickly():
 )
 def test_damaged_private_key_is_rejected_with_reason(key, cause):
     with pytest.raises(ValueError, match=cause):
-        loaded(CERTIFICATE, key)
+        load_pair(CERTIFICATE, key)

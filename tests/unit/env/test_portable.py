@@ -39,8 +39,8 @@ def test_agents_run_without_linux_specific_features(tmp_path):
 
 def test_agents_on_one_address_get_different_ports_before_any_listens():
     places = [pick_free_address({"http": 8500, "server": 8300}, {"PYCONSUL_LOOPBACK": "127.0.0.1"}) for _ in range(200)]
-    assert {place.address for place in places} == {"127.0.0.1"}
-    assert len({port for place in places for port in place.ports.values()}) == 400
+    assert {binding.address for binding in places} == {"127.0.0.1"}
+    assert len({port for binding in places for port in binding.ports.values()}) == 400
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_agents_on_one_address_get_different_ports_before_any_listens():
     ],
 )
 def test_sockaddr_parses_with_and_without_length_byte(address, netmask):
-    buffers = [ctypes.create_string_buffer(bytes(each)) for each in (address, netmask)]
+    buffers = [ctypes.create_string_buffer(bytes(raw)) for raw in (address, netmask)]
     assert network_of(*map(ctypes.addressof, buffers)) == ("10.1.2.3", 16)
 
 
@@ -66,12 +66,12 @@ def test_reply_source_defaults_to_header_address():
 def test_full_fsync_is_preferred_and_errors_propagate(monkeypatch):
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", Mock(side_effect=[0, OSError(errno.ENOTSUP, ""), OSError(errno.EIO, "disk")]))
-    monkeypatch.setattr(os, "fsync", plain := Mock())
+    monkeypatch.setattr(os, "fsync", fsync := Mock())
     durable.fsync(7)
     durable.fsync(8)
     with pytest.raises(OSError, match="disk"):
         durable.fsync(9)
-    plain.assert_called_once_with(8)
+    fsync.assert_called_once_with(8)
 
 
 def test_rejected_descriptor_limit_is_retried_lower(monkeypatch):

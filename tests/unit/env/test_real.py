@@ -17,7 +17,7 @@ from pyconsul_agent.env.interfaces import default_route_interface
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.loops import run_async
 from tests.support.platforms import needs_loopback_addresses, needs_proc
 from tests.support.processes import is_running
@@ -50,18 +50,20 @@ async def echo(reader, writer):
 @both_loops
 def test_stream_is_bidirectional_with_nodelay_and_keepalive(uvloop):
     async def test(env):
-        accepted = asyncio.get_running_loop().create_future()
+        server_keepalive = asyncio.get_running_loop().create_future()
 
         async def handler(reader, writer):
-            accepted.set_result(writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+            server_keepalive.set_result(
+                writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            )
             await echo(reader, writer)
 
         listener = await serve_streams(env.net, handler, LOCAL, 0)
         reader, writer = await open_stream(env.net, *listener.local, local_host=LOCAL)
-        ours = writer.get_extra_info("socket")
-        assert ours.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-        assert ours.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        assert await accepted
+        client_socket = writer.get_extra_info("socket")
+        assert client_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
+        assert client_socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert await server_keepalive
         message = os.urandom(300_000)
         writer.write(message)
         writer.write_eof()
@@ -79,15 +81,15 @@ def test_stream_is_bidirectional_with_nodelay_and_keepalive(uvloop):
 @pytest.mark.parametrize(("bound", "to"), [(LOCAL, LOCAL), ("::", LOCAL), ("::", "::1")])
 def test_client_address_is_independent_of_listen_address(uvloop, bound, to):
     async def test(env):
-        seen = asyncio.get_running_loop().create_future()
+        observed_address = asyncio.get_running_loop().create_future()
 
         async def handler(reader, writer):
-            seen.set_result(peer_address(writer))
+            observed_address.set_result(peer_address(writer))
             writer.close()
 
         listener = await serve_streams(env.net, handler, bound, 0)
         _, writer = await open_stream(env.net, to, listener.local[1])
-        assert await seen == writer.get_extra_info("sockname")[:2]
+        assert await observed_address == writer.get_extra_info("sockname")[:2]
         writer.close()
         await listener.close()
 
@@ -132,14 +134,14 @@ def test_port_in_use_gives_one_line_error(uvloop):
 @both_loops
 def test_dial_refusal_timeout_and_bind_failure_raise_distinct_errors(uvloop):
     async def test(env):
-        with socket.socket() as sleeper:
-            sleeper.bind((LOCAL, 0))
-            port = sleeper.getsockname()[1]
+        with socket.socket() as idle_socket:
+            idle_socket.bind((LOCAL, 0))
+            port = idle_socket.getsockname()[1]
             with pytest.raises(DialRefused) as caught:
                 await open_stream(env.net, LOCAL, port)
             assert str(caught.value) == f"dial tcp 127.0.0.1:{port}: connect: connection refused"
             # A listener whose backlog is full answers nothing.
-            sleeper.listen(0)
+            idle_socket.listen(0)
             fillers = [socket.socket() for _ in range(2)]
             for filler in fillers:
                 filler.setblocking(False)
@@ -161,12 +163,12 @@ def test_dial_refusal_timeout_and_bind_failure_raise_distinct_errors(uvloop):
 def test_datagrams_arrive_in_order_and_failed_sends_count_as_dropped(uvloop):
     async def test(env):
         loop = asyncio.get_running_loop()
-        got = []
+        datagrams = []
         full = loop.create_future()
 
         def receive(data, from_):
-            got.append((data, from_))
-            if len(got) == 200 and not full.done():
+            datagrams.append((data, from_))
+            if len(datagrams) == 200 and not full.done():
                 full.set_result(None)
 
         a = await env.net.datagrams(receive, LOCAL, 0)
@@ -174,7 +176,7 @@ def test_datagrams_arrive_in_order_and_failed_sends_count_as_dropped(uvloop):
         for number in range(200):
             b.send(b"%d" % number, a.local)
         await full
-        assert got == [(b"%d" % number, b.local) for number in range(200)]
+        assert datagrams == [(b"%d" % number, b.local) for number in range(200)]
         b.send(bytes(100_000), a.local)
         b.send(b"x", ("not an address", 5))
         b.send(b"x", (LOCAL, 99_999))
@@ -190,26 +192,26 @@ def test_datagrams_arrive_in_order_and_failed_sends_count_as_dropped(uvloop):
 def test_connected_udp_socket_filters_peer_and_reports_refusal(uvloop):
     async def test(env):
         loop = asyncio.get_running_loop()
-        got, heard, refused = [], loop.create_future(), loop.create_future()
+        datagrams, arrival, refusal = [], loop.create_future(), loop.create_future()
 
         def receive(data, from_):
-            got.append((data, from_))
-            heard.set_result(None)
+            datagrams.append((data, from_))
+            arrival.set_result(None)
 
         peer = await env.net.datagrams(print, LOCAL, 0)
         stranger = await env.net.datagrams(print, LOCAL, 0)
         socket_ = await env.net.datagrams(
-            receive, "0.0.0.0", 0, connected=(peer.local, lambda error: refused.done() or refused.set_result(error))
+            receive, "0.0.0.0", 0, connected=(peer.local, lambda error: refusal.done() or refusal.set_result(error))
         )
-        there = (LOCAL, socket_.local[1])
-        stranger.send(b"stranger", there)
-        peer.send(b"peer", there)
-        await heard
-        assert got == [(b"peer", peer.local)]
-        gone = peer.local
+        destination = (LOCAL, socket_.local[1])
+        stranger.send(b"stranger", destination)
+        peer.send(b"peer", destination)
+        await arrival
+        assert datagrams == [(b"peer", peer.local)]
+        closed_address = peer.local
         peer.close()
-        socket_.send(b"anybody?", gone)
-        assert isinstance(await refused, DialRefused)
+        socket_.send(b"anybody?", closed_address)
+        assert isinstance(await refusal, DialRefused)
         socket_.close()
         stranger.close()
 
@@ -225,25 +227,25 @@ def test_udp_reply_uses_query_destination_as_source(uvloop, bound, on_the_spot):
 
     async def test(env):
         loop = asyncio.get_running_loop()
-        asked = []
+        sources = []
 
         def quick(data):
             return b"quick " + data if on_the_spot else None
 
         def receive(data, from_, reply):
-            asked.append(from_)
+            sources.append(from_)
             loop.call_soon(reply, b"later " + data)
 
         server = await env.net.questions(quick, receive, bound, 0)
-        to = LOCAL if bound == LOCAL else "127.0.0.77"
-        heard = loop.create_future()
+        destination = LOCAL if bound == LOCAL else "127.0.0.77"
+        reply_future = loop.create_future()
         client = await env.net.datagrams(
-            lambda data, from_: heard.done() or heard.set_result(data),
-            LOCAL, 0, connected=((to, server.local[1]), lambda error: heard.set_exception(error)),
+            lambda data, from_: reply_future.done() or reply_future.set_result(data),
+            LOCAL, 0, connected=((destination, server.local[1]), lambda error: reply_future.set_exception(error)),
         )  # fmt: skip
-        client.send(b"hello", (to, server.local[1]))
-        assert await heard == (b"quick hello" if on_the_spot else b"later hello")
-        assert asked == ([] if on_the_spot else [client.local])
+        client.send(b"hello", (destination, server.local[1]))
+        assert await reply_future == (b"quick hello" if on_the_spot else b"later hello")
+        assert sources == ([] if on_the_spot else [client.local])
         client.close()
         server.close()
         server.close()
@@ -374,28 +376,28 @@ def test_spawn_without_descriptors_leaks_none(stdin):
 
         await run()  # whatever is imported and opened once, is now
         limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-        before, failed = sorted(os.listdir("/proc/self/fd"), key=int), 0
+        before, failures = sorted(os.listdir("/proc/self/fd"), key=int), 0
         resource.setrlimit(resource.RLIMIT_NOFILE, (int(before[-1]) + 20, limits[1]))
         try:
-            for free in range(8):
+            for free_count in range(8):
                 fillers = []
                 with contextlib.suppress(OSError):
                     while True:
                         fillers.append(os.open("/dev/null", os.O_RDONLY))
-                for filler in fillers[:free]:
+                for filler in fillers[:free_count]:
                     os.close(filler)
                 try:
                     await run()
                 except OSError as error:
                     assert error.errno == errno.EMFILE
-                    failed += 1
+                    failures += 1
                 finally:
-                    for filler in fillers[free:]:
+                    for filler in fillers[free_count:]:
                         os.close(filler)
-                assert sorted(os.listdir("/proc/self/fd"), key=int) == before, f"with {free} free"
+                assert sorted(os.listdir("/proc/self/fd"), key=int) == before, f"with {free_count} free"
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
-        assert 3 < failed < 8
+        assert 3 < failures < 8
 
     with_env(test)
 
@@ -499,11 +501,11 @@ def test_clocks_agree_with_loop_and_system_time():
 
 
 def test_error_messages_match_go():
-    refused = ConnectionRefusedError(errno.ECONNREFUSED, "x")
-    assert str(dial_failure("tcp", "[::1]:80", refused)) == "dial tcp [::1]:80: connect: connection refused"
+    connect_error = ConnectionRefusedError(errno.ECONNREFUSED, "x")
+    assert str(dial_failure("tcp", "[::1]:80", connect_error)) == "dial tcp [::1]:80: connect: connection refused"
     assert isinstance(dial_failure("tcp", "h", OSError(errno.ETIMEDOUT, "x")), NetTimeout)
-    denied = listen_failure("udp", "0.0.0.0:53", OSError(errno.EACCES, "x"))
-    assert str(denied) == "listen udp 0.0.0.0:53: bind: permission denied"
+    listen_error = listen_failure("udp", "0.0.0.0:53", OSError(errno.EACCES, "x"))
+    assert str(listen_error) == "listen udp 0.0.0.0:53: bind: permission denied"
 
 
 def test_file_lock_is_exclusive(tmp_path):
@@ -527,13 +529,13 @@ def test_write_after_reset_raises_only_in_drain(uvloop):
         try:
             for side in ("dialed", "accepted"):
                 reader, writer = await open_stream(env.net, *listener.local)
-                ends = {"dialed": (reader, writer), "accepted": await accepted}
+                endpoints = {"dialed": (reader, writer), "accepted": await accepted}
                 accepted = asyncio.get_running_loop().create_future()
-                _, resetting = ends["accepted" if side == "dialed" else "dialed"]
+                _, resetting = endpoints["accepted" if side == "dialed" else "dialed"]
                 sock = resetting.get_extra_info("socket")
                 sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 resetting.transport.abort()
-                reader, writer = ends[side]
+                reader, writer = endpoints[side]
                 with contextlib.suppress(OSError):
                     assert await reader.read() == b""
                 await asyncio.sleep(0)
@@ -553,16 +555,16 @@ def test_multicast_reaches_all_members_until_closed():
     group = ("239.255.83.3", 28303)
 
     async def test(env):
-        heard = asyncio.Queue()
+        datagrams = asyncio.Queue()
         ears = [
             await env.net.group(
-                lambda data, from_, n=n: heard.put_nowait((n, data, from_)), group, own(f"127.0.26.{n}")
+                lambda data, from_, n=n: datagrams.put_nowait((n, data, from_)), group, worker_ip(f"127.0.26.{n}")
             )
             for n in (1, 2)
         ]
-        voice = await env.net.datagrams(lambda data, from_: None, own("127.0.26.3"), 0)
+        voice = await env.net.datagrams(lambda data, from_: None, worker_ip("127.0.26.3"), 0)
         voice.send(b"anybody?", group)
-        assert {await heard.get(), await heard.get()} == {(n, b"anybody?", voice.local) for n in (1, 2)}
+        assert {await datagrams.get(), await datagrams.get()} == {(n, b"anybody?", voice.local) for n in (1, 2)}
         for socket_ in (*ears, voice):
             socket_.close()
 

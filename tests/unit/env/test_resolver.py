@@ -21,50 +21,50 @@ both_loops = pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "u
 @pytest.fixture
 def silent(monkeypatch):
     """Names that begin with `silent` get no answer until the test is over; each look-up is noted."""
-    asked, over = [], threading.Event()
+    hosts, release = [], threading.Event()
 
     def getaddrinfo(host, port, **options):
-        asked.append(host)
+        hosts.append(host)
         if host.startswith("silent"):
-            over.wait(120)
+            release.wait(120)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("192.0.2.1", 0))]
 
     monkeypatch.setattr(resolver.socket, "getaddrinfo", getaddrinfo)
-    yield asked
-    over.set()
+    yield hosts
+    release.set()
 
 
 @both_loops
 def test_hung_lookups_do_not_block_others(silent, uvloop):
     async def scenario():
         names = RealResolver()
-        waiting = [asyncio.create_task(names.resolve(f"silent{number}")) for number in range(100)]
-        waiting += [asyncio.create_task(names.resolve("silent0"))]
+        lookups = [asyncio.create_task(names.resolve(f"silent{number}")) for number in range(100)]
+        lookups += [asyncio.create_task(names.resolve("silent0"))]
         await asyncio.sleep(0)
-        began = time.monotonic()
+        started_at = time.monotonic()
         assert await names.resolve("quick") == ["192.0.2.1"]
         assert await names.resolve("10.0.0.7") == ["10.0.0.7"]
-        assert time.monotonic() - began < 5 * SLOWNESS
-        for task in waiting:
+        assert time.monotonic() - started_at < 5 * SLOWNESS
+        for task in lookups:
             task.cancel()
-        await asyncio.gather(*waiting, return_exceptions=True)
+        await asyncio.gather(*lookups, return_exceptions=True)
         wait_for(lambda: len(silent) > 100, what="the threads of the look-ups")
         assert sorted(silent) == sorted([*(f"silent{number}" for number in range(100)), "quick"]), "each once"
 
-    began = time.monotonic()
+    started_at = time.monotonic()
     run_async(scenario(), uvloop=uvloop)
-    assert time.monotonic() - began < 10 * SLOWNESS, "and the loop ends without them"
+    assert time.monotonic() - started_at < 10 * SLOWNESS, "and the loop ends without them"
 
 
 def test_lookups_are_bounded_and_retryable(silent):
     async def scenario():
         names = RealResolver(lookups_max=1)
-        waiting = asyncio.create_task(names.resolve("silent"))
+        lookup = asyncio.create_task(names.resolve("silent"))
         await asyncio.sleep(0)
         with pytest.raises(NetError, match=r"^lookup quick: 1 other names are still waiting to be resolved$"):
             await names.resolve("quick")
         wait_for(lambda: silent, what="the thread of the look-up")
-        waiting.cancel()
+        lookup.cancel()
         other = RealResolver()
         assert [await other.resolve("quick") for _ in range(2)] == [["192.0.2.1"]] * 2
         assert silent == ["silent", "quick", "quick"]

@@ -51,11 +51,11 @@ def test_write_after_reset_raises_only_in_drain(listen, uvloop):
         env, accepted = real_env(), asyncio.get_running_loop().create_future()
         listener = await listen(env, accepted.set_result)
         try:
-            _, dialed = await open_stream(env.net, *listener.local)
+            _, client_writer = await open_stream(env.net, *listener.local)
             writer = await accepted
-            sock = dialed.get_extra_info("socket")
+            sock = client_writer.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-            dialed.transport.abort()
+            client_writer.transport.abort()
             while not writer.transport.is_closing():
                 await asyncio.sleep(0.001)
             await asyncio.sleep(0)

@@ -50,11 +50,11 @@ def test_unexpired_timeout_has_no_effect():
     run_sim(1, scene)
 
 
-async def forever(ended):
+async def forever(exits):
     try:
         await asyncio.Event().wait()
     finally:
-        ended.append(True)
+        exits.append(True)
 
 
 def test_first_failure_cancels_siblings_cleanly():
@@ -63,10 +63,10 @@ def test_first_failure_cancels_siblings_cleanly():
         raise ConnectionResetError("gone")
 
     async def scene(world):
-        ended = []
+        exits = []
         with pytest.raises(ConnectionResetError, match="gone"):
-            await run_until_first_done(forever(ended), failing())
-        assert ended == [True]
+            await run_until_first_done(forever(exits), failing())
+        assert exits == [True]
         assert asyncio.current_task().cancelling() == 0
 
     run_sim(1, scene)
@@ -74,21 +74,21 @@ def test_first_failure_cancels_siblings_cleanly():
 
 def test_first_completion_cancels_siblings():
     async def scene(world):
-        ended = []
-        await run_until_first_done(asyncio.sleep(1), forever(ended))
-        assert ended == [True]
+        exits = []
+        await run_until_first_done(asyncio.sleep(1), forever(exits))
+        assert exits == [True]
 
     run_sim(1, scene)
 
 
 def test_cancellation_propagates_to_all_children():
     async def scene(world):
-        ended = []
-        task = asyncio.ensure_future(run_until_first_done(forever(ended), forever(ended)))
+        exits = []
+        task = asyncio.ensure_future(run_until_first_done(forever(exits), forever(exits)))
         await asyncio.sleep(1)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert ended == [True, True]
+        assert exits == [True, True]
 
     run_sim(1, scene)

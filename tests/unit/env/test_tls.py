@@ -20,7 +20,7 @@ from pyconsul_agent.env.tls_client import client_context, system_trust_context
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.watch.handler import HTTP
 from tests.support.certificates import Authority, p256_key
-from tests.support.checks import client_of, outcome
+from tests.support.checks import make_client, outcome
 from tests.support.loops import run_async
 from tests.unit.env.tls_support import LOCAL, certificate, connect, private
 
@@ -55,21 +55,21 @@ def shake_hands(client, files, name=LOCAL):
 
 @pytest.mark.parametrize("anchor", ["root", "middle"])
 def test_intermediate_ca_and_ca_without_key_ids_are_trusted(files, anchor):
-    shake_hands(trusting(getattr(files, anchor)), files)
+    shake_hands(trusting_context(getattr(files, anchor)), files)
 
 
-def trusting(path):
+def trusting_context(path):
     return client_context([ssl.PEM_cert_to_DER_cert(Path(path).read_text())])
 
 
 def test_wrong_ca_or_name_is_rejected(files, tmp_path):
     with pytest.raises(ssl.SSLCertVerificationError, match="signature failure"):
-        shake_hands(trusting(Authorities(tmp_path).root), files)
+        shake_hands(trusting_context(Authorities(tmp_path).root), files)
     with pytest.raises(ssl.SSLCertVerificationError, match="IP address mismatch"):
-        shake_hands(trusting(files.root), files, "127.0.0.2")
+        shake_hands(trusting_context(files.root), files, "127.0.0.2")
 
 
-def _tls(flags):
+def _cli_context(flags):
     return build_api({"http-addr": "https://localhost", **flags}, {}, None).connection.tls
 
 
@@ -77,7 +77,7 @@ def test_cli_loads_all_files_in_ca_path(files, tmp_path):
     """However they are named and saved; OpenSSL itself knows only names made of hashes."""
     (tmp_path / "more").mkdir()
     (tmp_path / "more" / "ca.txt").write_text(Path(files.root).read_text(), encoding="utf-8-sig")
-    shake_hands(_tls({"ca-path": str(tmp_path)}), files)
+    shake_hands(_cli_context({"ca-path": str(tmp_path)}), files)
 
 
 @pytest.mark.parametrize(
@@ -86,13 +86,13 @@ def test_cli_loads_all_files_in_ca_path(files, tmp_path):
 )
 def test_missing_ca_file_or_path_raises_setup_error(name, text):
     with pytest.raises(SetupError, match=f"Error loading CA File: {text}"):
-        _tls({name: "/none"})
+        _cli_context({name: "/none"})
 
 
 @pytest.mark.parametrize("anchor", ["root", "middle"])
 def test_cli_trust_matches_go(files, anchor):
-    given = {"ca-file": getattr(files, anchor)}
-    shake_hands(_tls(given), files)
+    flags = {"ca-file": getattr(files, anchor)}
+    shake_hands(_cli_context(flags), files)
 
 
 @pytest.mark.parametrize(("anchor", "uvloop"), [("root", True), ("middle", False)])
@@ -125,7 +125,7 @@ def test_check_and_watch_trust_matches_go(files, anchor, uvloop, monkeypatch):
             async with asyncio.timeout(60):
                 result = await outcome(env, CheckType(http=url))
                 assert (result.status, result.output[-2:]) == ("passing", "hi"), result.output
-                assert await HTTPPoster(client_of(env)).post(HTTP(url), [], b"{}") == (200, b"hi")
+                assert await HTTPPoster(make_client(env)).post(HTTP(url), [], b"{}") == (200, b"hi")
         finally:
             await listener.close()
             await env.blocking.close()
@@ -141,21 +141,21 @@ def test_tls_works_through_proxy(files, uvloop, monkeypatch):
     system_trust_context.cache_clear()
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(files.server)
-    seen = []
+    connect_heads = []
 
     async def proxy(reader, writer):
-        seen.append(await reader.readuntil(b"\r\n\r\n"))
+        connect_heads.append(await reader.readuntil(b"\r\n\r\n"))
         writer.write(b"HTTP/1.1 200 Connection established\r\n\r\n")
         memory = ssl.MemoryBIO(), ssl.MemoryBIO()
-        secured, asked = server.wrap_bio(*memory, server_side=True), b""
-        while not asked:
+        tls_object, request = server.wrap_bio(*memory, server_side=True), b""
+        while not request:
             data = await reader.read(65536)
             assert data, "the client has gone"
             memory[0].write(data)
             with contextlib.suppress(ssl.SSLWantReadError):
-                secured.do_handshake()
-                asked = secured.read()
-                secured.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi")
+                tls_object.do_handshake()
+                request = tls_object.read()
+                tls_object.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi")
             writer.write(memory[1].read())
         await reader.read(65536)  # the client's farewell
         writer.close()
@@ -168,7 +168,7 @@ def test_tls_works_through_proxy(files, uvloop, monkeypatch):
             check = CheckType(http="https://192.0.2.1/", tls_server_name=LOCAL)
             result = await outcome(env, check, environ=environ)
             assert (result.status, result.output[-2:]) == ("passing", "hi"), result.output
-            assert seen[0].startswith(b"CONNECT 192.0.2.1:443 HTTP/1.1\r\n")
+            assert connect_heads[0].startswith(b"CONNECT 192.0.2.1:443 HTTP/1.1\r\n")
         finally:
             await listener.close()
             await env.blocking.close()
@@ -188,10 +188,10 @@ def material(authority, key=None):
 
 @pytest.mark.parametrize("curve", [ec.SECP384R1, ec.SECP521R1])
 def test_certificates_on_larger_curves_work_with_tls_1_2(curve):
-    both = material(Authority(make_key=lambda: ec.generate_private_key(curve())))
-    server = both.server(verify=True)
+    tls_material = material(Authority(make_key=lambda: ec.generate_private_key(curve())))
+    server = tls_material.server(verify=True)
     server.maximum_version = ssl.TLSVersion.TLSv1_2
-    connect(both.client(check_hostname=True), server)
+    connect(tls_material.client(check_hostname=True), server)
 
 
 def test_outgoing_calls_accept_other_curves():

@@ -18,10 +18,10 @@ from tests.support.certificates import SERVER, Authority, p256_key
 from tests.unit.env.tls_support import certificate, connect, private
 
 CA, MESH = Authority(), Authority("Connect")
-TRUSTED = certificates(CA.pem)
+TRUSTED_ROOTS = certificates(CA.pem)
 
 
-def showing(chain, key):
+def make_server_context(chain, key):
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     load_key_pair(context, certificates(chain), key)
     return context
@@ -52,7 +52,7 @@ def showing(chain, key):
 )
 def test_name_matching_follows_go(name, host, is_good):
     with contextlib.nullcontext() if is_good else pytest.raises(ssl.SSLCertVerificationError, match="not valid for"):
-        connect(client_context(TRUSTED), showing(*CA.sign(name)), host)
+        connect(client_context(TRUSTED_ROOTS), make_server_context(*CA.sign(name)), host)
 
 
 @pytest.mark.parametrize("maker", ["rpc", "checks", "commands", "python client"])
@@ -69,42 +69,45 @@ def test_common_name_without_san_is_rejected(maker, tmp_path, monkeypatch):
         "python client": lambda: from_environment({}, "https://consul.test").tls,
     }[maker]()
     system_trust_context.cache_clear()
-    with pytest.raises(ssl.SSLCertVerificationError) as refused:
-        connect(client, showing(pem, private(key).decode()), SERVER)
-    assert tls_reason(refused.value) == "x509: certificate relies on legacy Common Name field, use SANs instead"
+    with pytest.raises(ssl.SSLCertVerificationError) as exc_info:
+        connect(client, make_server_context(pem, private(key).decode()), SERVER)
+    assert tls_reason(exc_info.value) == "x509: certificate relies on legacy Common Name field, use SANs instead"
 
 
 def test_sni_omits_trailing_dot():
-    server, sent = showing(*CA.sign("web.test")), []
-    server.sni_callback = lambda _, name, __: sent.append(name)
-    connect(client_context(TRUSTED), server, "web.test.")
-    assert set(sent) == {"web.test"}
+    server, sni_names = make_server_context(*CA.sign("web.test")), []
+    server.sni_callback = lambda _, name, __: sni_names.append(name)
+    connect(client_context(TRUSTED_ROOTS), server, "web.test.")
+    assert set(sni_names) == {"web.test"}
 
 
 @pytest.mark.parametrize("host", [None, ".test", "a..test", "a\0.test"])
 def test_invalid_name_is_rejected_before_handshake(host):
-    with pytest.raises(ssl.SSLError) as refused:
-        connect(client_context(TRUSTED), showing(*CA.sign("web.test")), host)
-    assert tls_reason(refused.value) == "tls: invalid server name"
+    with pytest.raises(ssl.SSLError) as exc_info:
+        connect(client_context(TRUSTED_ROOTS), make_server_context(*CA.sign("web.test")), host)
+    assert tls_reason(exc_info.value) == "tls: invalid server name"
 
 
 @pytest.mark.parametrize("at_once", [True, False])
 def test_implicit_handshake_verifies_name_before_sending(at_once):
-    ours, theirs = socket.socketpair()
+    client_socket, server_socket = socket.socketpair()
     received = []
 
     def serve():
-        with contextlib.suppress(OSError), showing(*CA.sign("other.test")).wrap_socket(theirs, True) as secured:
-            received.append(secured.recv(100))
+        with (
+            contextlib.suppress(OSError),
+            make_server_context(*CA.sign("other.test")).wrap_socket(server_socket, True) as tls_socket,
+        ):
+            received.append(tls_socket.recv(100))
 
     thread = threading.Thread(target=serve)
     thread.start()
-    client = client_context(TRUSTED)
+    client = client_context(TRUSTED_ROOTS)
     with (
         pytest.raises(ssl.SSLCertVerificationError),
-        client.wrap_socket(ours, do_handshake_on_connect=at_once, server_hostname="web.test") as secured,
+        client.wrap_socket(client_socket, do_handshake_on_connect=at_once, server_hostname="web.test") as tls_socket,
     ):
-        secured.sendall(b"token")
+        tls_socket.sendall(b"token")
     thread.join()
     assert not any(received)
 
@@ -114,7 +117,7 @@ def auto_encrypted(tmp_path):
     """The contexts of a client agent whose certificate is of Connect's CA."""
     (tmp_path / "ca.pem").write_text(CA.pem)
     chain, key = MESH.sign("localhost")
-    issued = IssuedCertificate(certificates(chain), key, TRUSTED, True, certificates(MESH.pem))
+    issued = IssuedCertificate(certificates(chain), key, TRUSTED_ROOTS, True, certificates(MESH.pem))
     settings = TLSSettings(
         ca_file=str(tmp_path / "ca.pem"), verify_incoming=True, verify_outgoing=True, use_auto_cert=True
     )
@@ -135,6 +138,6 @@ def test_auto_encrypt_client_rejects_service_leaf_as_client(auto_encrypted, port
 
 
 def test_auto_encrypt_client_rejects_leaf_with_server_name(auto_encrypted):
-    connect(auto_encrypted.rpc_calls, showing(*CA.sign(SERVER)), SERVER)
+    connect(auto_encrypted.rpc_calls, make_server_context(*CA.sign(SERVER)), SERVER)
     with pytest.raises(ssl.SSLCertVerificationError):
-        connect(auto_encrypted.rpc_calls, showing(*MESH.sign(SERVER)), SERVER)
+        connect(auto_encrypted.rpc_calls, make_server_context(*MESH.sign(SERVER)), SERVER)

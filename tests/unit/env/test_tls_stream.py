@@ -40,21 +40,21 @@ async def connected(net, other_net=None, host="127.0.0.1", port=0):
         accepted.set_result((reader, writer))
 
     listener = await serve_streams(net, accept, host, port)
-    here = await open_stream(other_net or net, *listener.local)
-    there = await accepted
+    client_streams = await open_stream(other_net or net, *listener.local)
+    server_streams = await accepted
     try:
-        yield here, there
+        yield client_streams, server_streams
     finally:
-        for _, writer in (here, there):
+        for _, writer in (client_streams, server_streams):
             writer.transport.abort()
         await listener.close()
 
 
-async def shaken(here, there, **options):
+async def shaken(here, server_streams, **options):
     """Both ends after the handshake."""
     return await asyncio.gather(
         upgrade_to_tls(here, client_context(), server_name="localhost", **options),
-        upgrade_to_tls(there, server_context(), server_side=True),
+        upgrade_to_tls(server_streams, server_context(), server_side=True),
     )
 
 
@@ -64,8 +64,11 @@ def in_memory(test):
     def run_test():
         async def main():
             network = {}
-            async with connected(MemoryNet("a", network), MemoryNet("b", network), "a", 1) as (here, there):
-                await test(here, there)
+            async with connected(MemoryNet("a", network), MemoryNet("b", network), "a", 1) as (
+                client_streams,
+                server_streams,
+            ):
+                await test(client_streams, server_streams)
 
         run(main())
 
@@ -125,15 +128,15 @@ async def test_non_tls_bytes_break_connection(here, there):
 @in_memory
 async def test_slow_reader_applies_backpressure(here, there):
     (_, writer), (other_reader, other_writer) = await shaken(here, there)
-    written = 0
+    bytes_written = 0
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(5):
             while True:
                 writer.write(BIG)
-                written += len(BIG)
+                bytes_written += len(BIG)
                 await writer.drain()
-    assert written <= 4 * len(BIG)
-    for _ in range(written // len(BIG)):
+    assert bytes_written <= 4 * len(BIG)
+    for _ in range(bytes_written // len(BIG)):
         assert await other_reader.readexactly(len(BIG)) == BIG
     other_writer.close()
 
@@ -153,17 +156,17 @@ async def test_bytes_buffered_before_tls_are_kept(here, there):
 
 @in_memory
 async def test_name_mismatch_is_reported_to_both_sides(here, there):
-    ours, theirs = await asyncio.gather(
+    client_outcome, server_outcome = await asyncio.gather(
         upgrade_to_tls(here, client_context(), server_name="other.example"),
         upgrade_to_tls(there, server_context(), server_side=True),
         return_exceptions=True,
     )
-    assert isinstance(ours, ssl.SSLCertVerificationError)
-    if isinstance(theirs, tuple):  # with TLS 1.3 the server has done its part before
+    assert isinstance(client_outcome, ssl.SSLCertVerificationError)
+    if isinstance(server_outcome, tuple):  # with TLS 1.3 the server has done its part before
         with pytest.raises(ConnectionResetError, match="remote error: tls: bad certificate"):
-            await theirs[0].read()
+            await server_outcome[0].read()
     else:
-        assert theirs.reason.endswith("BAD_CERTIFICATE")
+        assert server_outcome.reason.endswith("BAD_CERTIFICATE")
 
 
 @in_memory
@@ -190,8 +193,8 @@ async def test_cancelled_handshake_cleans_up(here, there):
 def test_tls_stream_works_on_real_sockets(uvloop):
     async def test():
         env = real_env()
-        async with connected(env.net) as (here, there):
-            (reader, writer), other = await shaken(here, there)
+        async with connected(env.net) as (client_streams, server_streams):
+            (reader, writer), other = await shaken(client_streams, server_streams)
             echoing = asyncio.ensure_future(echo(*other))
             for data in (b"x", BIG):
                 writer.write(data)

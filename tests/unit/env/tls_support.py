@@ -32,13 +32,13 @@ def private(key):
 
 
 def connect(client, server, name=LOCAL):
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ours = client.wrap_bio(back, there, server_hostname=name)
-    theirs = server.wrap_bio(there, back, server_side=True)
+    outbound, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client_side = client.wrap_bio(back, outbound, server_hostname=name)
+    server_side = server.wrap_bio(outbound, back, server_side=True)
     for _ in range(4):
-        for side in (ours, theirs):
+        for side in (client_side, server_side):
             try:
                 side.do_handshake()
             except ssl.SSLWantReadError:
                 continue
-    assert ours.version() is not None
+    assert client_side.version() is not None

@@ -27,12 +27,12 @@ PLAIN = replace(LAN, extra_pings_max=0, introduction_steps=0)
 class Rig:
     """A member with its effects sorted."""
 
-    def __init__(self, others=0, config=PLAIN, vsn=LAN.versions):
+    def __init__(self, peer_count=0, config=PLAIN, vsn=LAN.versions):
         self.now = 50.0
         self.upper = Upper()
         self.swim = Swim(config, name="me", advertise=ME, delegate=self.upper, rng=random.Random(5))
         self.swim.start(self.now)
-        for number in range(others):
+        for number in range(peer_count):
             self.tell(Alive(1, f"n{number}", bytes((10, 0, 1, number)), 8301, None, vsn))
         self.drop_broadcasts()
 
@@ -64,10 +64,10 @@ class Rig:
                 if isinstance(effect, SendPacket)
                 for body in open_packet_body(effect.data).messages
             ]
-            found = [effect for effect in effects if isinstance(effect, kind)]
-            found += [(to, message) for to, message in packets if isinstance(message, kind)]
-            if found:
-                return found, effects
+            matches = [effect for effect in effects if isinstance(effect, kind)]
+            matches += [(address, message) for address, message in packets if isinstance(message, kind)]
+            if matches:
+                return matches, effects
         raise AssertionError(f"no {kind.__name__}")
 
     def lines(self):

@@ -31,11 +31,11 @@ class Upper(NoDelegate):
         return self.state
 
     def get_broadcasts(self, overhead, limit):
-        chosen, used = [], 0
-        while self.messages and used + overhead + len(self.messages[0]) <= limit:
-            used += overhead + len(self.messages[0])
-            chosen.append(self.messages.pop(0))
-        return chosen
+        selected, used_bytes = [], 0
+        while self.messages and used_bytes + overhead + len(self.messages[0]) <= limit:
+            used_bytes += overhead + len(self.messages[0])
+            selected.append(self.messages.pop(0))
+        return selected
 
     def merge_veto(self, nodes):
         return self.veto

@@ -43,11 +43,11 @@ def keyring_file(path, log=None):
 
 def test_initial_key_and_later_changes_are_persisted(tmp_path):
     path = tmp_path / "serf" / "local.keyring"
-    kept = keyring_file(path)
-    assert kept.load(Keyring((ONE,))) == Keyring((ONE,))
+    store = keyring_file(path)
+    assert store.load(Keyring((ONE,))) == Keyring((ONE,))
     assert path.read_text() == json.dumps([text(ONE)])
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    kept.save(Keyring((TWO, ONE)))
+    store.save(Keyring((TWO, ONE)))
     assert path.read_text() == f'[\n  "{text(TWO)}",\n  "{text(ONE)}"\n]'
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
@@ -63,9 +63,9 @@ def test_keyring_file_overrides_config_with_warning(tmp_path):
 
 
 def test_no_file_is_written_without_path_or_keys(tmp_path):
-    kept = keyring_file("")
-    assert kept.load(Keyring((ONE,))) == Keyring((ONE,))
-    kept.save(Keyring((TWO,)))
+    store = keyring_file("")
+    assert store.load(Keyring((ONE,))) == Keyring((ONE,))
+    store.save(Keyring((TWO,)))
     assert keyring_file(tmp_path / "local.keyring").load(None) is None
     assert list(tmp_path.iterdir()) == []
 
@@ -103,10 +103,12 @@ class Pool:
         return KeyOutcome(nodes=2, answers=2, keys={text(ONE): 2}, primary_keys={text(ONE): 2})
 
 
-def keyrings(wan=True, datacenters=("dc1",), elsewhere=None):
-    lan, far = Pool("lan"), Pool("wan") if wan else None
-    made = Keyrings(lan, far, datacenter="dc1", datacenters=lambda: list(datacenters), forward_to_datacenter=elsewhere)
-    return made, lan, far
+def make_keyrings(wan=True, datacenters=("dc1",), elsewhere=None):
+    lan, wan_pool = Pool("lan"), Pool("wan") if wan else None
+    manager = Keyrings(
+        lan, wan_pool, datacenter="dc1", datacenters=lambda: list(datacenters), forward_to_datacenter=elsewhere
+    )
+    return manager, lan, wan_pool
 
 
 def operate(keyrings, **request):
@@ -114,9 +116,9 @@ def operate(keyrings, **request):
 
 
 def test_wan_is_queried_before_lan_with_decoded_key():
-    made, lan, wan = keyrings()
-    answers = operate(made, operation="install", key=text(TWO), relay_factor=3)
-    assert [(each.wan, each.datacenter, each.num_nodes, each.error) for each in answers] == [
+    manager, lan, wan = make_keyrings()
+    answers = operate(manager, operation="install", key=text(TWO), relay_factor=3)
+    assert [(answer.wan, answer.datacenter, answer.num_nodes, answer.error) for answer in answers] == [
         (True, "dc1", 2, ""),
         (False, "dc1", 2, ""),
     ]
@@ -126,41 +128,41 @@ def test_wan_is_queried_before_lan_with_decoded_key():
 
 @pytest.mark.parametrize("request_", [{"local_only": True}, {"forwarded": True}])
 def test_local_and_forwarded_requests_stay_in_the_lan(request_):
-    made, lan, wan = keyrings(datacenters=("dc1", "dc2"))
-    assert [each.wan for each in operate(made, operation="list", **request_)] == [False]
+    manager, lan, wan = make_keyrings(datacenters=("dc1", "dc2"))
+    assert [answer.wan for answer in operate(manager, operation="list", **request_)] == [False]
     assert (len(lan.asked), wan.asked) == (1, [])
 
 
 def test_keyring_request_is_forwarded_once_per_datacenter():
-    asked = []
+    forwarded_calls = []
 
     async def elsewhere(datacenter, method, body):
-        asked.append((datacenter, method, msgpack.decode(KeyringRequest, body).forwarded))
+        forwarded_calls.append((datacenter, method, msgpack.decode(KeyringRequest, body).forwarded))
         return msgpack.encode(KeyringResponses(responses=(KeyringResponse(datacenter=datacenter, num_nodes=1),)))
 
-    made, _, _ = keyrings(datacenters=("dc1", "dc2", "dc3"), elsewhere=elsewhere)
-    answers = operate(made, operation="list")
-    assert [(each.wan, each.datacenter) for each in answers] == [
+    manager, _, _ = make_keyrings(datacenters=("dc1", "dc2", "dc3"), elsewhere=elsewhere)
+    answers = operate(manager, operation="list")
+    assert [(answer.wan, answer.datacenter) for answer in answers] == [
         (True, "dc1"), (False, "dc1"), (False, "dc2"), (False, "dc3"),
     ]  # fmt: skip
-    assert asked == [(name, "Internal.KeyringOperation", True) for name in ("dc2", "dc3")]
+    assert forwarded_calls == [(name, "Internal.KeyringOperation", True) for name in ("dc2", "dc3")]
 
 
 def test_invalid_requests_are_rejected():
-    made, lan, _ = keyrings()
-    answers = operate(made, operation="use", key="abc")
-    assert [each.error for each in answers] == ["illegal base64 data at input byte 0"] * 2
+    manager, lan, _ = make_keyrings()
+    answers = operate(manager, operation="use", key="abc")
+    assert [answer.error for answer in answers] == ["illegal base64 data at input byte 0"] * 2
     with pytest.raises(RPCError, match="argument error: LocalOnly can only be used for List operations"):
-        operate(made, operation="use", key=text(ONE), local_only=True)
+        operate(manager, operation="use", key=text(ONE), local_only=True)
     with pytest.raises(RPCError, match="unknown keyring operation"):
-        operate(made, operation="destroy")
+        operate(manager, operation="destroy")
     assert lan.asked == []
 
 
 # --- a cluster -----------------------------------------------------------------------------------------------------
 
 
-async def ask(node, method, query="", key=None):
+async def keyring_request(node, method, query="", key=None):
     """Status and body."""
     body = b"" if key is None else json.dumps({"Key": key}).encode()
     reader, writer = await open_stream(node.process.env.net, node.ip, 8500)
@@ -171,11 +173,11 @@ async def ask(node, method, query="", key=None):
     return int(answer.split()[1]), answer.partition(b"\r\n\r\n")[2].decode()
 
 
-async def listed(node):
-    status, body = await ask(node, "GET")
+async def list_keys(node):
+    status, body = await keyring_request(node, "GET")
     assert status == 200, body
     return {
-        ("WAN" if each["WAN"] else each["Datacenter"]): (each["Keys"], each["NumNodes"]) for each in json.loads(body)
+        ("WAN" if pool["WAN"] else pool["Datacenter"]): (pool["Keys"], pool["NumNodes"]) for pool in json.loads(body)
     }
 
 
@@ -188,24 +190,24 @@ def test_rotated_key_survives_restart_with_old_config():
         server, client = cluster.nodes["server2"], cluster.nodes["client1"]
 
         async def complete():
-            return await listed(server) == {"WAN": ({text(ONE): 3}, 3), "dc1": ({text(ONE): 4}, 4)}
+            return await list_keys(server) == {"WAN": ({text(ONE): 3}, 3), "dc1": ({text(ONE): 4}, 4)}
 
         while not await complete():
             await asyncio.sleep(1)
-        assert await ask(client, "GET") == (500, "keyring operations must run against a server node")
+        assert await keyring_request(client, "GET") == (500, "keyring operations must run against a server node")
         for method, key in (("POST", TWO), ("PUT", TWO)):
-            assert await ask(server, method, key=text(key)) == (200, "")
-        status, body = await ask(server, "DELETE", key=text(TWO))
+            assert await keyring_request(server, method, key=text(key)) == (200, "")
+        status, body = await keyring_request(server, "DELETE", key=text(TWO))
         assert status == 500
         assert body.startswith("9 errors occurred:\n\t* WAN error: 3/3 nodes reported failure\n\t* server")
         assert "\t* dc1 (LAN) error: 4/4 nodes reported failure\n" in body
         assert body.endswith(": Removing the primary key is not allowed\n\n")
-        assert await ask(server, "DELETE", key=text(ONE)) == (200, "")
-        assert await listed(server) == {"WAN": ({text(TWO): 3}, 3), "dc1": ({text(TWO): 4}, 4)}
+        assert await keyring_request(server, "DELETE", key=text(ONE)) == (200, "")
+        assert await list_keys(server) == {"WAN": ({text(TWO): 3}, 3), "dc1": ({text(TWO): 4}, 4)}
         for node, names in ((server, ("local", "remote")), (client, ("local",))):
             for name in names:
-                kept = SimFiles(node.host.disk).read(f"{DATA_DIR}/serf/{name}.keyring")
-                assert json.loads(kept) == [text(TWO)]
+                file_content = SimFiles(node.host.disk).read(f"{DATA_DIR}/serf/{name}.keyring")
+                assert json.loads(file_content) == [text(TWO)]
 
         await client.stop()
         client.start()
@@ -223,17 +225,17 @@ def test_every_member_reports_disabled_encryption():
         cluster.add("node-a", "10.0.0.11", server=True, bootstrap=True)
         cluster.start()
         node = await cluster.ready()
-        assert await ask(node, "GET") == (
+        assert await keyring_request(node, "GET") == (
             500,
             "4 errors occurred:\n\t* WAN error: 1/1 nodes reported failure\n"
             "\t* node-a.dc1: Keyring is empty (encryption not enabled)\n"
             "\t* dc1 (LAN) error: 1/1 nodes reported failure\n"
             "\t* node-a: Keyring is empty (encryption not enabled)\n\n",
         )
-        bad = "2 errors occurred:\n\t* WAN error: {0}\n\t* dc1 (LAN) error: {0}\n\n"
+        error_template = "2 errors occurred:\n\t* WAN error: {0}\n\t* dc1 (LAN) error: {0}\n\n"
         for method in ("POST", "PUT", "DELETE"):
-            problem = bad.format("illegal base64 data at input byte 0")
-            assert await ask(node, method, key="abc") == (500, problem)
+            problem = error_template.format("illegal base64 data at input byte 0")
+            assert await keyring_request(node, method, key="abc") == (500, problem)
         for method, query, message in (
             ("POST", "", "Request decode failed: EOF"),
             ("GET", "?relay-factor=9", "Invalid relay-factor: Relay factor must be in range: [0, 5]"),
@@ -241,9 +243,9 @@ def test_every_member_reports_disabled_encryption():
             ("GET", "?relay-factor=x", 'Error parsing relay factor: strconv.Atoi: parsing "x": invalid syntax'),
             ("GET", "?local-only=x", 'Error parsing local-only: strconv.ParseBool: parsing "x": invalid syntax'),
         ):
-            assert await ask(node, method, query) == (400, f"Bad request: {message}")
+            assert await keyring_request(node, method, query) == (400, f"Bad request: {message}")
         message = "Bad request: Invalid use of local-only: local-only can only be set for list requests"
-        assert await ask(node, "POST", "?local-only=true", key=text(ONE)) == (400, message)
+        assert await keyring_request(node, "POST", "?local-only=true", key=text(ONE)) == (400, message)
         await cluster.stop()
 
     run_sim(4, scenario)

@@ -10,7 +10,7 @@ from tests.support.gossip.day import PoolDay
 from tests.support.gossip.faults import run_faults
 from tests.support.gossip.fuzz import FuzzReport, GossipFuzzer
 from tests.support.processes import ROOT
-from tests.support.tiers import fresh, in_full, seeds
+from tests.support.tiers import fresh_seeds, in_full, seed_params
 
 PART = 50_000
 GROWTH_MIB_MAX = 64
@@ -18,13 +18,13 @@ GROWTH_MIB_MAX = 64
 
 def recorded_packets():
     """Datagrams that were captured between real agents."""
-    found = []
+    packets = []
 
     def walk(value):
         if isinstance(value, dict):
             for key, item in value.items():
                 if isinstance(item, str) and key.endswith("hex"):
-                    found.append(bytes.fromhex(item))
+                    packets.append(bytes.fromhex(item))
                 else:
                     walk(item)
         elif isinstance(value, list):
@@ -33,7 +33,7 @@ def recorded_packets():
 
     for name in ("captured_consul", "captured_serf", "messages"):
         walk(json.loads((ROOT / "conformance" / "vectors" / "gossip" / f"{name}.json").read_text()))
-    return sorted({data for data in found if 0 < len(data) <= 1500})
+    return sorted({data for data in packets if 0 < len(data) <= 1500})
 
 
 def peak_mib():
@@ -42,7 +42,7 @@ def peak_mib():
 
 
 @pytest.mark.parametrize(
-    ("seed", "count"), [pytest.param(1, 100_000, marks=pytest.mark.heavy), in_full(fresh(1)[0], 5_000_000)]
+    ("seed", "count"), [pytest.param(1, 100_000, marks=pytest.mark.heavy), in_full(fresh_seeds(1)[0], 5_000_000)]
 )
 def test_mutated_packets_raise_only_decode_errors_and_hold_no_memory(seed, count):
     report, fuzzer = FuzzReport(), GossipFuzzer(seed, recorded_packets())
@@ -55,12 +55,12 @@ def test_mutated_packets_raise_only_decode_errors_and_hold_no_memory(seed, count
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", fresh(2000)[::100])
+@pytest.mark.parametrize("first", fresh_seeds(2000)[::100])
 def test_members_agree_after_mixed_faults(first):
     assert {seed: failure for seed in range(first, first + 100) if (failure := run_faults(seed).failure)} == {}
 
 
-@pytest.mark.parametrize("seed", seeds([], long=1))
+@pytest.mark.parametrize("seed", seed_params([], long=1))
 def test_day_of_loss_and_stalls_causes_no_false_failures(seed):
     report = PoolDay(seed, agents=30, loss=0.05, stall_s=20.0, stall_every_s=60.0, vanish=False).run(24.0)
     assert report.broken(detection=True) == [], report.text()
@@ -68,8 +68,8 @@ def test_day_of_loss_and_stalls_causes_no_false_failures(seed):
 
 @pytest.mark.long
 def test_join_and_death_reach_1000_members_in_time():
-    seen = measure.convergence(1, 1000, loss=0.0)
-    assert seen.join_rounds <= measure.JOIN_ROUNDS_MAX
-    assert seen.last_failed_s <= seen.failure_bound_s
-    assert seen.false_failures == 0
+    measurement = measure.convergence(1, 1000, loss=0.0)
+    assert measurement.join_rounds <= measure.JOIN_ROUNDS_MAX
+    assert measurement.last_failed_s <= measurement.failure_bound_s
+    assert measurement.false_failures == 0
     assert measure.bytes_per_member(1000) <= measure.MEMBER_BYTES_MAX

@@ -34,7 +34,7 @@ MESSAGES = (
 STEPS = st.lists(MESSAGES | st.sampled_from([0.2, 1.0, 4.0, 35.0]), max_size=40)
 
 
-class Watched:
+class CheckedMember:
     """A member, and what must hold of it after every input."""
 
     def __init__(self):
@@ -49,8 +49,8 @@ class Watched:
 
     def settle(self):
         while True:
-            effects, told = self.swim.take(), self.serf.take()
-            if not effects and not told:
+            effects, serf_effects = self.swim.take(), self.serf.take()
+            if not effects and not serf_effects:
                 return self.check()
             for effect in effects:
                 self.serf.handle(effect, self.now)
@@ -58,8 +58,8 @@ class Watched:
     def step(self, step):
         if isinstance(step, float):
             end = self.now + step
-            while (due := min(self.swim.next_deadline(), self.serf.next_deadline())) <= end:
-                self.now = max(self.now, due)
+            while (deadline := min(self.swim.next_deadline(), self.serf.next_deadline())) <= end:
+                self.now = max(self.now, deadline)
                 self.swim.tick(self.now)
                 self.serf.tick(self.now)
                 self.settle()
@@ -90,7 +90,7 @@ class Watched:
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
 def test_arbitrary_messages_keep_membership_invariants(steps):
-    member = Watched()
+    member = CheckedMember()
     for step in steps:
         member.step(step)
 
@@ -106,19 +106,19 @@ def test_broadcasts_respect_retransmit_and_packet_limits(messages, mult, nodes, 
     queue = TransmitLimitedQueue(mult)
     for data, name in messages:
         queue.queue(data, name=name)
-    waiting = queue.messages()
-    sent = {}
+    queued = queue.messages()
+    send_counts = {}
     for _ in range(2000):
         packet = queue.get(2, limit, nodes)
         if not packet:
             break
         assert sum(2 + len(data) for data in packet) <= limit
         for data in packet:
-            sent[data] = sent.get(data, 0) + 1
+            send_counts[data] = send_counts.get(data, 0) + 1
     often = max(1, retransmit_limit(mult, nodes))
-    for data in set(waiting):
+    for data in set(queued):
         fits = len(data) + 2 <= limit
-        assert sent.get(data, 0) == (often * waiting.count(data) if fits else 0)
+        assert send_counts.get(data, 0) == (often * queued.count(data) if fits else 0)
 
 
 @given(
@@ -127,17 +127,17 @@ def test_broadcasts_respect_retransmit_and_packet_limits(messages, mult, nodes, 
     st.floats(0, 50),
 )
 def test_suspicion_timeout_is_bounded_and_shrinks_on_confirmation(needed, suspectors, started):
-    least, most = 4 * NANOSECONDS, 24 * NANOSECONDS
-    suspicion = Suspicion("a", needed, least, most, started)
+    min_timeout, max_timeout = 4 * NANOSECONDS, 24 * NANOSECONDS
+    suspicion = Suspicion("a", needed, min_timeout, max_timeout, started)
     before = suspicion.deadline
     for name in suspectors:
-        news = suspicion.confirm(name)
+        is_new = suspicion.confirm(name)
         assert suspicion.deadline <= before + 1e-9
-        assert news or suspicion.deadline == before
+        assert is_new or suspicion.deadline == before
         before = suspicion.deadline
         assert 4.0 - 1e-6 <= before - started <= 24.0 + 1e-6
     assert suspicion.confirmations == min(needed, len(set(suspectors) - {"a"}))
-    suspicion.shorten_timeout(least)
+    suspicion.shorten_timeout(min_timeout)
     assert abs(suspicion.deadline - started - 4.0) < 1e-6
 
 
@@ -150,44 +150,44 @@ USER_EVENTS = st.builds(UserEvent, st.integers(1, 4), st.sampled_from("xy"), st.
 
 @given(st.lists(st.tuples(MEMBER_EVENTS | USER_EVENTS, st.sampled_from([0.0, 0.4, 1.5])), max_size=30))
 def test_coalesced_events_give_same_final_state(steps):
-    now, told, every = 0.0, [], []
+    now, delivered, all_events = 0.0, [], []
     coalescer = Coalescer(3.0, 1.0, 3.0, 1.0)
     for event, pause in steps:
-        every.append(event)
-        told += coalescer.apply([event], now)
-        due = coalescer.next_deadline()
-        assert due is None or now <= due <= now + 1.0
+        all_events.append(event)
+        delivered += coalescer.apply([event], now)
+        deadline = coalescer.next_deadline()
+        assert deadline is None or now <= deadline <= now + 1.0
         now += pause
-    told += coalescer.flush(now + 10.0)
+    delivered += coalescer.flush(now + 10.0)
     assert coalescer.next_deadline() is None
     for name in "abc":
-        last = [event for event in every if isinstance(event, MemberEvent) and event.member.name == name][-1:]
-        heard = [event for event in told if isinstance(event, MemberEvent) and event.member.name == name]
+        last = [event for event in all_events if isinstance(event, MemberEvent) and event.member.name == name][-1:]
+        matching = [event for event in delivered if isinstance(event, MemberEvent) and event.member.name == name]
         if last and last[0].kind is not MemberEventKind.REAP:
-            assert heard[-1].kind is last[0].kind
-        assert len(heard) <= len([e for e in every if isinstance(e, MemberEvent) and e.member.name == name])
-    single = [event for event in every if isinstance(event, UserEvent) and not event.coalesce]
-    assert [event for event in told if isinstance(event, UserEvent) and not event.coalesce] == single
+            assert matching[-1].kind is last[0].kind
+        assert len(matching) <= len([e for e in all_events if isinstance(e, MemberEvent) and e.member.name == name])
+    single = [event for event in all_events if isinstance(event, UserEvent) and not event.coalesce]
+    assert [event for event in delivered if isinstance(event, UserEvent) and not event.coalesce] == single
     for name in "xy":
-        times = [event.lamport_time for event in every if isinstance(event, UserEvent) and event.name == name]
-        heard = [event.lamport_time for event in told if isinstance(event, UserEvent) and event.name == name]
-        assert max(times, default=0) == max(heard, default=0)
+        times = [event.lamport_time for event in all_events if isinstance(event, UserEvent) and event.name == name]
+        matching = [event.lamport_time for event in delivered if isinstance(event, UserEvent) and event.name == name]
+        assert max(times, default=0) == max(matching, default=0)
 
 
 @given(st.lists(st.tuples(st.integers(0, 700), st.sampled_from("xyz")), max_size=60))
 def test_user_event_is_delivered_at_most_once(events):
     serf = Serf(SerfConfig(), name="me", tags={}, rng=random.Random(1))
-    told = []
+    delivered = []
     for ltime, name in events:
         serf.receive(encode(UserEventMessage(ltime=ltime, name=name)), 1.0)
-        told += [(event.lamport_time, event.name) for event in serf.take() if isinstance(event, UserEvent)]
-    assert len(told) == len(set(told))
+        delivered += [(event.lamport_time, event.name) for event in serf.take() if isinstance(event, UserEvent)]
+    assert len(delivered) == len(set(delivered))
 
 
 def test_query_carries_filters():
     from pyconsul_agent.wire.serf import NodeFilter, TagFilter, decode_filter
 
-    member = Watched()
+    member = CheckedMember()
     filters = (NodeFilter(names=("a", "b")), TagFilter(tag="role", expression="^web"))
     member.serf.ask("up", b"", member.now, timeout_s=5.0, filters=filters)
     (data,) = member.serf.get_broadcasts(3, 1400)

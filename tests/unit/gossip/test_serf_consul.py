@@ -20,10 +20,10 @@ from pyconsul_agent.serf.consul import (
 )
 from pyconsul_agent.structs.member import Member, MemberStatus
 
-CAPTURED = Path(__file__).parents[3] / "conformance/vectors/gossip/captured_consul.json"
-SEEN = {
+CAPTURE_PATH = Path(__file__).parents[3] / "conformance/vectors/gossip/captured_consul.json"
+CAPTURED_TAGS = {
     (m["fields"]["Node"], v["pool"]): m["tags"]
-    for v in json.loads(CAPTURED.read_text())["vectors"]
+    for v in json.loads(CAPTURE_PATH.read_text())["vectors"]
     for m in v["decoded"].get("messages", [])
     if "tags" in m
 }
@@ -42,7 +42,7 @@ def client(name="c1", datacenter="dc1", **changes):
     return Member(name=name, address="10.0.0.3", port=8301, tags=tags | changes)
 
 
-def options(tags, pool):
+def make_server_tags(tags, pool):
     return ServerTags(
         datacenter=tags["dc"],
         node_id=tags["id"],
@@ -54,17 +54,17 @@ def options(tags, pool):
     )
 
 
-@pytest.mark.parametrize("key", sorted(SEEN), ids="-".join)
+@pytest.mark.parametrize("key", sorted(CAPTURED_TAGS), ids="-".join)
 def test_tags_match_consul(key):
-    tags = SEEN[key]
+    tags = CAPTURED_TAGS[key]
     if tags["role"] == "consul":
-        assert server_tags(options(tags, key[1]), wan=key[1] == "wan") == tags
+        assert server_tags(make_server_tags(tags, key[1]), wan=key[1] == "wan") == tags
     else:
         assert client_tags(AgentTags(datacenter=tags["dc"], node_id=tags["id"], build="1.10.11:")) == tags
 
 
 def test_recordings_cover_both_pools_and_roles():
-    assert {(pool, tags["role"]) for (_, pool), tags in SEEN.items()} == {
+    assert {(pool, tags["role"]) for (_, pool), tags in CAPTURED_TAGS.items()} == {
         ("lan", "consul"), ("lan", "node"), ("wan", "consul"),
     }  # fmt: skip
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from conformance.vectors.check_serf import new_serf, node, said
+from conformance.vectors.check_serf import format_events, new_serf, node
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import (
@@ -47,8 +47,8 @@ from pyconsul_agent.wire.serf import (
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, replay
 
 
-def with_members(*names, **more):
-    serf = new_serf(**more)
+def with_members(*names, **kwargs):
+    serf = new_serf(**kwargs)
     for number, name in enumerate(names, 2):
         serf.handle(NotifyJoin(node(name, number)), 0.0)
     serf.take()
@@ -73,7 +73,7 @@ def sent(serf, limit=100_000):
 def test_member_update_replaces_tags_and_keeps_status():
     serf = with_members("b")
     serf.handle(NotifyUpdate(node("b", color="blue")), 0.0)
-    assert said(serf.take()) == ["member-update b"]
+    assert format_events(serf.take()) == ["member-update b"]
     assert serf.member("b").tags == {"color": "blue"}
     assert serf.member("b").status is MemberStatus.ALIVE
 
@@ -85,11 +85,11 @@ def test_members_are_reaped_after_reconnect_or_tombstone_timeout():
     serf.handle(NotifyLeave(node("c")), 100.0)
     serf.take()
     serf.tick(100.0 + 24 * 3600)
-    assert said(serf.take()) == []
+    assert format_events(serf.take()) == []
     serf.tick(115.1 + 24 * 3600)
-    assert said(serf.take()) == ["member-reap c"]
+    assert format_events(serf.take()) == ["member-reap c"]
     serf.tick(131.0 + 72 * 3600)
-    assert said(serf.take()) == ["member-reap b"]
+    assert format_events(serf.take()) == ["member-reap b"]
 
 
 def test_member_reconnect_timeout_tag_shortens_time_to_reap():
@@ -98,9 +98,9 @@ def test_member_reconnect_timeout_tag_shortens_time_to_reap():
     serf.handle(NotifyLeave(node("b")), 0.0)
     serf.take()
     serf.tick(1799.0)
-    assert said(serf.take()) == []
+    assert format_events(serf.take()) == []
     serf.tick(1815.0)
-    assert "member-reap b" in said(serf.take())
+    assert "member-reap b" in format_events(serf.take())
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_timeout_tag_parsing_matches_consul(tag, is_reaped):
     serf.handle(NotifyLeave(node("b")), 0.0)
     serf.take()
     serf.tick(1815.0)
-    assert ("member-reap b" in said(serf.take())) is is_reaped
+    assert ("member-reap b" in format_events(serf.take())) is is_reaped
 
 
 def test_reconnect_is_attempted_to_failed_member():
@@ -133,19 +133,19 @@ def test_reconnect_rate_falls_with_pool_size(size, per_round):
     for number in range(1, rounds + 1):
         serf.tick(2.0 * number)
     slow_rounds = 500 // 30
-    tried = sum(isinstance(effect, Reconnect) for effect in serf.take()) - slow_rounds
-    assert per_round * rounds * 0.7 <= tried <= per_round * rounds * 1.3
+    attempts = sum(isinstance(effect, Reconnect) for effect in serf.take()) - slow_rounds
+    assert per_round * rounds * 0.7 <= attempts <= per_round * rounds * 1.3
 
 
 def test_reconnect_slows_to_every_30s_after_ten_minutes():
     serf = with_members("b")
     serf.handle(NotifyLeave(node("b")), 0.0)
-    tried = []
+    attempt_times = []
     for second in range(1, 901):
         serf.tick(float(second))
-        tried += [second for effect in serf.take() if isinstance(effect, Reconnect)]
-    assert len([second for second in tried if second <= 600]) == 300 + 20
-    assert [second for second in tried if second > 600] == list(range(630, 901, 30))
+        attempt_times += [second for effect in serf.take() if isinstance(effect, Reconnect)]
+    assert len([second for second in attempt_times if second <= 600]) == 300 + 20
+    assert [second for second in attempt_times if second > 600] == list(range(630, 901, 30))
 
 
 def test_intents_for_unknown_nodes_expire():
@@ -164,7 +164,7 @@ def test_pruning_live_member_waits_for_refutation():
     assert serf.next_deadline() == 8.0
     tell(serf, JoinIntent(ltime=9, node="c"), 1.0)
     serf.tick(8.0)
-    assert said(serf.take()) == ["member-reap b"]
+    assert format_events(serf.take()) == ["member-reap b"]
     assert serf.member("c").status is MemberStatus.ALIVE
 
 
@@ -198,9 +198,9 @@ def test_force_leave_marks_failed_member_left_and_prune_reaps_it():
     serf.handle(NotifyLeave(node("b")), 0.0)
     serf.take()
     serf.force_leave("b", 1.0)
-    assert said(serf.take()) == ["member-leave b"]
+    assert format_events(serf.take()) == ["member-leave b"]
     serf.force_leave("b", 2.0, prune=True)
-    assert said(serf.take()) == ["member-reap b"]
+    assert format_events(serf.take()) == ["member-reap b"]
 
 
 def test_join_is_announced_with_the_current_clock():
@@ -249,7 +249,7 @@ def test_joining_node_ignores_old_events():
     old.user_event("deploy", b"v1")
     young.begin_join()
     young.handle(MergeRemoteState(old.local_state(True), True), 0.0)
-    assert said(young.take()) == []
+    assert format_events(young.take()) == []
 
 
 def test_intents_fill_a_packet_before_queries_and_events():
@@ -360,13 +360,13 @@ def test_relay_forwards_only_query_responses():
 def test_query_deduplicates_responses_and_finishes_at_timeout():
     serf = with_members("b")
     number = serf.ask("load", b"", 0.0, timeout_s=2.0, ack=True)
-    (asked,) = sent(serf)
-    assert (asked.id, asked.source_node, asked.port) == (number, "me", 8301)
+    (query_message,) = sent(serf)
+    assert (query_message.id, query_message.source_node, query_message.port) == (number, "me", 8301)
     serf.take()
     for flags, payload in ((1, None), (0, b"x"), (0, b"again")):
-        tell_response = QueryResponse(ltime=asked.ltime, id=number, from_="b", flags=flags, payload=payload)
+        tell_response = QueryResponse(ltime=query_message.ltime, id=number, from_="b", flags=flags, payload=payload)
         serf.receive(encode(tell_response), 1.0)
-    serf.receive(encode(QueryResponse(ltime=asked.ltime + 1, id=number, from_="c", payload=b"x")), 1.0)
+    serf.receive(encode(QueryResponse(ltime=query_message.ltime + 1, id=number, from_="c", payload=b"x")), 1.0)
     answers = [e for e in serf.take() if isinstance(e, QueryAnswered)]
     assert answers == [QueryAnswered(number, "b", None), QueryAnswered(number, "b", b"x")]
     assert serf.next_deadline() == 2.0
@@ -417,9 +417,9 @@ def test_snapshot_restores_peers_and_lamport_clocks():
     state = replay(written(serf.take()), rejoin_after_leave=False)
     assert state.alive == {"me": "10.0.0.1:8301", "b": "10.0.0.2:8301"}
     assert (state.clock, state.event_clock) == (40, 1)
-    again = with_members(snapshot=state)
-    assert again.stats()["member_time"] == 41
-    assert said(tell(again, UserEventMessage(ltime=1, name="x"))) == []
+    restarted = with_members(snapshot=state)
+    assert restarted.stats()["member_time"] == 41
+    assert format_events(tell(restarted, UserEventMessage(ltime=1, name="x"))) == []
 
 
 def test_snapshot_keeps_failed_members_until_they_are_reaped():
@@ -440,13 +440,13 @@ def test_snapshot_keeps_failed_members_until_they_are_reaped():
 def test_snapshot_is_synced_only_for_new_address():
     serf = with_members("b", snapshot=SnapshotState())
     serf.tick(0.5)
-    seen = tell(serf, JoinIntent(ltime=40, node="b"))
+    intent_effects = tell(serf, JoinIntent(ltime=40, node="b"))
     serf.tick(1.0)
     serf.handle(NotifyJoin(node("b")), 1.1)
     serf.tick(1.5)
     serf.handle(NotifyJoin(node("c", 3)), 1.6)
     serf.tick(2.0)
-    effects = [effect for effect in [*seen, *serf.take()] if isinstance(effect, AppendSnapshot)]
+    effects = [effect for effect in [*intent_effects, *serf.take()] if isinstance(effect, AppendSnapshot)]
     assert [effect.sync for effect in effects] == [True, False, False, True]
 
 

@@ -18,7 +18,7 @@ def member(number, status=ALIVE, *, at=None, role="consul", dc="dc1"):
     return Member(name=f"server{number}", address=f"10.0.0.{at or number}", port=8301, tags=tags, status=status)
 
 
-def known(number, at=None):
+def known_server(number, at=None):
     return KnownServer(f"id-{number}", f"server{number}", f"10.0.0.{at or number}:8301")
 
 
@@ -31,31 +31,31 @@ def look(agent, *members, now=1.0, is_settled=False):
     return agent.plan_round(members, now, is_settled=is_settled)
 
 
-def names(found):
+def missing_names(found):
     return [server.name for server in found.missing]
 
 
 def test_search_tries_vacant_former_server_addresses():
     """Containers exchange their addresses: the second may be where we, or the third, were."""
-    found = look(started(known(1), known(2), known(3)), member(1, at=9), member(3))
-    assert names(found) == ["server2"]
-    assert found.places == ("10.0.0.1:8301", "10.0.0.2:8301")
+    result = look(started(known_server(1), known_server(2), known_server(3)), member(1, at=9), member(3))
+    assert missing_names(result) == ["server2"]
+    assert result.places == ("10.0.0.1:8301", "10.0.0.2:8301")
 
 
 def test_no_search_when_all_servers_are_visible():
-    found = look(started(known(1), known(2)), member(1), member(2, LEFT))
-    assert (found.missing, found.places) == ((), ())
+    result = look(started(known_server(1), known_server(2)), member(1), member(2, LEFT))
+    assert (result.missing, result.places) == ((), ())
 
 
 def test_left_servers_are_searched_after_restart():
     agent = started()
     agent.member_event(MemberEvent(JOIN, member(2)))
     agent.member_event(MemberEvent(MemberEventKind.LEAVE, member(2, LEFT)))
-    assert names(look(started(*agent.saved_state.servers), member(1))) == ["server2"]
+    assert missing_names(look(started(*agent.saved_state.servers), member(1))) == ["server2"]
 
 
 def test_reaped_server_is_forgotten():
-    agent = started(known(2))
+    agent = started(known_server(2))
     agent.member_event(MemberEvent(MemberEventKind.REAP, member(2, FAILED)))
     assert agent.saved_state.servers == ()
 
@@ -69,20 +69,20 @@ def test_search_excludes_clients_self_and_other_datacenters(other):
 
 def test_only_new_address_counts_as_change():
     agent = started()
-    assert [agent.member_event(MemberEvent(JOIN, member(2, at=at))) for at in (2, 2, 7)] == [True, False, True]
-    assert agent.saved_state.servers == (known(2, at=7),)
+    assert [agent.member_event(MemberEvent(JOIN, member(2, at=octet))) for octet in (2, 2, 7)] == [True, False, True]
+    assert agent.saved_state.servers == (known_server(2, at=7),)
 
 
 def test_own_address_is_saved_once_no_server_is_missing():
-    agent = started(known(1), known(2))
+    agent = started(known_server(1), known_server(2))
     look(agent, member(1, at=9))
-    assert known(1) in agent.saved_state.servers, "another agent at the old address may know server 2's address"
+    assert known_server(1) in agent.saved_state.servers, "another agent at the old address may know server 2's address"
     look(agent, member(1, at=9), member(2))
-    assert known(1, at=9) in agent.saved_state.servers
+    assert known_server(1, at=9) in agent.saved_state.servers
 
 
 def test_search_rounds_back_off():
-    agent = started(known(2))
+    agent = started(known_server(2))
     pauses = [look(agent, member(1)).pause_s for _ in range(12)]
     assert pauses[0] == search.PAUSE_MIN_S
     assert pauses == sorted(pauses)
@@ -90,28 +90,30 @@ def test_search_rounds_back_off():
 
 
 def test_server_with_leader_stops_search_and_prunes_unknown_servers():
-    agent, late = started(known(1), known(2), known(3)), search.STARTUP_SEARCH_S + 1
+    agent, after_startup = started(known_server(1), known_server(2), known_server(3)), search.STARTUP_SEARCH_S + 1
     members = member(1), member(3, FAILED)
-    assert names(look(agent, *members, is_settled=True)) == ["server2", "server3"]
-    assert names(look(agent, *members, now=late)) == ["server2", "server3"], "without a leader it goes on"
-    assert names(look(agent, *members, now=late, is_settled=True)) == []
+    assert missing_names(look(agent, *members, is_settled=True)) == ["server2", "server3"]
+    assert missing_names(look(agent, *members, now=after_startup)) == ["server2", "server3"], (
+        "without a leader it goes on"
+    )
+    assert missing_names(look(agent, *members, now=after_startup, is_settled=True)) == []
     assert [server.name for server in agent.saved_state.servers] == ["server1", "server3"]
 
 
 def test_connected_client_does_not_search():
-    agent = started(known(2), known(3), own=9, is_server=False)
-    assert names(look(agent, member(9, role="node"), member(2), is_settled=True)) == []
-    assert names(look(agent, member(9, role="node"))) == ["server2", "server3"]
+    agent = started(known_server(2), known_server(3), own=9, is_server=False)
+    assert missing_names(look(agent, member(9, role="node"), member(2), is_settled=True)) == []
+    assert missing_names(look(agent, member(9, role="node"))) == ["server2", "server3"]
 
 
 @pytest.mark.parametrize(("returns", "missing"), [(True, ["server2"]), (False, [])])
 def test_rejoin_after_leave_requires_option(returns, missing):
-    agent = started(known(2))
+    agent = started(known_server(2))
     agent.leave(returns=returns)
     next_life = started(*agent.saved_state.servers, left=agent.saved_state.left)
-    assert names(look(next_life, member(1))) == missing
+    assert missing_names(look(next_life, member(1))) == missing
     next_life.member_event(MemberEvent(JOIN, member(3)))
-    assert names(look(next_life, member(1), member(3))) == ["server2"], "it was told to join"
+    assert missing_names(look(next_life, member(1), member(3))) == ["server2"], "it was told to join"
 
 
 def test_oldest_server_is_evicted_at_limit():
@@ -126,7 +128,7 @@ def test_oldest_server_is_evicted_at_limit():
 
 
 def test_server_list_round_trips_through_file():
-    servers = (known(1), KnownServer("id-2", 'ser"ver\n2', "[::1]:8301"))
+    servers = (known_server(1), KnownServer("id-2", 'ser"ver\n2', "[::1]:8301"))
     for left in (True, False):
         assert known_servers.decode(known_servers.encode(servers, left=left)) == KnownServers(servers, left)
 

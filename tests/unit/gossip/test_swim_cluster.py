@@ -42,9 +42,9 @@ def test_failure_is_detected_within_probe_and_suspicion_time(seed):
     world.run(5)
     world.stop(hosts[2])
     alive = hosts[:2]
-    took = world.run_until(lambda: world.all_see(alive, NodeState.DEAD, ["n2"]), 12)
+    elapsed_s = world.run_until(lambda: world.all_see(alive, NodeState.DEAD, ["n2"]), 12)
     # at most twice around a ring of two, one probe, a suspicion of exactly 4 s, one gossip
-    assert 4.0 <= took <= 2 * 2 + 1 + 4 + 1
+    assert 4.0 <= elapsed_s <= 2 * 2 + 1 + 4 + 1
     assert [leave.node.name for leave in hosts[0].of(NotifyLeave)] == ["n2"]
     assert "suspect" in hosts[0].lines() + hosts[1].lines()
     assert "marked_failed" in hosts[0].lines() + hosts[1].lines()
@@ -56,8 +56,8 @@ def test_failure_in_pool_of_8_is_detected_within_20s(seed):
     hosts = world.cluster(8)
     world.run(5)
     world.stop(hosts[7])
-    took = world.run_until(lambda: world.all_see(hosts[:7], NodeState.DEAD, ["n7"]), 40)
-    assert 4.0 <= took < 20.0
+    elapsed_s = world.run_until(lambda: world.all_see(hosts[:7], NodeState.DEAD, ["n7"]), 40)
+    assert 4.0 <= elapsed_s < 20.0
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -134,10 +134,10 @@ def test_leaving_member_is_never_marked_failed(seed):
 
 def test_leave_finishes_at_once_when_alone_and_times_out_if_not_broadcast():
     world = World()
-    alone = world.add("alone")
-    alone.swim.leave(world.now, 5.0)
-    world.settle(alone)
-    assert alone.of(BroadcastFinished) == [BroadcastFinished(1, timed_out=False)]
+    lone_host = world.add("alone")
+    lone_host.swim.leave(world.now, 5.0)
+    world.settle(lone_host)
+    assert lone_host.of(BroadcastFinished) == [BroadcastFinished(1, timed_out=False)]
 
     slow = replace(LAN, gossip_interval_s=60.0, probe_interval_s=60.0)
     world = World(config=slow)
@@ -162,8 +162,8 @@ def test_partitioned_pool_heals_after_one_join(seed):
     world.run_until(lambda: world.all_see(hosts[3:], NodeState.DEAD, ["n0", "n1", "n2"]), 60)
     world.cut = lambda a, b, tcp: False
     world.join(hosts[0], hosts[5])
-    took = world.run_until(lambda: world.all_see(hosts, NodeState.ALIVE), 40)
-    assert took < 40
+    elapsed_s = world.run_until(lambda: world.all_see(hosts, NodeState.ALIVE), 40)
+    assert elapsed_s < 40
     world.run(60)
     assert world.all_see(hosts, NodeState.ALIVE)
 
@@ -215,10 +215,10 @@ def test_delegate_messages_and_state_are_delivered():
     world.run(0.1)
     assert hosts[2].of(DeliverUserMessage)[-1] == DeliverUserMessage(b"\x05answer", hosts[1].address)
     hosts[0].upper.state = b"\x02state"
-    late = world.add("late")
-    world.join(late, hosts[0])
+    newcomer = world.add("late")
+    world.join(newcomer, hosts[0])
     world.run(1)
-    assert late.of(MergeRemoteState) == [MergeRemoteState(b"\x02state", join=True)]
+    assert newcomer.of(MergeRemoteState) == [MergeRemoteState(b"\x02state", join=True)]
     world.run(100)
     assert MergeRemoteState(b"\x02state", join=False) in hosts[2].of(MergeRemoteState)
 
@@ -238,14 +238,14 @@ def test_moved_member_with_same_id_rejoins_quickly(seed):
     hosts = world.cluster(4)
     world.run(5)
     world.stop(hosts[3])
-    moved = world.add("n3", address="10.0.1.1", meta=b"id3:")
+    moved_host = world.add("n3", address="10.0.1.1", meta=b"id3:")
     for host in hosts[:3]:
-        world.join(moved, host)
-    world.run_until(lambda: all(host.swim.node("n3").endpoint == moved.address for host in hosts[:3]), 10)
+        world.join(moved_host, host)
+    world.run_until(lambda: all(host.swim.node("n3").endpoint == moved_host.address for host in hosts[:3]), 10)
     world.run(30)
-    everybody = [*hosts[:3], moved]
+    everybody = [*hosts[:3], moved_host]
     assert world.all_see(everybody, NodeState.ALIVE)
-    assert all(host.swim.node("n3").endpoint == moved.address for host in everybody)
+    assert all(host.swim.node("n3").endpoint == moved_host.address for host in everybody)
 
 
 @pytest.mark.parametrize("meta", [b"other:", b""])
@@ -267,8 +267,8 @@ def test_live_member_name_cannot_be_taken(meta):
     world = World(5)
     hosts = world.cluster(3)
     world.run(5)
-    twin = world.add("n2", address="10.0.1.1", meta=meta)
-    world.join(twin, hosts[0])
+    impostor = world.add("n2", address="10.0.1.1", meta=meta)
+    world.join(impostor, hosts[0])
     for _ in range(300):
         world.run(0.1)
         assert all(host.swim.node("n2").endpoint == hosts[2].address for host in hosts)
@@ -303,5 +303,5 @@ def test_pool_works_with_wan_timing():
     world = World(config=WAN)
     hosts = world.cluster(3)
     world.stop(hosts[0])
-    took = world.run_until(lambda: world.all_see(hosts[1:], NodeState.DEAD, ["n0"]), 80)
-    assert took > 30.0
+    elapsed_s = world.run_until(lambda: world.all_see(hosts[1:], NodeState.DEAD, ["n0"]), 80)
+    assert elapsed_s > 30.0

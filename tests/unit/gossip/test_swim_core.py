@@ -48,15 +48,15 @@ from tests.unit.gossip.swim_core_support import ME, STRANGER, Rig
 
 
 def test_ping_includes_target_and_reply_address():
-    rig = Rig(others=1)
-    [(to, ping)], _ = rig.until(Ping)
-    assert to == ("10.0.1.0", 8301)
+    rig = Rig(peer_count=1)
+    [(address, ping)], _ = rig.until(Ping)
+    assert address == ("10.0.1.0", 8301)
     assert (ping.node, ping.source_node) == ("n0", "me")
     assert (ping.source_address, ping.source_port) == (address_bytes(ME[0]), ME[1])
 
 
 def test_timely_ack_records_rtt_and_improves_health():
-    rig = Rig(others=1)
+    rig = Rig(peer_count=1)
     rig.swim.note_lag(1.0, rig.now)
     assert rig.swim.health_score == 1
     [(_, ping)], _ = rig.until(Ping)
@@ -69,15 +69,15 @@ def test_timely_ack_records_rtt_and_improves_health():
 
 
 def test_missed_ack_triggers_indirect_and_tcp_probes_then_suspicion():
-    rig = Rig(others=6)
+    rig = Rig(peer_count=6)
     [(_, ping)], _ = rig.until(Ping)
     started = rig.now
-    asked, effects = rig.until(IndirectPing)
+    indirect_pings, effects = rig.until(IndirectPing)
     assert rig.now - started == pytest.approx(LAN.probe_timeout_s)
-    assert len({to for to, _ in asked}) == 3
+    assert len({address for address, _ in indirect_pings}) == 3
     target = rig.swim.node(ping.node)
-    for to, request in asked:
-        assert to != target.endpoint
+    for address, request in indirect_pings:
+        assert address != target.endpoint
         assert (request.sequence_number, request.node, request.nack) == (ping.sequence_number, ping.node, True)
         assert (request.target, request.port) == (address_bytes(target.address), target.port)
     (stream,) = [effect for effect in effects if isinstance(effect, OpenStream)]
@@ -94,11 +94,11 @@ def test_missed_ack_triggers_indirect_and_tcp_probes_then_suspicion():
 
 @pytest.mark.parametrize(("nacks", "health"), [(0, 3), (1, 2), (3, 0)])
 def test_each_missing_nack_raises_health_score_by_one(nacks, health):
-    rig = Rig(others=6)
+    rig = Rig(peer_count=6)
     [(_, ping)], _ = rig.until(Ping)
-    asked, _ = rig.until(IndirectPing)
-    for to, _ in asked[:nacks]:
-        rig.tell(Nack(ping.sequence_number), Nack(ping.sequence_number), source=to)
+    indirect_pings, _ = rig.until(IndirectPing)
+    for address, _ in indirect_pings[:nacks]:
+        rig.tell(Nack(ping.sequence_number), Nack(ping.sequence_number), source=address)
     rig.now += 0.6
     rig.swim.tick(rig.now)
     assert rig.swim.node(ping.node).state == NodeState.SUSPECT
@@ -106,10 +106,10 @@ def test_each_missing_nack_raises_health_score_by_one(nacks, health):
 
 
 def test_failed_probe_raises_health_score_by_one_if_peers_cannot_nack():
-    rig = Rig(others=3, vsn=bytes((1, 2, 2, 2, 5, 4)))
+    rig = Rig(peer_count=3, vsn=bytes((1, 2, 2, 2, 5, 4)))
     rig.until(Ping)
-    asked, effects = rig.until(IndirectPing)
-    assert not any(request.nack for _, request in asked)
+    indirect_pings, effects = rig.until(IndirectPing)
+    assert not any(request.nack for _, request in indirect_pings)
     assert not [effect for effect in effects if isinstance(effect, OpenStream)]  # too old for TCP pings
     rig.now += 0.6
     rig.swim.tick(rig.now)
@@ -117,7 +117,7 @@ def test_failed_probe_raises_health_score_by_one_if_peers_cannot_nack():
 
 
 def test_late_ack_keeps_node_alive_without_recording_rtt():
-    rig = Rig(others=6)
+    rig = Rig(peer_count=6)
     [(_, ping)], _ = rig.until(Ping)
     rig.until(IndirectPing)
     rig.now += 0.3
@@ -129,18 +129,18 @@ def test_late_ack_keeps_node_alive_without_recording_rtt():
 
 
 def test_ping_to_suspect_carries_suspicion_and_crc():
-    rig = Rig(others=1)
+    rig = Rig(peer_count=1)
     rig.tell(Suspect(1, "n0", "x"))
-    found, effects = rig.until(Ping)
+    pings, effects = rig.until(Ping)
     packets = [e.data for e in effects if isinstance(e, SendPacket) and e.data[0] == MessageType.HAS_CRC]
     bodies = [[decode_message(body) for body in open_packet_body(data).messages] for data in packets]
-    assert [found[0][1], Suspect(1, "n0", "me")] in bodies
+    assert [pings[0][1], Suspect(1, "n0", "me")] in bodies
 
 
 def test_bounced_ping_triggers_indirect_probes_immediately():
-    rig = Rig(others=4)
-    [(to, _)], _ = rig.until(Ping)
-    rig.swim.note_refused(to, rig.now)
+    rig = Rig(peer_count=4)
+    [(address, _)], _ = rig.until(Ping)
+    rig.swim.note_refused(address, rig.now)
     assert [message for _, message in rig.sent() if isinstance(message, IndirectPing)]
 
 
@@ -173,8 +173,8 @@ def test_acks_piggyback_broadcasts():
 def test_indirect_ping_and_ack_are_relayed():
     rig = Rig()
     rig.tell(IndirectPing(40, address_bytes("10.5.5.5"), 55, "far", True, address_bytes("10.3.3.3"), 77, "asker"))
-    [(to, ping)] = rig.sent()
-    assert to == ("10.5.5.5", 55)
+    [(address, ping)] = rig.sent()
+    assert address == ("10.5.5.5", 55)
     assert (ping.node, ping.source_node) == ("far", "me")
     rig.tell(Ack(ping.sequence_number, b"payload"))
     assert rig.sent() == [(("10.3.3.3", 77), Ack(40))]
@@ -258,7 +258,7 @@ stream_messages = st.one_of(
 @given(st.lists(packet_messages | stream_messages | st.binary(max_size=30), max_size=12))
 @settings(max_examples=150, deadline=None)
 def test_member_survives_arbitrary_messages(inputs):
-    rig = Rig(others=2)
+    rig = Rig(peer_count=2)
     for turn, item in enumerate(inputs):
         rig.now += 0.7
         if isinstance(item, bytes):
@@ -277,8 +277,8 @@ def test_member_survives_arbitrary_messages(inputs):
             assert len(effect.data) <= LAN.packet_bytes_max
             for body in open_packet_body(effect.data).messages:
                 decode_message(body)
-    me = rig.swim.local
-    assert (me.state, me.endpoint) == (NodeState.ALIVE, ME)
+    local_node = rig.swim.local
+    assert (local_node.state, local_node.endpoint) == (NodeState.ALIVE, ME)
     assert decode_stream(rig.swim.stream_requested(PushPull(False, (), b""), STRANGER, rig.now)).states
 
 
@@ -290,7 +290,7 @@ def state(name, number=9, **changes):
 
 
 def test_push_pull_replies_before_merging():
-    rig = Rig(others=1)
+    rig = Rig(peer_count=1)
     rig.upper.state = b"\x02ours"
     answer = decode_stream(rig.swim.stream_requested(PushPull(True, (state("new"),), b"\x02theirs"), STRANGER, rig.now))
     assert answer.join
@@ -366,8 +366,8 @@ def test_move_waits_until_old_address_is_dead(flag):
     rig = Rig(config=replace(LAN, names_follow_the_living=flag))
     old, new = Alive(5, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions), ("10.0.0.9", 1)
     rig.tell(old)
-    moved = replace(old, address=address_bytes(new[0]), incarnation=1)
-    rig.tell(moved)
+    moved_alive = replace(old, address=address_bytes(new[0]), incarnation=1)
+    rig.tell(moved_alive)
     assert rig.swim.node("n").address == "10.0.0.8"
     assert [effect for effect in rig.swim.take() if isinstance(effect, NotifyConflict)]
     rig.swim.note_refused(("10.0.0.8", 1), rig.now)
@@ -382,14 +382,14 @@ def test_move_waits_until_old_address_is_dead(flag):
 )
 def test_name_is_reusable_after_leave(news, moves):
     """To the same member elsewhere on suspicion, to one with another ID only after the death."""
-    for same_id, moved in zip((True, False), moves, strict=True):
+    for same_id, should_move in zip((True, False), moves, strict=True):
         rig = Rig()
         rig.upper.same_identity = lambda old, new, same_id=same_id: same_id
         rig.tell(Alive(5, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions))
         if news is not None:
             rig.tell(news)
         rig.tell(Alive(1, "n", bytes((10, 0, 0, 9)), 1, b"id:", LAN.versions))
-        assert (rig.swim.node("n").address == "10.0.0.9") is moved
+        assert (rig.swim.node("n").address == "10.0.0.9") is should_move
 
 
 def test_port_zero_becomes_local_port_and_incarnation_does_not_overflow():
@@ -402,7 +402,7 @@ def test_port_zero_becomes_local_port_and_incarnation_does_not_overflow():
 
 
 def test_left_member_still_reports_own_state():
-    rig = Rig(others=1)
+    rig = Rig(peer_count=1)
     rig.swim.leave(rig.now, 5.0)
     rig.now += 100
     rig.swim.tick(rig.now)
@@ -441,25 +441,25 @@ def test_key_operation_errors_match_memberlist(act, text):
 
 
 def test_name_claims_do_not_starve_probes():
-    rig = Rig(others=2)
+    rig = Rig(peer_count=2)
     rig.tell(Alive(1, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions))
-    probed = []
+    probed_nodes = []
     for _ in range(12):
         rig.tell(Alive(9, "n", bytes((10, 0, 0, 9)), 1, b"id:", LAN.versions))
         [(_, ping)], _ = rig.until(Ping)
-        probed.append(ping.node)
+        probed_nodes.append(ping.node)
         rig.tell(Ack(ping.sequence_number))
         rig.drop_broadcasts()
-    assert probed.count("n") >= 6
-    assert set(probed) == {"n", "n0", "n1"}
+    assert probed_nodes.count("n") >= 6
+    assert set(probed_nodes) == {"n", "n0", "n1"}
 
 
 def test_ack_from_old_address_cancels_move():
     rig = Rig()
     rig.tell(Alive(1, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions))
     rig.tell(Alive(9, "n", bytes((10, 0, 0, 9)), 1, b"id:", LAN.versions))
-    [(to, ping)], _ = rig.until(Ping)
-    assert to == ("10.0.0.8", 1)
+    [(address, ping)], _ = rig.until(Ping)
+    assert address == ("10.0.0.8", 1)
     rig.tell(Ack(ping.sequence_number))
     rig.tell(Suspect(1, "n", "x"))
     assert rig.swim.node("n").address == "10.0.0.8"

@@ -15,9 +15,9 @@ from tests.support.gossip.pool import PoolWorld, lan_without_compression
 from tests.unit.gossip.swim_core_support import Rig
 
 
-def rig_after_first_probe(others=8, **changes):
+def rig_after_first_probe(peer_count=8, **changes):
     """A member that has just probed for the first time, and its pings by target: the probe's comes first."""
-    rig = Rig(others=others, config=replace(LAN, **changes))
+    rig = Rig(peer_count=peer_count, config=replace(LAN, **changes))
     pings, _ = rig.until(Ping)
     return rig, {ping.node: ping for _, ping in pings}
 
@@ -37,7 +37,7 @@ def test_ping_count_gives_one_in_a_million_miss_rate(members, extra):
 
 
 def test_extra_ping_count_is_capped_by_configured_limit():
-    assert [extra_pings(30, most) for most in (-3, 0, 2, 99)] == [0, 0, 2, 4]
+    assert [extra_pings(30, limit) for limit in (-3, 0, 2, 99)] == [0, 0, 2, 4]
 
 
 def test_extra_pings_apply_only_to_lan():
@@ -70,14 +70,14 @@ def extra_targets(rig):
 
 
 def test_idle_large_pool_rotates_extra_pings_over_three_neighbors():
-    rig = Rig(others=30, config=LAN)
-    for watched in ["n10", "n1", "n0"] * 4:
-        probed, extra = extra_targets(rig)
-        assert extra == ([] if probed == watched else [watched])
+    rig = Rig(peer_count=30, config=LAN)
+    for neighbor in ["n10", "n1", "n0"] * 4:
+        probe_target, extra = extra_targets(rig)
+        assert extra == ([] if probe_target == neighbor else [neighbor])
 
 
 def test_suspicion_resumes_random_pings_in_large_pool():
-    rig = Rig(others=30, config=LAN)
+    rig = Rig(peer_count=30, config=LAN)
     rig.tell(Suspect(1, "n20", "x"))
     assert len(extra_targets(rig)[1]) == LAN.extra_pings_max
 
@@ -97,8 +97,8 @@ def test_missed_extra_ack_triggers_probe_before_suspicion():
     [(_, probe)], _ = rig.until(Ping)
     assert (probe.node, rig.now - started) == (silent, pytest.approx(LAN.probe_timeout_s))
     assert rig.swim.node(silent).state == NodeState.ALIVE
-    asked, effects = rig.until(IndirectPing)
-    assert {request.node for _, request in asked} == {silent}
+    indirect_pings, effects = rig.until(IndirectPing)
+    assert {request.node for _, request in indirect_pings} == {silent}
     assert [effect.node for effect in effects if isinstance(effect, OpenStream)] == [silent]
     assert rig.swim.node(silent).state == NodeState.ALIVE
     rig.until(Suspect)
@@ -125,29 +125,29 @@ def test_no_extra_ping_is_sent_after_event_loop_lag():
 
 
 def test_unhealthy_member_waits_longer_for_acks():
-    rig = Rig(others=8, config=replace(LAN, probe_interval_s=5.0))
+    rig = Rig(peer_count=8, config=replace(LAN, probe_interval_s=5.0))
     rig.swim._awareness.apply_delta(3)
     pings = [ping for _, ping in rig.until(Ping)[0]]
     started = rig.now
     rig.tell(Ack(pings[0].sequence_number))  # the probe's; health is 2 from here, the pings were sent before
-    again, _ = rig.until(Ping)
-    assert {ping.node for _, ping in again} == {ping.node for ping in pings[1:]}
+    retries, _ = rig.until(Ping)
+    assert {ping.node for _, ping in retries} == {ping.node for ping in pings[1:]}
     assert rig.now - started == pytest.approx(4 * LAN.probe_timeout_s)
 
 
 def test_extra_ping_notifies_suspect():
-    rig = Rig(others=4, config=LAN)
+    rig = Rig(peer_count=4, config=LAN)
     rig.tell(*(Suspect(1, f"n{number}", "x") for number in range(4)))
     rig.sent()
     rig.now = rig.swim._prober.next_deadline()
     rig.swim.tick(rig.now)
-    sent = rig.sent()
-    for pinged in [message.node for _, message in sent if isinstance(message, Ping)]:
-        assert Suspect(1, pinged, "me") in [message for _, message in sent]
+    packets = rig.sent()
+    for target in [message.node for _, message in packets if isinstance(message, Ping)]:
+        assert Suspect(1, target, "me") in [message for _, message in packets]
 
 
 def test_suspicion_after_refusal_starts_at_extra_ping():
-    rig, pings = rig_after_first_probe(others=12)
+    rig, pings = rig_after_first_probe(peer_count=12)
     silent = list(pings)[1]
     started = rig.now
     answer_all_but(rig, pings, silent)
@@ -159,7 +159,7 @@ def test_suspicion_after_refusal_starts_at_extra_ping():
 
 
 def test_suspicion_after_refusal_leaves_time_to_refute():
-    rig = Rig(others=12, config=LAN)
+    rig = Rig(peer_count=12, config=LAN)
     rig.swim.note_refused(rig.swim.node("n3").endpoint, rig.now)
     rig.tell(Suspect(1, "n3", "x"))
     rig.swim._members.backdate_suspicion("n3", rig.now - 60.0, rig.now)
@@ -170,14 +170,14 @@ def test_suspicion_after_refusal_leaves_time_to_refute():
 def test_lossy_pool_of_30_detects_failures_within_8s(seed):
     world = PoolWorld(seed, swim=lan_without_compression(), loss=0.05, snapshots=False)
     agents = world.form([f"n{number}" for number in range(30)])
-    seen = []
-    world.on_event = lambda _, event: seen.append(event) if event.kind is MemberEventKind.FAILED else None
+    failures = []
+    world.on_event = lambda _, event: failures.append(event) if event.kind is MemberEventKind.FAILED else None
     world.run(3.0 + seed / 4)
     world.stall(agents[0], 20.0)
     world.kill(agents[7])
-    took = world.run_until(lambda: any(event.member.name == "n7" for event in seen), DETECTION_S_MAX)
-    assert took is not None
-    assert {event.member.name for event in seen} <= {"n0", "n7"}
+    elapsed_s = world.run_until(lambda: any(event.member.name == "n7" for event in failures), DETECTION_S_MAX)
+    assert elapsed_s is not None
+    assert {event.member.name for event in failures} <= {"n0", "n7"}
 
 
 def test_soak_checker_reports_single_slow_detection():

@@ -12,28 +12,30 @@ from tests.support.gossip.pool import PoolWorld, lan_without_compression
 from tests.unit.gossip.swim_core_support import PLAIN, Rig
 
 
-def introducing(others):
+def make_quiet_rig(peer_count):
     """A member that has long been silent, probes nobody, and drops what it is to gossip."""
-    rig = Rig(others=others, config=replace(PLAIN, introduction_steps=LAN.introduction_steps, probe_interval_s=1e6))
-    told_in(rig, 30.0)
+    rig = Rig(
+        peer_count=peer_count, config=replace(PLAIN, introduction_steps=LAN.introduction_steps, probe_interval_s=1e6)
+    )
+    collect_introductions(rig, 30.0)
     return rig
 
 
-def told_in(rig, seconds):
+def collect_introductions(rig, seconds):
     """Who got our record in the time that passes, as [(when, to, incarnation)]; nothing is gossiped."""
-    end, found = rig.now + seconds, []
-    while (due := rig.swim.next_deadline()) <= end:
+    end, introductions = rig.now + seconds, []
+    while (deadline := rig.swim.next_deadline()) <= end:
         rig.swim._queue.prune(0)
-        rig.now = due
-        rig.swim.tick(due)
+        rig.now = deadline
+        rig.swim.tick(deadline)
         for effect in rig.swim.take():
             if isinstance(effect, SendPacket):
                 for body in open_packet_body(effect.data).messages:
                     message = decode_message(body)
                     if isinstance(message, Alive) and message.node == "me":
-                        found.append((due, effect.to, message.incarnation))
+                        introductions.append((deadline, effect.to, message.incarnation))
     rig.now = end
-    return found
+    return introductions
 
 
 def accuse(rig, incarnation):
@@ -41,21 +43,21 @@ def accuse(rig, incarnation):
 
 
 def test_refutation_is_sent_twice_to_each_of_30_members_within_6s():
-    rig = introducing(29)
-    began = rig.now
+    rig = make_quiet_rig(29)
+    started_at = rig.now
     accuse(rig, 1)
-    told = told_in(rig, 30.0)
-    assert {incarnation for _, _, incarnation in told} == {2}
-    assert sorted(Counter(to for _, to, _ in told).values()) == [2] * 29
-    assert told[-1][0] - began <= 6.2
-    assert told_in(rig, 300.0) == []
+    introductions = collect_introductions(rig, 30.0)
+    assert {incarnation for _, _, incarnation in introductions} == {2}
+    assert sorted(Counter(address for _, address, _ in introductions).values()) == [2] * 29
+    assert introductions[-1][0] - started_at <= 6.2
+    assert collect_introductions(rig, 300.0) == []
 
 
 def test_introduction_waits_for_first_peer():
     rig = Rig(config=replace(PLAIN, introduction_steps=LAN.introduction_steps))
-    assert told_in(rig, 60.0) == []
+    assert collect_introductions(rig, 60.0) == []
     rig.tell(Alive(1, "n0", bytes((10, 0, 1, 0)), 8301, None, LAN.versions))
-    assert [to for _, to, _ in told_in(rig, 30.0)] == [("10.0.1.0", 8301)] * 2
+    assert [address for _, address, _ in collect_introductions(rig, 30.0)] == [("10.0.1.0", 8301)] * 2
 
 
 def test_idle_pool_sends_no_introductions():
@@ -66,45 +68,45 @@ def test_idle_pool_sends_no_introductions():
 
 
 def test_refutation_restarts_introduction_at_gossip_rate():
-    rig = introducing(200)
+    rig = make_quiet_rig(200)
     per_step = Counter()
-    for accused in range(1, 200):
-        accuse(rig, accused)
-        for when, _, incarnation in told_in(rig, 0.1):
-            assert incarnation == accused + 1
-            per_step[when] += 1
+    for accused_incarnation in range(1, 200):
+        accuse(rig, accused_incarnation)
+        for sent_at, _, incarnation in collect_introductions(rig, 0.1):
+            assert incarnation == accused_incarnation + 1
+            per_step[sent_at] += 1
     assert 95 <= len(per_step) <= 105
     assert max(per_step.values()) == LAN.gossip_nodes
-    last = told_in(rig, 300.0)
+    last = collect_introductions(rig, 300.0)
     assert len(last) <= LAN.introduction_steps * LAN.gossip_nodes
 
 
 def test_introduction_fanout_is_bounded():
-    rig = introducing(255)
+    rig = make_quiet_rig(255)
     accuse(rig, 1)
-    assert len(told_in(rig, 300.0)) == LAN.introduction_steps * LAN.gossip_nodes
+    assert len(collect_introductions(rig, 300.0)) == LAN.introduction_steps * LAN.gossip_nodes
 
 
 def test_introduction_includes_dead_but_not_left_members():
-    rig = introducing(6)
+    rig = make_quiet_rig(6)
     rig.tell(Dead(1, "n0", "n0"), Dead(1, "n1", "n2"))
     accuse(rig, 1)
-    told = Counter(to[0] for _, to, _ in told_in(rig, 30.0))
-    assert told == {f"10.0.1.{number}": 2 for number in range(1, 6)}
+    counts = Counter(address[0] for _, address, _ in collect_introductions(rig, 30.0))
+    assert counts == {f"10.0.1.{number}": 2 for number in range(1, 6)}
 
 
 def test_leave_stops_introductions():
-    rig = introducing(6)
+    rig = make_quiet_rig(6)
     accuse(rig, 1)
     rig.swim.leave(rig.now, 5.0)
-    assert told_in(rig, 30.0) == []
+    assert collect_introductions(rig, 30.0) == []
 
 
 def test_introductions_are_on_in_all_profiles_and_can_be_disabled():
     assert {LAN.introduction_steps, WAN.introduction_steps, LOCAL.introduction_steps} == {30}
-    rig = Rig(others=6)
+    rig = Rig(peer_count=6)
     accuse(rig, 1)
-    assert told_in(rig, 30.0) == []
+    assert collect_introductions(rig, 30.0) == []
 
 
 def time_until_one_that_missed_a_refutation_agrees(seed, steps):
@@ -122,7 +124,7 @@ def time_until_one_that_missed_a_refutation_agrees(seed, steps):
 
 def test_missed_refutation_is_delivered_directly():
     seeds = range(3)
-    told = [time_until_one_that_missed_a_refutation_agrees(seed, LAN.introduction_steps) for seed in seeds]
+    delays = [time_until_one_that_missed_a_refutation_agrees(seed, LAN.introduction_steps) for seed in seeds]
     by_chance = [time_until_one_that_missed_a_refutation_agrees(seed, 0) for seed in seeds]
-    assert max(told) <= 2.3
+    assert max(delays) <= 2.3
     assert max(by_chance) > 3.0

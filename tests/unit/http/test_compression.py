@@ -30,8 +30,8 @@ class Worker:
 def test_only_large_bodies_use_worker_with_one_job_for_identical_bodies(size, jobs):
     async def scenario(world):
         compressor = Compressor(worker := Worker())
-        packed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))
-        assert ([gzip.decompress(each) for each in packed], worker.jobs) == ([bytes(size)] * 10, jobs)
+        compressed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))
+        assert ([gzip.decompress(body) for body in compressed], worker.jobs) == ([bytes(size)] * 10, jobs)
 
     run_sim(1, scenario)
 
@@ -39,10 +39,10 @@ def test_only_large_bodies_use_worker_with_one_job_for_identical_bodies(size, jo
 def test_waiters_get_result_after_first_is_cancelled():
     async def scenario(world):
         compressor = Compressor(worker := Worker())
-        first, *others = (asyncio.create_task(compressor.packed(LARGE)) for _ in range(4))
+        first, *waiters = (asyncio.create_task(compressor.packed(LARGE)) for _ in range(4))
         await asyncio.sleep(0.5)
         first.cancel()
-        assert [gzip.decompress(each) for each in await asyncio.gather(*others)] == [LARGE] * 3
+        assert [gzip.decompress(body) for body in await asyncio.gather(*waiters)] == [LARGE] * 3
         assert worker.jobs == 2
 
     run_sim(1, scenario)
@@ -52,8 +52,8 @@ def test_waiters_get_result_after_first_is_cancelled():
 def test_separately_compressed_chunks_form_one_gzip_stream(pieces):
     async def scenario(world):
         packer = GzipPieces(Compressor(Worker()))
-        packed = [await packer.pack(piece) for piece in pieces]
-        assert gzip.decompress(b"".join(packed) + packer.finish()) == b"".join(pieces)
+        compressed = [await packer.pack(chunk) for chunk in pieces]
+        assert gzip.decompress(b"".join(compressed) + packer.finish()) == b"".join(pieces)
 
     run_sim(1, scenario)
 

@@ -67,7 +67,7 @@ from tests.unit.http.bench import FakeCaller, SilentLog
 UUID = "11234567-89ab-cdef-0123-456789abcdef"
 
 
-CACHED = (Catalog, Health, PreparedQueries)
+CACHED_FAMILIES = (Catalog, Health, PreparedQueries)
 """Families that are given the agent's cache."""
 
 
@@ -79,8 +79,10 @@ class Site:
         self.defaults = Defaults("dc1", "node-a", tokens=OwnTokens({"default": "agent-token"}))
         self.log = SilentLog()
         self.cache = Cache(self.caller, RealClock(), random.Random(1), self.log)
-        more = (self.cache,) if family in CACHED else (AsyncMock(return_value=()),) if family is Status else ()
-        self.family = family(self.caller, self.defaults, *more)
+        extra_args = (
+            (self.cache,) if family in CACHED_FAMILIES else (AsyncMock(return_value=()),) if family is Status else ()
+        )
+        self.family = family(self.caller, self.defaults, *extra_args)
         self.pipeline = Pipeline(RouteTable(self.family.routes()), rules or Rules(), self.log)
 
     async def ask(self, line, body=b"", **headers):
@@ -220,9 +222,13 @@ def test_token_precedence_is_query_then_header_then_bearer_then_agent_default(li
 def test_read_options_are_passed_to_rpc():
     site = kv(KVS_Get=IndexedDirEntries())
     site.do("GET /v1/kv/a?index=7&wait=10s&stale=false&dc=dc2&filter=x")
-    asked = site.asked
-    assert (asked.min_query_index, asked.max_query_time, asked.allow_stale) == (7, Duration(10**10), True)
-    assert (asked.datacenter, asked.filter) == ("dc2", "x")
+    rpc_request = site.asked
+    assert (rpc_request.min_query_index, rpc_request.max_query_time, rpc_request.allow_stale) == (
+        7,
+        Duration(10**10),
+        True,
+    )
+    assert (rpc_request.datacenter, rpc_request.filter) == ("dc2", "x")
 
 
 # --- families -------------------------------------------------------------------------------------------------
@@ -273,8 +279,12 @@ def test_invalid_kv_requests_are_rejected(line, status, words):
 def test_kv_writes_map_to_rpc_requests(line, operation, index, session):
     site = kv(KVS_Apply=False)
     response = site.do(line, b"v")
-    asked = site.asked
-    assert (asked.op, asked.dir_ent.modify_index, asked.dir_ent.session) == (operation, index, session)
+    rpc_request = site.asked
+    assert (rpc_request.op, rpc_request.dir_ent.modify_index, rpc_request.dir_ent.session) == (
+        operation,
+        index,
+        session,
+    )
     conditional = operation in ("cas", "lock", "unlock", "delete-cas")
     assert response.body == (b"false" if conditional else b"true")
 
@@ -355,8 +365,8 @@ def test_empty_service_tags_and_meta_are_not_null():
 def test_gateway_services_omit_unset_fields():
     row = GatewayService(gateway=ServiceName(name="g"), service=ServiceName(name="web"), port=80, modify_index=3)
     site = Site(Catalog, Catalog_GatewayServices=IndexedGatewayServices(services=(row,)))
-    (shown,) = json.loads(site.do("GET /v1/catalog/gateway-services/g").body)
-    assert list(shown) == ["Gateway", "Service", "GatewayKind", "Port", "CreateIndex", "ModifyIndex"]
+    (entry,) = json.loads(site.do("GET /v1/catalog/gateway-services/g").body)
+    assert list(entry) == ["Gateway", "Service", "GatewayKind", "Port", "CreateIndex", "ModifyIndex"]
 
 
 def test_status_returns_empty_leader_and_peers():
@@ -398,11 +408,11 @@ def test_failed_read_transaction_returns_409_with_errors_and_leader_headers():
     reply = TxnReadResponse(index=1, known_leader=True, errors=(TxnError(op_index=0, what="no"),))
     response = txn(Txn_Read=reply).do("PUT /v1/txn", [{"KV": {"Verb": "get", "Key": "k"}}])
     assert response.status == 409
-    shown = json.loads(response.body)
-    assert list(shown) == [
+    body = json.loads(response.body)
+    assert list(body) == [
         "Results", "Errors", "Index", "LastContact", "KnownLeader", "ConsistencyLevel", "NotModified", "Backend"
     ]  # fmt: skip
-    assert (shown["Results"], shown["Errors"]) == (None, [{"OpIndex": 0, "What": "no"}])
+    assert (body["Results"], body["Errors"]) == (None, [{"OpIndex": 0, "What": "no"}])
     assert response.headers["X-Consul-Knownleader"] == "true"
 
 
@@ -459,17 +469,17 @@ def test_missing_coordinate_returns_400_and_disabled_coordinates_return_401():
 
 def test_autopilot_configuration_has_durations_as_text():
     reply = AutopilotConfig(last_contact_threshold=Duration(200_000_000), server_stabilization_time=Duration(10**10))
-    shown = json.loads(Site(Operator, Operator_AutopilotGetConfiguration=reply).do(
+    body = json.loads(Site(Operator, Operator_AutopilotGetConfiguration=reply).do(
         "GET /v1/operator/autopilot/configuration").body)  # fmt: skip
-    assert (shown["LastContactThreshold"], shown["ServerStabilizationTime"]) == ("200ms", "10s")
+    assert (body["LastContactThreshold"], body["ServerStabilizationTime"]) == ("200ms", "10s")
 
 
 def test_diagnosis_returns_release_and_findings_without_rpc():
     site = Site(Status)
     site.caller.diagnosis = lambda: Diagnosis(reason="no quorum", servers=(DiagnosedServer(name="b", dial="refused"),))
-    shown = json.loads(site.do("GET /v1/status/diagnosis").body)
-    assert (shown["Reason"], shown["Servers"][0]["Dial"]) == ("no quorum", "refused")
-    assert (shown["Release"], shown["Findings"]) == (VERSION, [])
+    body = json.loads(site.do("GET /v1/status/diagnosis").body)
+    assert (body["Reason"], body["Servers"][0]["Dial"]) == ("no quorum", "refused")
+    assert (body["Release"], body["Findings"]) == (VERSION, [])
     assert site.caller.asked == []
 
 
@@ -497,7 +507,7 @@ def test_peer_removal_needs_exactly_one_identifier(query):
 # --- events ---------------------------------------------------------------------------------------------------
 
 
-def delivered(event, ltime=5):
+def to_user_event(event, ltime=5):
     return UserEvent(lamport_time=ltime, name=f"consul:event:{event.name}", payload=event.encode(), coalesce=False)
 
 
@@ -506,8 +516,8 @@ def test_event_fire_sends_compatible_payload():
     site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d), Internal_EventFire=EventFireResponse())
     response = site.do("PUT /v1/event/fire/deploy?node=^a", b"v1")
     assert json.loads(response.body)["LTime"] == 0
-    taken = Events("abc", dict).ingest(UserEvent(7, "consul:event:deploy", site.asked.payload, False))
-    assert (taken.name, taken.payload, taken.node_filter, taken.ltime) == ("deploy", b"v1", "^a", 7)
+    ingested = Events("abc", dict).ingest(UserEvent(7, "consul:event:deploy", site.asked.payload, False))
+    assert (ingested.name, ingested.payload, ingested.node_filter, ingested.ltime) == ("deploy", b"v1", "^a", 7)
 
 
 @pytest.mark.parametrize(
@@ -529,12 +539,12 @@ def test_event_list_blocks_until_newest_event_changes():
         site = Site(lambda c, d: EventEndpoints(c, events, lambda: UUID, d))
         assert (await site.ask("GET /v1/event/list")).headers["X-Consul-Index"] == "1"
         first = Event(id=UUID, name="a")
-        events.ingest(delivered(first))
+        events.ingest(to_user_event(first))
         assert (await site.ask("GET /v1/event/list?index=1")).body.count(b"ID") == 1
         watcher = asyncio.create_task(site.ask(f"GET /v1/event/list?index={first.index}"))
         await asyncio.sleep(100)
         assert not watcher.done()
-        events.ingest(delivered(Event(id=UUID[::-1], name="b")))
+        events.ingest(to_user_event(Event(id=UUID[::-1], name="b")))
         assert (await watcher).body.count(b"ID") == 2
         start = world.loop.time()
         await site.ask(f"GET /v1/event/list?name=a&index={first.index}&wait=3s")
@@ -566,8 +576,8 @@ def test_query_update_uses_id_from_path():
     assert (site.asked.op, site.asked.query.id, site.asked.token) == ("update", UUID, "agent-token")
     assert site.do(f"DELETE /v1/query/{UUID}").status == 200
     assert (site.asked.op, site.asked.query.id) == ("delete", UUID)
-    refused = site.do("POST /v1/query", {"Bogus": 1})
-    assert (refused.status, refused.body) == (400, b'Request decode failed: json: unknown field "Bogus"')
+    rejection = site.do("POST /v1/query", {"Bogus": 1})
+    assert (rejection.status, rejection.body) == (400, b'Request decode failed: json: unknown field "Bogus"')
 
 
 @pytest.mark.parametrize("path", ["x", "x/execute", "x/explain"])
@@ -583,13 +593,17 @@ def test_query_execute_sends_source_and_returns_metadata():
     response = site.do(
         "GET /v1/query/a/b/execute?near=_agent&limit=2&connect=1&cached", **{"x-forwarded-for": "1.2.3.4, x"}
     )
-    shown = json.loads(response.body)
-    assert list(shown)[:6] == ["Service", "Nodes", "DNS", "Datacenter", "Failovers", "Index"]
-    assert (shown["Nodes"], shown["ConsistencyLevel"], response.headers["X-Cache"]) == ([], "leader", "MISS")
-    asked = site.asked
-    assert (asked.query_id_or_name, asked.limit, asked.connect) == ("a/b", 2, True)
-    assert (asked.source.datacenter, asked.source.node, asked.source.ip) == ("dc1", "node-a", "1.2.3.4")
-    assert (asked.agent.datacenter, asked.agent.node) == ("dc1", "node-a")
+    body = json.loads(response.body)
+    assert list(body)[:6] == ["Service", "Nodes", "DNS", "Datacenter", "Failovers", "Index"]
+    assert (body["Nodes"], body["ConsistencyLevel"], response.headers["X-Cache"]) == ([], "leader", "MISS")
+    rpc_request = site.asked
+    assert (rpc_request.query_id_or_name, rpc_request.limit, rpc_request.connect) == ("a/b", 2, True)
+    assert (rpc_request.source.datacenter, rpc_request.source.node, rpc_request.source.ip) == (
+        "dc1",
+        "node-a",
+        "1.2.3.4",
+    )
+    assert (rpc_request.agent.datacenter, rpc_request.agent.node) == ("dc1", "node-a")
 
 
 @pytest.mark.parametrize(
@@ -615,25 +629,27 @@ def test_too_stale_query_is_retried_on_leader():
 
 
 def test_prepared_query_list_and_explain_return_index():
-    explained = PreparedQueryExplainResponse(index=1)
-    site = Site(PreparedQueries, PreparedQuery_List=IndexedPreparedQueries(index=7), PreparedQuery_Explain=explained)
-    listed = site.do("GET /v1/query")
-    assert (listed.body, listed.headers["X-Consul-Index"]) == (b"[]", "7")
-    assert listed.headers["X-Consul-Effective-Consistency"] == "leader"
+    explain_reply = PreparedQueryExplainResponse(index=1)
+    site = Site(
+        PreparedQueries, PreparedQuery_List=IndexedPreparedQueries(index=7), PreparedQuery_Explain=explain_reply
+    )
+    list_response = site.do("GET /v1/query")
+    assert (list_response.body, list_response.headers["X-Consul-Index"]) == (b"[]", "7")
+    assert list_response.headers["X-Consul-Effective-Consistency"] == "leader"
     assert list(json.loads(site.do("GET /v1/query/q/explain").body))[:2] == ["Query", "Index"]
 
 
-def cached(family, *lines, **replies):
+def run_cached_requests(family, *lines, **replies):
     """What a family answers to requests one after the other, with `X-Cache` and `Age`."""
 
     async def ask():
         site = Site(family, **replies)
-        shown = []
+        outcomes = []
         for line, headers in lines:
             response = await site.ask(line, **headers)
-            shown.append((response.status, response.headers.get("X-Cache"), response.headers.get("Age")))
+            outcomes.append((response.status, response.headers.get("X-Cache"), response.headers.get("Age")))
         await site.cache.close()
-        return shown, site
+        return outcomes, site
 
     return asyncio.run(ask())
 
@@ -652,22 +668,26 @@ def cached(family, *lines, **replies):
     ],
 )
 def test_cached_read_misses_then_hits(family, line, replies):
-    plain = line.removesuffix("?cached")
-    shown, _ = cached(family, (plain, {}), (line, {}), (line, {}), (plain, {}), **replies)
-    assert shown == [(200, None, None), (200, "MISS", None), (200, "HIT", "0"), (200, None, None)]
+    uncached_line = line.removesuffix("?cached")
+    outcomes, _ = run_cached_requests(
+        family, (uncached_line, {}), (line, {}), (line, {}), (uncached_line, {}), **replies
+    )
+    assert outcomes == [(200, None, None), (200, "MISS", None), (200, "HIT", "0"), (200, None, None)]
 
 
 def test_node_list_ignores_cached_parameter():
-    shown, site = cached(Catalog, ("GET /v1/catalog/nodes?cached", {}), Catalog_ListNodes=IndexedNodes(index=3))
-    assert (shown, len(site.cache)) == ([(200, None, None)], 0)
+    outcomes, site = run_cached_requests(
+        Catalog, ("GET /v1/catalog/nodes?cached", {}), Catalog_ListNodes=IndexedNodes(index=3)
+    )
+    assert (outcomes, len(site.cache)) == ([(200, None, None)], 0)
 
 
 @pytest.mark.parametrize("control", ["max-age=0", "must-revalidate"])
 def test_revalidation_refetches_cached_read(control):
     line = "GET /v1/catalog/datacenters?cached"
     lines = ((line, {}), (line, {"Cache_Control": control}), (line, {"Cache_Control": "max-age=60"}))
-    shown, _ = cached(Catalog, *lines, Catalog_ListDatacenters=["dc1"])
-    assert [kind for _, kind, _ in shown] == ["MISS", "MISS", "HIT"]
+    outcomes, _ = run_cached_requests(Catalog, *lines, Catalog_ListDatacenters=["dc1"])
+    assert [kind for _, kind, _ in outcomes] == ["MISS", "MISS", "HIT"]
 
 
 @pytest.mark.parametrize(
@@ -710,8 +730,8 @@ def test_agent_filters_local_services_and_checks():
     def services(expression):
         return filtered_agent("/v1/agent/services", expression, services=[web, db])
 
-    def checks(expression, some):
-        return filtered_agent("/v1/agent/checks", expression, checks=some)
+    def checks(expression, local_checks):
+        return filtered_agent("/v1/agent/checks", expression, checks=local_checks)
 
     web, db = NodeService(id="web", service="web", port=80), NodeService(id="db", service="db", tags=("m",))
     a, b = (HealthCheck(node="n", check_id=name, name=name, status="passing") for name in "ab")

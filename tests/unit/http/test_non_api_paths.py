@@ -18,44 +18,44 @@ SINCE = "Mon, 23 Nov 2026 00:00:00 GMT"
 HOSTILE = '"><script>alert(1)</script>'
 
 
-async def asked(outside, path, method="GET", query="", **headers):
-    return await outside(Request(method, path, Query(query), headers, b"", "10.0.0.9"))
+async def fetch_async(handler, path, method="GET", query="", **headers):
+    return await handler(Request(method, path, Query(query), headers, b"", "10.0.0.9"))
 
 
-def ask(*question, **more):
-    return asyncio.run(asked(*question, **more))
+def fetch(*question, **kwargs):
+    return asyncio.run(fetch_async(*question, **kwargs))
 
 
-def with_ui(path="/ui/", **more):
-    return NonAPIPaths(UIFiles(path, since=SINCE, **more))
+def with_ui(path="/ui/", **options):
+    return NonAPIPaths(UIFiles(path, since=SINCE, **options))
 
 
-def links(page):
+def asset_links(page):
     """What the page loads, as (path, query)."""
     return [address.split("?") for address in re.findall(r'(?:src|href)="([^"]+)"', page)]
 
 
 def test_disabled_ui_explains_how_to_enable_it():
-    plain = NonAPIPaths(None)
-    assert (ask(plain, "/").status, ask(plain, "/").body) == (200, b"Consul Agent")
-    assert [ask(plain, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
+    no_ui = NonAPIPaths(None)
+    assert (fetch(no_ui, "/").status, fetch(no_ui, "/").body) == (200, b"Consul Agent")
+    assert [fetch(no_ui, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
     for path in ("/ui", "/ui/", "/ui/dc1/services"):
-        off = ask(plain, path)
+        off = fetch(no_ui, path)
         assert (off.status, off.body.count(b"\n")) == (404, 1)
         assert b"start it with -ui or set ui_config { enabled = true }" in off.body
 
 
 def test_all_ui_paths_serve_same_page():
     ui = with_ui()
-    page = ask(ui, "/ui/").body
+    page = fetch(ui, "/ui/").body
     for path in ("/ui/dc1/services", f"/ui/{HOSTILE}", "/ui/index.html", "/ui/a/../app.js", "/ui/core/api.js"):
-        assert ask(ui, path, query="x=" + "y").body == page
+        assert fetch(ui, path, query="x=" + "y").body == page
     assert b"script>alert" not in page
-    assert ask(ui, "/other") is None
+    assert fetch(ui, "/other") is None
 
 
 def test_csp_allows_only_same_origin_scripts():
-    page = ask(with_ui(), "/ui/").body.decode()
+    page = fetch(with_ui(), "/ui/").body.decode()
     policy = re.search(r'Content-Security-Policy" content="([^"]*)"', page).group(1)
     assert "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'" in policy
     assert "unsafe" not in policy
@@ -65,25 +65,25 @@ def test_csp_allows_only_same_origin_scripts():
 
 def test_page_loads_three_cacheable_assets():
     ui = with_ui()
-    page = ask(ui, "/ui/")
+    page = fetch(ui, "/ui/")
     assert page.headers["Cache-Control"] == "no-cache"
-    found = links(page.body.decode())
-    assert [path for path, _ in found] == ["/ui/mark.svg", "/ui/style.css", "/ui/app.js"]
-    for path, version in found:
-        response = ask(ui, path, query=version)
+    assets = asset_links(page.body.decode())
+    assert [path for path, _ in assets] == ["/ui/mark.svg", "/ui/style.css", "/ui/app.js"]
+    for path, version in assets:
+        response = fetch(ui, path, query=version)
         assert "immutable" in response.headers["Cache-Control"]
         assert response.headers["X-Content-Type-Options"] == "nosniff"
-        assert ask(ui, path, query="v=old").headers["Cache-Control"] == "no-cache", "another version than asked for"
+        assert fetch(ui, path, query="v=old").headers["Cache-Control"] == "no-cache", "another version than asked for"
 
 
 def test_assets_have_content_type_and_optional_gzip():
     ui = with_ui()
     for name, kind in (("app.js", "text/javascript"), ("style.css", "text/css"), ("mark.svg", "image/svg+xml")):
-        plain, packed = ask(ui, f"/ui/{name}"), ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip, br"})
-        assert (plain.status, plain.content_type) == (200, f"{kind}; charset=utf-8")
-        assert "Content-Encoding" not in plain.headers
-        assert packed.headers["Content-Encoding"] == "gzip"
-        assert gzip.decompress(packed.body) == plain.body
+        uncompressed, compressed = fetch(ui, f"/ui/{name}"), fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip, br"})
+        assert (uncompressed.status, uncompressed.content_type) == (200, f"{kind}; charset=utf-8")
+        assert "Content-Encoding" not in uncompressed.headers
+        assert compressed.headers["Content-Encoding"] == "gzip"
+        assert gzip.decompress(compressed.body) == uncompressed.body
 
 
 def test_bundler_minifies_script_but_rejects_multiline_template_strings():
@@ -99,26 +99,28 @@ def test_bundler_joins_list_lines_except_after_comment():
 
 def test_ui_stays_within_size_budget():
     ui = with_ui()
-    files = [ask(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")]
+    files = [
+        fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")
+    ]
     assert sum(len(file.body) for file in files) < 98_000
-    assert sum(len(ask(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 335_000
+    assert sum(len(fetch(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 335_000
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
 def test_custom_content_path_is_escaped(given):
-    outside = with_ui(given)
+    handler = with_ui(given)
     path = UIFiles(given, since=SINCE).content_path
-    page = ask(outside, path).body.decode()
+    page = fetch(handler, path).body.decode()
     assert "<script>alert" not in page
     assert "{{" not in page
     if path != "/":
-        moved = ask(outside, "/")
-        assert (moved.status, moved.headers["Location"].startswith("/")) == (301, True)
-        assert b"<script>" not in moved.body
+        redirect = fetch(handler, "/")
+        assert (redirect.status, redirect.headers["Location"].startswith("/")) == (301, True)
+        assert b"<script>" not in redirect.body
 
 
 def test_ui_settings_are_escaped_in_page():
-    page = ask(
+    page = fetch(
         with_ui(settings={"dashboards": {"service": f"https://a/{HOSTILE}?x={{{{Service.Name}}}}"}}), "/ui/"
     ).body
     assert b"<script>alert" not in page
@@ -142,15 +144,15 @@ def test_ui_dir_replaces_builtin_files(tmp_path: Path):
         "/ui/\0",
         "/ui/" + "a" * 999,
     ):
-        assert ask(ui, path).body == page
-    script = ask(ui, "/ui/static/own.js")
+        assert fetch(ui, path).body == page
+    script = fetch(ui, "/ui/static/own.js")
     assert (script.body, script.content_type) == (b"1", "text/javascript; charset=utf-8")
     (tmp_path / "ui" / "index.html").unlink()
-    assert ask(ui, "/ui/") is None
+    assert fetch(ui, "/ui/") is None
 
 
 def test_profiles_need_enable_debug():
-    response = ask(NonAPIPaths(None), "/debug/pprof/heap")
+    response = fetch(NonAPIPaths(None), "/debug/pprof/heap")
     assert (response.status, response.body) == (401, b"ACL support disabled")
 
 
@@ -164,7 +166,7 @@ def test_task_profile_groups_by_wait_location():
     async def scenario():
         jobs = [inline.start(asyncio.get_running_loop(), handler()) for _ in range(100)]
         await asyncio.sleep(0)
-        text = (await asked(NonAPIPaths(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
+        text = (await fetch_async(NonAPIPaths(None, Profiles()), "/debug/pprof/goroutine")).body.decode()
         for job in jobs:
             job.cancel()
         await asyncio.wait(jobs)
@@ -177,28 +179,28 @@ def test_task_profile_groups_by_wait_location():
 
 def test_profiles_report_objects_tasks_and_time():
     async def scenario():
-        outside = NonAPIPaths(None, Profiles())
-        assert b"objects known" in (await asked(outside, "/debug/pprof/heap")).body
-        assert b"tasks" in (await asked(outside, "/debug/pprof/goroutine")).body
-        assert b"heap" in (await asked(outside, "/debug/pprof/")).body
-        assert (await asked(outside, "/debug/pprof/symbol")).status == 404
-        trace = (await asked(outside, "/debug/pprof/trace", query="seconds=300")).stream
+        handler = NonAPIPaths(None, Profiles())
+        assert b"objects known" in (await fetch_async(handler, "/debug/pprof/heap")).body
+        assert b"tasks" in (await fetch_async(handler, "/debug/pprof/goroutine")).body
+        assert b"heap" in (await fetch_async(handler, "/debug/pprof/")).body
+        assert (await fetch_async(handler, "/debug/pprof/symbol")).status == 404
+        trace = (await fetch_async(handler, "/debug/pprof/trace", query="seconds=300")).stream
         assert await anext(trace) == b"seconds late_ms\n"
-        at, late_ms = map(float, (await anext(trace)).split())
-        assert at >= 0 and late_ms >= 0
+        timestamp, late_ms = map(float, (await anext(trace)).split())
+        assert timestamp >= 0 and late_ms >= 0
         await trace.aclose()
-        running = await asked(outside, "/debug/pprof/profile", query="seconds=0.01")
-        second = await asked(outside, "/debug/pprof/profile", query="seconds=0.01")
+        running = await fetch_async(handler, "/debug/pprof/profile", query="seconds=0.01")
+        second = await fetch_async(handler, "/debug/pprof/profile", query="seconds=0.01")
         first = asyncio.ensure_future(anext(running.stream))
         await asyncio.sleep(0)
-        assert (await asked(outside, "/debug/pprof/profile")).body.decode() == PROFILER_BUSY_ERROR
+        assert (await fetch_async(handler, "/debug/pprof/profile")).body.decode() == PROFILER_BUSY_ERROR
         assert (await anext(second.stream)).decode() == PROFILER_BUSY_ERROR, "asked before the first began"
         assert b"function calls" in await first
-        for each in (running, second):
-            await each.stream.aclose()
-        again = await asked(outside, "/debug/pprof/profile", query="seconds=1")
-        await again.stream.aclose()
-        last = await asked(outside, "/debug/pprof/profile", query="seconds=1")
+        for response in (running, second):
+            await response.stream.aclose()
+        next_profile = await fetch_async(handler, "/debug/pprof/profile", query="seconds=1")
+        await next_profile.stream.aclose()
+        last = await fetch_async(handler, "/debug/pprof/profile", query="seconds=1")
         assert last.status == 200, "one that never began blocks none"
 
     asyncio.run(scenario())
@@ -206,4 +208,4 @@ def test_profiles_report_objects_tasks_and_time():
 
 @pytest.mark.parametrize("text", ["x", "-1", "0", "nan", "inf", "301"])
 def test_invalid_profile_duration_is_rejected(text):
-    assert ask(NonAPIPaths(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400
+    assert fetch(NonAPIPaths(None, Profiles()), "/debug/pprof/profile", query=f"seconds={text}").status == 400

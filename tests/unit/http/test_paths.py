@@ -11,16 +11,16 @@ from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from tests.support.raft_cluster import Recorder
 
 
-async def nothing(request):
+async def empty_handler(request):
     return Response()
 
 
 def pipeline(**rules):
     table = RouteTable(
         [
-            Route("/v1/kv/", (("GET", nothing),), ANYONE, keeps_slashes=False),
-            Route("/v1/agent/self", (("GET", nothing),), ANYONE),
-            Route("/v1/agent/service/", (("GET", nothing),), ANYONE),
+            Route("/v1/kv/", (("GET", empty_handler),), ANYONE, keeps_slashes=False),
+            Route("/v1/agent/self", (("GET", empty_handler),), ANYONE),
+            Route("/v1/agent/service/", (("GET", empty_handler),), ANYONE),
         ]
     )
     return Pipeline(table, Rules(**rules), Recorder())
@@ -45,32 +45,32 @@ def pipeline(**rules):
     ],
 )
 def test_noncanonical_paths_redirect_locally(target, location):
-    found = pipeline().locate(target, "GET")
-    assert isinstance(found, Response)
-    assert (found.status, found.headers.get("Location")) == ((301, location) if location else (400, None))
+    result = pipeline().locate(target, "GET")
+    assert isinstance(result, Response)
+    assert (result.status, result.headers.get("Location")) == ((301, location) if location else (400, None))
 
 
 def test_id_may_contain_encoded_slashes():
-    found = pipeline().locate("/v1/agent/service/http%3A%2F%2F10.0.0.1%3A80%2Fapi", "GET")
-    assert (found.path, found.route.pattern) == ("/v1/agent/service/http://10.0.0.1:80/api", "/v1/agent/service/")
+    location = pipeline().locate("/v1/agent/service/http%3A%2F%2F10.0.0.1%3A80%2Fapi", "GET")
+    assert (location.path, location.route.pattern) == ("/v1/agent/service/http://10.0.0.1:80/api", "/v1/agent/service/")
 
 
 def test_encoded_slash_is_decoded_for_routing_and_blocking():
     rules = pipeline(block_endpoints=("/v1/agent",))
     for target in ("/v1/agent/self", "/v1/agent%2Fself", "/%76%31/agent/self"):
-        found = rules.locate(target, "GET")
-        assert found.route.pattern == "/v1/agent/self"
-        assert rules.refuse(found, "GET", "10.0.0.1").status == 403
+        location = rules.locate(target, "GET")
+        assert location.route.pattern == "/v1/agent/self"
+        assert rules.refuse(location, "GET", "10.0.0.1").status == 403
     assert rules.locate("/v1/AGENT/self", "GET").route is None
 
 
 @given(st.text(st.sampled_from("/.%20fFeEa?#\\:@\udcff é"), max_size=30))
 def test_redirects_never_leave_host(text):
-    found = pipeline(filter_unprintable=False).locate("/" + text, "GET")
-    if isinstance(found, Response) and found.status == 301:
-        location = found.headers["Location"]
+    result = pipeline(filter_unprintable=False).locate("/" + text, "GET")
+    if isinstance(result, Response) and result.status == 301:
+        location = result.headers["Location"]
         assert location.startswith("/")
         assert not location.startswith(("//", "/\\"))
         assert not set(location) & set('\r\n\0<>"')
-    elif not isinstance(found, Response):
-        assert clean_path(found.path) == found.path
+    elif not isinstance(result, Response):
+        assert clean_path(result.path) == result.path

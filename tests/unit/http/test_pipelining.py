@@ -19,11 +19,11 @@ EXPECTING = WRITE.replace(b"Host", b"Expect: 100-continue\r\nHost")
 
 def talk(*parts, takes_s=1.0):
     """Send bytes or EOF, or pause for a number of seconds. The statuses, the writes, and the seconds until the end."""
-    written = []
+    body_bytes = []
 
     async def slow(request):
         await asyncio.sleep(300 if request.query.is_blocking else takes_s)
-        written.extend(request.body)
+        body_bytes.extend(request.body)
         return text_response("")
 
     async def scenario(bench):
@@ -36,8 +36,8 @@ def talk(*parts, takes_s=1.0):
                     writer.write(part)
                 else:
                     await asyncio.sleep(part)
-            statuses = [int(each) for each in re.findall(rb"HTTP/1\.1 (\d+)", await reader.read())]
-            return statuses, len(written), int(bench.world.loop.time() - start)
+            statuses = [int(status) for status in re.findall(rb"HTTP/1\.1 (\d+)", await reader.read())]
+            return statuses, len(body_bytes), int(bench.world.loop.time() - start)
 
     return serve(scenario, routes=[Route("/v1/slow", (("GET", slow), ("PUT", slow)), ANYONE, blocking=True)])
 

@@ -16,16 +16,16 @@ def _none_kept(monkeypatch):
     monkeypatch.setattr(rendering, "_heads", BoundedCache(rendering.CACHED_HEADS_MAX))
 
 
-def whole(response, *, keep_alive=True, accepts="", method="GET"):
+def render_bytes(response, *, keep_alive=True, accepts="", method="GET"):
     return b"<date>".join(render_response(response, keep_alive=keep_alive, accept_encoding=accepts, method=method))
 
 
 def test_cached_head_is_reused_with_new_body():
     first, second = (Response(200, body, "text/plain", {"Vary": "x"}) for body in (b"one", b"three"))
     head = b"HTTP/1.1 200 OK\r\nContent-Type: text/plain\r\nVary: x\r\nDate: <date>\r\nContent-Length: "
-    assert whole(first) == head + b"3\r\n\r\none"
-    assert whole(second, keep_alive=False) == head + b"5\r\nConnection: close\r\n\r\nthree"
-    assert whole(second, method="HEAD") == head + b"5\r\n\r\n"
+    assert render_bytes(first) == head + b"3\r\n\r\none"
+    assert render_bytes(second, keep_alive=False) == head + b"5\r\nConnection: close\r\n\r\nthree"
+    assert render_bytes(second, method="HEAD") == head + b"5\r\n\r\n"
     assert len(rendering._heads) == 1
 
 
@@ -48,23 +48,23 @@ def test_rendering_is_independent_of_earlier_responses(first, second, accepts):
     responses.append(replace(first, headers={name: text + "2" for name, text in first.headers.items()}))
     responses.append(replace(first, headers=dict(reversed(first.headers.items()))))
     rendering._heads.clear()
-    after_others = [whole(response, accepts=accepts) for response in responses]
+    after_others = [render_bytes(response, accepts=accepts) for response in responses]
     for response, bytes_ in zip(responses, after_others, strict=True):
         rendering._heads.clear()
-        assert whole(response, accepts=accepts) == bytes_
+        assert render_bytes(response, accepts=accepts) == bytes_
 
 
 def test_head_cache_is_bounded_and_skips_long_or_varying_heads():
-    whole(Response(200, headers={"X-Consul-Index": "5"}))
-    whole(Response(301, headers={"Location": "/" + "a" * rendering.HEAD_BYTES_MAX}))
-    whole(Response(400, bare=True))
+    render_bytes(Response(200, headers={"X-Consul-Index": "5"}))
+    render_bytes(Response(301, headers={"Location": "/" + "a" * rendering.HEAD_BYTES_MAX}))
+    render_bytes(Response(400, bare=True))
     assert not rendering._heads
     for number in range(3 * rendering.CACHED_HEADS_MAX):
-        whole(Response(200, headers={"Allow": str(number)}))
+        render_bytes(Response(200, headers={"Allow": str(number)}))
         assert 1 <= len(rendering._heads) <= rendering.CACHED_HEADS_MAX
 
 
 @pytest.mark.parametrize(("size", "packed"), [(1399, False), (1400, True)])
 def test_small_bodies_are_not_compressed(size, packed):
-    assert (b"Content-Encoding: gzip" in whole(Response(200, b"x" * size), accepts="gzip")) is packed
-    assert b"gzip" not in whole(Response(200, b"x" * size), accepts="gzip;q=0")
+    assert (b"Content-Encoding: gzip" in render_bytes(Response(200, b"x" * size), accepts="gzip")) is packed
+    assert b"gzip" not in render_bytes(Response(200, b"x" * size), accepts="gzip;q=0")

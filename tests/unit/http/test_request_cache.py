@@ -21,7 +21,7 @@ from tests.unit.http.bench import SilentLog, connection, serve
 HEADERS = b"Host: x\r\nUser-Agent: me\r\nAccept: */*\r\n\r\n"
 
 
-def asked(*requests):
+def send_requests(*requests):
     """What reached the handler of each request, sent over one connection, and which of them the parser was spared."""
 
     async def scenario(bench):
@@ -35,11 +35,19 @@ def asked(*requests):
                 head = await reader.readuntil(b"\r\n\r\n")
                 await reader.readexactly(int(head.partition(b"Content-Length: ")[2].split(b"\r\n")[0]))
         assert bench.pipeline.locate == locate
-        seen = [
-            (each.method, each.path, each.query.pairs, dict(each.headers), each.body, each.remote, each.body_length)
-            for each in bench.requests
+        received = [
+            (
+                entry.method,
+                entry.path,
+                entry.query.pairs,
+                dict(entry.headers),
+                entry.body,
+                entry.remote,
+                entry.body_length,
+            )
+            for entry in bench.requests
         ]
-        return seen, [each is not None for each in parsed]
+        return received, [entry is not None for entry in parsed]
 
     return serve(scenario)
 
@@ -52,11 +60,11 @@ TARGETS = [b"/v1/echo?b=%20c&d", b"/v1/kv/a/b%2Fc", b"/v1/kv/", b"/v1/echo?near=
 
 
 def test_cached_headers_match_parser_result():
-    by_parser = [asked(get(target))[0][0] for target in TARGETS]
+    by_parser = [send_requests(get(target))[0][0] for target in TARGETS]
     for target, expected in zip(TARGETS, by_parser, strict=True):
-        seen, known = asked(get(b"/v1/echo?1"), get(b"/v1/echo?2"), get(target))
-        assert known == [False, False, True]
-        assert seen[2] == expected
+        received, cache_hits = send_requests(get(b"/v1/echo?1"), get(b"/v1/echo?2"), get(target))
+        assert cache_hits == [False, False, True]
+        assert received[2] == expected
 
 
 @pytest.mark.parametrize(
@@ -72,35 +80,35 @@ def test_cached_headers_match_parser_result():
     ids=["other headers", "fragment", "absolute", "not ASCII", "PUT", "long"],
 )
 def test_requests_not_matching_cached_headers_use_parser(data):
-    _, known = asked(get(b"/v1/echo?1"), get(b"/v1/echo?2"), data)
-    assert known == [False, False, False]
+    _, cache_hits = send_requests(get(b"/v1/echo?1"), get(b"/v1/echo?2"), data)
+    assert cache_hits == [False, False, False]
 
 
 @pytest.mark.parametrize("header", [b"Authorization: Basic dTpw", b"Authorization: s", b"Cookie: s"])
 def test_headers_with_passwords_are_not_cached(header):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n"
-    _, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
-    assert known == [False] * 4
+    _, cache_hits = send_requests(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
+    assert cache_hits == [False] * 4
 
 
-TRACED = b"TraceParent: 00-1-2-01\r\nHost: x\r\nX-B3-SpanId: 1\r\nX-Request-ID:\r\nB33: x\r\n\r\n"
+TRACING_HEADERS = b"TraceParent: 00-1-2-01\r\nHost: x\r\nX-B3-SpanId: 1\r\nX-Request-ID:\r\nB33: x\r\n\r\n"
 
 
 def test_tracing_headers_are_stripped_from_first_head_only():
-    for rest in (b"", b"\r\ntraceparent: a value\r\n\r\n", get(b"/v1/kv/b", TRACED)):
-        plain = get(b"/v1/kv/a", b"Host: x\r\nB33: x\r\n\r\n") + rest
-        assert without_tracing(get(b"/v1/kv/a", TRACED) + rest, 1000) == plain
-        assert without_tracing(plain, 1000) is None
+    for rest in (b"", b"\r\ntraceparent: a value\r\n\r\n", get(b"/v1/kv/b", TRACING_HEADERS)):
+        untraced = get(b"/v1/kv/a", b"Host: x\r\nB33: x\r\n\r\n") + rest
+        assert without_tracing(get(b"/v1/kv/a", TRACING_HEADERS) + rest, 1000) == untraced
+        assert without_tracing(untraced, 1000) is None
 
 
 @pytest.mark.parametrize(
     "data",
     [
-        get(b"/v1/echo", TRACED),
-        get(b"/v1/kv/a", TRACED)[:-2],
+        get(b"/v1/echo", TRACING_HEADERS),
+        get(b"/v1/kv/a", TRACING_HEADERS)[:-2],
         get(b"/v1/kv/a", b"b3: 1\r\n folded\r\n" + HEADERS),
         get(b"/v1/kv/a", b"b3: \x00\r\n" + HEADERS),
-        get(b"/v1/kv/a", b"Host: x\n\nbody\r\n" + TRACED),
+        get(b"/v1/kv/a", b"Host: x\n\nbody\r\n" + TRACING_HEADERS),
         get(b"/v1/kv/a", b"baggage: " + b"x" * 1000 + b"\r\n" + HEADERS),
     ],
     ids=["another route", "cut", "folded", "malformed", "bare line ends", "too long"],
@@ -109,24 +117,24 @@ def test_unusual_head_keeps_tracing_headers(data):
     assert without_tracing(data, 1000) is None
 
 
-HIDDEN = get(b"/v1/echo?hidden")
+EMBEDDED_REQUEST = get(b"/v1/echo?hidden")
 
 
 @pytest.mark.parametrize(
     ("header", "body"),
     [
-        (b"Content-Length: %d" % len(HIDDEN), HIDDEN),
+        (b"Content-Length: %d" % len(EMBEDDED_REQUEST), EMBEDDED_REQUEST),
         (b"Content-Length: 0", b""),
-        (b"Transfer-Encoding: chunked", b"%x\r\n%s\r\n0\r\n\r\n" % (len(HIDDEN), HIDDEN)),
+        (b"Transfer-Encoding: chunked", b"%x\r\n%s\r\n0\r\n\r\n" % (len(EMBEDDED_REQUEST), EMBEDDED_REQUEST)),
         (b"Transfer-Encoding: chunked", b"0\r\n\r\n"),
     ],
     ids=["body", "empty body", "chunk", "no chunk"],
 )
 def test_body_goes_through_parser_and_is_not_run_as_request(header, body):
     headers = b"Host: x\r\n" + header + b"\r\n\r\n" + body
-    seen, known = asked(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
-    assert known == [False] * 4
-    assert [pairs for _, _, pairs, *_ in seen] == [[(str(number), "")] for number in range(4)]
+    received, cache_hits = send_requests(*(get(b"/v1/echo?%d" % number, headers) for number in range(4)))
+    assert cache_hits == [False] * 4
+    assert [pairs for _, _, pairs, *_ in received] == [[(str(number), "")] for number in range(4)]
 
 
 def test_pipelined_requests_are_served_but_not_cached():
@@ -136,18 +144,22 @@ def test_pipelined_requests_are_served_but_not_cached():
                 writer.write(get(b"/v1/echo?%d" % turn) + get(b"/v1/echo?b"))
                 for _ in range(2):
                     await reader.readuntil(b"/v1/echo")
-            kept = bench.server.cache.header_blocks
+            blocks_before = bench.server.cache.header_blocks
             for turn in (20, 21, 22):
                 writer.write(get(b"/v1/echo?%d" % turn))
                 await reader.readuntil(b"/v1/echo")
             writer.write(get(b"/v1/echo?30") + get(b"/v1/echo?31"))
             for _ in range(2):
                 await reader.readuntil(b"/v1/echo")
-        return kept, bench.server.cache.header_blocks, [each.query.pairs[0][0] for each in bench.requests]
+        return (
+            blocks_before,
+            bench.server.cache.header_blocks,
+            [request.query.pairs[0][0] for request in bench.requests],
+        )
 
-    kept, later, seen = serve(scenario)
-    assert (kept, later) == (0, 1)
-    assert seen == ["0", "b", "1", "b", "2", "b", "3", "b", "20", "21", "22", "30", "31"]
+    blocks_before, blocks_after, query_keys = serve(scenario)
+    assert (blocks_before, blocks_after) == (0, 1)
+    assert query_keys == ["0", "b", "1", "b", "2", "b", "3", "b", "20", "21", "22", "30", "31"]
 
 
 def test_cached_headers_do_not_bypass_path_validation():
@@ -166,13 +178,13 @@ def test_cached_headers_do_not_bypass_path_validation():
 
 
 def test_header_cache_is_bounded():
-    kept = RequestCache(65536)
+    cache = RequestCache(65536)
     head = Head()
     head.method, head.hosts = "GET", 1
     for number in range(3 * request_cache.SEEN_MAX):
         for _ in range(2):
-            kept.keep_headers(get(b"/", b"Host: x%d\r\n\r\n" % number), head)
-        assert kept.header_blocks <= request_cache.HEADER_BLOCKS_MAX and len(kept._seen) <= request_cache.SEEN_MAX
+            cache.keep_headers(get(b"/", b"Host: x%d\r\n\r\n" % number), head)
+        assert cache.header_blocks <= request_cache.HEADER_BLOCKS_MAX and len(cache._seen) <= request_cache.SEEN_MAX
 
 
 # --- with a body ------------------------------------------------------------------------------------------------------
@@ -185,16 +197,18 @@ def put(target, body=b"", headers=b"", method=b"PUT"):
 @pytest.mark.parametrize("body", [b"", b"v", b"\r\n\r\n", b"\0\xff\r\n\r\n\xfe"])
 @pytest.mark.parametrize("target", [b"/v1/kv/a%2Fb?cas=1", b"/v1/echo"])
 def test_cached_headers_with_body_match_parser_result(target, body):
-    (expected,), _ = asked(put(target, body))
-    seen, known = asked(put(b"/v1/echo?1", b"x" * len(body)), put(b"/v1/kv/2", b"y" * len(body)), put(target, body))
-    assert known == [False, False, True]
-    assert seen[2] == expected
-    assert seen[2][4] == body and seen[2][6] == len(body)
+    (expected,), _ = send_requests(put(target, body))
+    received, cache_hits = send_requests(
+        put(b"/v1/echo?1", b"x" * len(body)), put(b"/v1/kv/2", b"y" * len(body)), put(target, body)
+    )
+    assert cache_hits == [False, False, True]
+    assert received[2] == expected
+    assert received[2][4] == body and received[2][6] == len(body)
 
 
 def test_content_length_is_part_of_cache_key():
-    _, known = asked(*(put(b"/v1/echo", b"v" * size) for size in (1, 1, 1, 2, 2, 2, 1)))
-    assert known == [False, False, True, False, False, True, True]
+    _, cache_hits = send_requests(*(put(b"/v1/echo", b"v" * size) for size in (1, 1, 1, 2, 2, 2, 1)))
+    assert cache_hits == [False, False, True, False, False, True, True]
 
 
 @pytest.mark.parametrize(
@@ -245,10 +259,10 @@ def test_streamed_request_is_not_cached():
 
 def test_long_bodies_fall_back_to_parser():
     reader = Parsing()
-    for size, kept in ((request_cache.BODY_BYTES_MAX + 1, 0), (request_cache.BODY_BYTES_MAX, 1)):
+    for size, expected_blocks in ((request_cache.BODY_BYTES_MAX + 1, 0), (request_cache.BODY_BYTES_MAX, 1)):
         for _ in range(2):
             reader.read(put(b"/v1/unlimited", b"v" * size))
-        assert reader.cache.header_blocks == kept
+        assert reader.cache.header_blocks == expected_blocks
 
 
 HIDDEN_PUT = put(b"/v1/kv/hidden", b"x")
@@ -265,7 +279,7 @@ def test_body_resembling_request_is_never_executed(pieces):
                     writer.write(data[begin : begin + step])
                     await asyncio.sleep(0.01)
                 await reader.readuntil(b"/v1/echo")
-        return [(each.path, each.query.pairs[0][0], each.body) for each in bench.requests]
+        return [(request.path, request.query.pairs[0][0], request.body) for request in bench.requests]
 
     assert serve(scenario) == [("/v1/echo", str(turn), HIDDEN_PUT) for turn in range(4)]
 
@@ -286,11 +300,11 @@ def test_body_framing_handles_extra_and_missing_bytes():
             writer.write(b"6" + get(b"/v1/echo?5"))
             for _ in range(2):
                 await reader.readuntil(b"/v1/echo")
-        return before, [(each.method, each.query.pairs[0][0], each.body) for each in bench.requests]
+        return before, [(request.method, request.query.pairs[0][0], request.body) for request in bench.requests]
 
-    before, seen = serve(scenario)
+    before, received = serve(scenario)
     assert before == 4
-    assert seen == [
+    assert received == [
         ("PUT", "0", b"12345"),
         ("PUT", "1", b"12345"),
         ("PUT", "2", b"12345"),
@@ -319,16 +333,16 @@ def test_body_framing_handles_extra_and_missing_bytes():
     ],
 )
 def test_cache_does_not_affect_errors_or_streams(target, method, body):
-    taught, plain = (answers(target, method, body, teaching) for teaching in (True, False))
-    assert taught == plain
+    taught, uncached = (run_exchange(target, method, body, teaching) for teaching in (True, False))
+    assert taught == uncached
 
 
-def answers(target, method, body, teaching):
+def run_exchange(target, method, body, teaching):
     """What a client reads and what the handlers got, with the request's header block cached (`teaching`) or not."""
-    streamed = []
+    streamed_bodies = []
 
     async def take(request):
-        streamed.append([piece async for piece in request.body_stream])
+        streamed_bodies.append([chunk async for chunk in request.body_stream])
         return text_response("taken")
 
     async def echo(request):
@@ -353,7 +367,7 @@ def answers(target, method, body, teaching):
             answer = await reader.read()
         return [line for line in answer.split(b"\r\n") if not line.startswith(b"Date: ")]
 
-    return serve(scenario, routes=routes, rules=Rules(block_endpoints=["/v1/kv/blocked"])), streamed
+    return serve(scenario, routes=routes, rules=Rules(block_endpoints=["/v1/kv/blocked"])), streamed_bodies
 
 
 # --- without a connection ---------------------------------------------------------------------------------------------
@@ -398,17 +412,17 @@ class Parsing:
     def received(self, head):
         self.heads.append(head)
 
-    def spared(self, data):
+    def cached_head(self, data):
         """The head that is read without the parser, as a connection would take it; None if the parser is asked."""
-        found = self.cache.parse(data)
-        if found is None:
+        parsed = self.cache.parse(data)
+        if parsed is None:
             return None
-        head, raw_target = found
+        head, raw_target = parsed
         head.target = self.pipeline.locate(raw_target, head.method)
         return head if head.length is None or accepts_whole_body(head.target, head.length) else None
 
 
-def shown(head):
+def head_fields(head):
     """All of a head that anybody looks at once it has been read."""
     target = head.target
     if not isinstance(target, Response):
@@ -434,7 +448,7 @@ PATHS = st.sampled_from(
 
 
 @st.composite
-def requests(draw):
+def raw_requests(draw):
     body = draw(BODIES)
     lines = [b"Host: x", *draw(st.lists(LINES, max_size=2))]
     if draw(st.booleans()):
@@ -448,28 +462,30 @@ EDITS = st.lists(
 )
 
 
-@given(requests(), requests(), EDITS)
+@given(raw_requests(), raw_requests(), EDITS)
 def test_fast_path_matches_parser(first, second, edits):
     reader = Parsing()
     for _ in range(2):
         reader.read(b"".join(first))
     for line, block, body in (first, (second[0], *first[1:]), (*first[:2], second[2]), second):
         data = line + block + body
-        for at, cut, new in [(0, 0, b""), *edits]:
-            data = data[:at] + new + data[at + cut :]
-            head = reader.spared(data)
+        for offset, cut, new in [(0, 0, b""), *edits]:
+            data = data[:offset] + new + data[offset + cut :]
+            head = reader.cached_head(data)
             if head is not None:
-                found = parsing_of(reader, data)
-                assert found is not None and [shown(each) for each in found] == [shown(head)]
+                parsed_heads = parse_uncached(reader, data)
+                assert parsed_heads is not None and [head_fields(parsed_head) for parsed_head in parsed_heads] == [
+                    head_fields(head)
+                ]
 
 
-def parsing_of(reader, data):
+def parse_uncached(reader, data):
     """What the parser finds, with the same routes, and without anything being learned."""
-    kept, reader.cache = reader.cache, RequestCache(65536)
+    saved_cache, reader.cache = reader.cache, RequestCache(65536)
     try:
         return reader.read(data)
     finally:
-        reader.cache = kept
+        reader.cache = saved_cache
 
 
 @given(st.binary(max_size=10), st.binary(max_size=10), TOKENS, st.sampled_from([b"PUT", b"POST"]))
@@ -477,12 +493,12 @@ def test_third_identical_header_block_skips_parser(one, other, value, method):
     reader = Parsing()
     other = other[: len(one)].ljust(len(one))
     for turn in range(2):
-        assert reader.spared(put(b"/v1/kv/a%d" % turn, one, b"User-Agent: %s\r\n" % value)) is None
+        assert reader.cached_head(put(b"/v1/kv/a%d" % turn, one, b"User-Agent: %s\r\n" % value)) is None
         assert reader.read(put(b"/v1/kv/a%d" % turn, one, b"User-Agent: %s\r\n" % value)) is not None
     data = put(b"/v1/kv/b?flags=1", other, b"User-Agent: %s\r\n" % value, method)
-    head = reader.spared(data)
+    head = reader.cached_head(data)
     assert head is not None and b"".join(head.body) == other
-    assert [shown(each) for each in parsing_of(reader, data)] == [shown(head)]
+    assert [head_fields(parsed_head) for parsed_head in parse_uncached(reader, data)] == [head_fields(head)]
 
 
 def test_requests_with_bodies_have_separate_cache_limit():

@@ -94,8 +94,8 @@ def test_cache_is_shared_across_connections_with_fresh_date():
         return heads
 
     state = State()
-    _, _, (first, body), (second, again) = state.serve(scenario)
-    assert state.runs == 2 and body == again
+    _, _, (first, body), (second, second_body) = state.serve(scenario)
+    assert state.runs == 2 and body == second_body
     dates = [next(line for line in head.split(b"\r\n") if line.startswith(b"Date: ")) for head in (first, second)]
     assert dates[0] != dates[1]
     assert first.replace(dates[0], b"") == second.replace(dates[1], b"")
@@ -243,9 +243,9 @@ def test_entry_count_and_response_size_are_bounded():
         store.seen_before(b"%d" % number)
     assert not store.seen_before(b"short")
     assert not store.admits(CachedResponse(1, b"", b"x" * (request_cache.ANSWER_BYTES_MAX + 1)), None)
-    big = CachedResponse(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
-    fits = request_cache.ANSWERS_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
-    assert all(store.admits(big, None) for _ in range(fits))
-    assert store.admits(big, big)
-    assert not store.admits(big, None)
+    large_response = CachedResponse(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
+    capacity = request_cache.ANSWERS_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
+    assert all(store.admits(large_response, None) for _ in range(capacity))
+    assert store.admits(large_response, large_response)
+    assert not store.admits(large_response, None)
     assert len(store) == 0

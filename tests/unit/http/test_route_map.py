@@ -4,15 +4,21 @@ import importlib.machinery
 import importlib.util
 from pathlib import Path
 
-OURS = {"/v1/status/diagnosis", "/v1/changes", "/v1/changes/forget", "/v1/changes/rollback", "/v1/health/external"}
-OURS |= {"/v1/kv-expiry/", "/v1/changes/kept"}
-OURS |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
-OURS |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
-OURS |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
-OURS |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
-OURS |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}
-OURS |= {"/v1/operator/node/maintenance", "/v1/operator/node/deregister", "/v1/operator/notifications/test"}
-OURS |= {"/v1/operator/notifications/dismiss", "/v1/status/problems"}
+EXTENSION_ROUTES = {
+    "/v1/status/diagnosis",
+    "/v1/changes",
+    "/v1/changes/forget",
+    "/v1/changes/rollback",
+    "/v1/health/external",
+}
+EXTENSION_ROUTES |= {"/v1/kv-expiry/", "/v1/changes/kept"}
+EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
+EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
+EXTENSION_ROUTES |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
+EXTENSION_ROUTES |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
+EXTENSION_ROUTES |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}
+EXTENSION_ROUTES |= {"/v1/operator/node/maintenance", "/v1/operator/node/deregister", "/v1/operator/notifications/test"}
+EXTENSION_ROUTES |= {"/v1/operator/notifications/dismiss", "/v1/status/problems"}
 ROUTES = """
 /v1/kv/ GET PUT DELETE
 /v1/session/create PUT
@@ -139,7 +145,7 @@ ROUTES = """
 /v1/acl/clone/ PUT
 /v1/acl/list GET
 """
-LATER = """
+NEWER_ROUTES = """
 /v1/agent/version GET
 /v1/operator/raft/transfer-leader POST
 /v1/operator/usage GET
@@ -158,6 +164,8 @@ def test_every_consul_route_and_method_exists():
     spec = importlib.util.spec_from_loader("reference", loader)
     reference = importlib.util.module_from_spec(spec)
     loader.exec_module(reference)
-    found = {route.pattern: [method for method, _ in route.methods] for route in reference.routes()}
-    wanted = {path: methods for path, *methods in (line.split() for line in (ROUTES + LATER).split("\n") if line)}
-    assert {path: methods for path, methods in found.items() if path not in OURS} == wanted
+    actual = {route.pattern: [method for method, _ in route.methods] for route in reference.routes()}
+    expected = {
+        path: methods for path, *methods in (line.split() for line in (ROUTES + NEWER_ROUTES).split("\n") if line)
+    }
+    assert {path: methods for path, methods in actual.items() if path not in EXTENSION_ROUTES} == expected

@@ -64,7 +64,7 @@ def encoded(text):
 
 
 @st.composite
-def requests(draw):
+def fuzzed_requests(draw):
     """(method or None for each route's own, rest of the path, query, body, header lines)."""
     pairs = draw(st.lists(st.tuples(st.sampled_from(PARAMETERS), TEXTS), max_size=3))
     query = "&".join(f"{name}={encoded(value)}" for name, value in pairs if name != "wait") + "&wait=1ms"
@@ -164,7 +164,7 @@ def test_fuzzed_requests_cause_no_internal_error(asked, examples):
             phases=[Phase.generate],
             suppress_health_check=list(HealthCheck),
         )
-        @given(requests())
+        @given(fuzzed_requests())
         def fuzz(request):
             async def scenario():
                 method, *rest = request

@@ -28,9 +28,9 @@ class Streaming:
         self.began += 1
         assert request.body == b""
         try:
-            async for piece in request.body_stream:
+            async for chunk in request.body_stream:
                 await self.go.wait()
-                self.taken += piece
+                self.taken += chunk
         except Exception as error:
             self.error = error
             raise
@@ -109,9 +109,9 @@ def test_stalled_upload_times_out():
     async def scenario(bench, streaming):
         async with connection(bench) as (reader, writer):
             writer.write(HEAD + b"Content-Length: 100\r\n\r\nabc")
-            began = bench.world.loop.time()
+            started_at = bench.world.loop.time()
             answer = await reader.read()
-            assert Timeouts().body_s - 1 < bench.world.loop.time() - began < Timeouts().body_s + 2
+            assert Timeouts().body_s - 1 < bench.world.loop.time() - started_at < Timeouts().body_s + 2
             assert answer.endswith(b"failed to read the request body: i/o timeout")
 
     on(scenario)
@@ -144,8 +144,8 @@ def test_aborted_response_is_detectably_incomplete():
             writer.write(HEAD.replace(b"PUT", b"GET") + b"\r\n")
             data = b""
             try:
-                while piece := await reader.read(1000):
-                    data += piece
+                while chunk := await reader.read(1000):
+                    data += chunk
             except OSError:
                 pass
             assert not data.endswith(b"0\r\n\r\n")
@@ -164,9 +164,9 @@ def test_handler_buffer_is_bounded():
         assert len(await anext(stream)) == WAITING_BYTES_MAX
         assert calls == ["pause", "resume"]
         stream.finish()
-        assert [piece async for piece in stream] == [b"y"]
+        assert [chunk async for chunk in stream] == [b"y"]
         stream.fail(RPCError("too late"))
-        assert [piece async for piece in stream] == []
+        assert [chunk async for chunk in stream] == []
 
     asyncio.run(scenario())
 
@@ -186,7 +186,7 @@ def slowly(*, finite, first_s=0.0):
     return [Route("/v1/rows", (("GET", get),), ANYONE)]
 
 
-async def half_closing(bench):
+async def get_half_closed(bench):
     async with connection(bench) as (reader, writer):
         writer.write(b"GET /v1/rows HTTP/1.1\r\nHost: x\r\n\r\n")
         writer.write_eof()
@@ -194,13 +194,13 @@ async def half_closing(bench):
 
 
 def test_half_closed_client_gets_whole_response():
-    answer = serve(half_closing, routes=slowly(finite=True, first_s=3))
+    answer = serve(get_half_closed, routes=slowly(finite=True, first_s=3))
     assert (answer.count(b"piece"), answer.endswith(b"0\r\n\r\n")) == (15, True)
 
 
 def test_half_close_ends_event_stream_and_hung_read():
-    assert serve(half_closing, routes=slowly(finite=False)).count(b"piece") == 1
-    assert serve(half_closing, routes=slowly(finite=True, first_s=12)) == b""
+    assert serve(get_half_closed, routes=slowly(finite=False)).count(b"piece") == 1
+    assert serve(get_half_closed, routes=slowly(finite=True, first_s=12)) == b""
 
 
 def test_half_close_ends_stream_and_serves_next_request():

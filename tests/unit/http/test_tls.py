@@ -18,7 +18,7 @@ PORT = 8501
 REQUEST = b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
 
 
-def files():
+def make_tls_files():
     pairs = {"server": CA.sign("localhost"), "client": CA.sign("client"), "stranger": OTHER.sign("localhost")}
     contents = {"ca": CA.pem, "other-ca": OTHER.pem}
     for name, pair in pairs.items():
@@ -26,10 +26,10 @@ def files():
     return MemoryFiles(contents)
 
 
-FILES = files()
+FILES = make_tls_files()
 
 
-def tls(certificate="server", ca="ca", **settings):
+def make_agent_tls(certificate="server", ca="ca", **settings):
     pair = {"cert_file": certificate, "key_file": f"{certificate}-key"} if certificate else {}
     return AgentTLS(load_contexts(FILES, TLSSettings(), TLSSettings(ca_file=ca, **pair, **settings)))
 
@@ -41,23 +41,23 @@ def client(certificate="", ca="ca"):
     return load_contexts(FILES, settings, TLSSettings()).rpc_calls
 
 
-def with_https(mine, scenario, **options):
+def with_https(agent_tls, scenario, **options):
     """Run `scenario(bench)` with HTTPS beside HTTP; what it returned, and what was warned of."""
-    warned = []
+    warnings = []
 
     async def whole(bench):
-        bench.log.warn = lambda message, **pairs: warned.append((message, pairs))
-        await bench.server.start([("0.0.0.0", PORT)], tls=mine)
+        bench.log.warn = lambda message, **pairs: warnings.append((message, pairs))
+        await bench.server.start([("0.0.0.0", PORT)], tls=agent_tls)
         return await scenario(bench)
 
-    return serve(whole, **options), warned
+    return serve(whole, **options), warnings
 
 
 async def dial(bench, host="10.0.0.2"):
     return await open_stream(bench.world.network.host(host), SERVER, PORT)
 
 
-async def ask(bench, context, request=REQUEST, host="10.0.0.2"):
+async def https_request(bench, context, request=REQUEST, host="10.0.0.2"):
     """The answer over TLS; the error's text when there is none."""
     streams = await dial(bench, host)
     try:
@@ -72,10 +72,10 @@ async def ask(bench, context, request=REQUEST, host="10.0.0.2"):
 
 @pytest.mark.parametrize("certificate", ["", "client"])
 def test_https_request_succeeds_with_or_without_client_certificate(certificate):
-    answer, warned = with_https(tls(), lambda bench: ask(bench, client(certificate)))
+    answer, warnings = with_https(make_agent_tls(), lambda bench: https_request(bench, client(certificate)))
     assert answer.startswith(b"HTTP/1.1 200 OK")
     assert answer.endswith(b"/v1/echo")
-    assert warned == []
+    assert warnings == []
 
 
 @pytest.mark.parametrize(
@@ -88,19 +88,21 @@ def test_https_request_succeeds_with_or_without_client_certificate(certificate):
     ],
 )  # fmt: skip
 def test_verify_incoming_requires_client_certificate(certificate, told, logged):
-    answer, warned = with_https(tls(verify_incoming=True), lambda bench: ask(bench, client(certificate)))
+    answer, warnings = with_https(
+        make_agent_tls(verify_incoming=True), lambda bench: https_request(bench, client(certificate))
+    )
     if told is None:
         assert answer.startswith(b"HTTP/1.1 200 OK")
-        assert warned == []
+        assert warnings == []
     else:
         assert answer == told
-        [(message, pairs)] = warned
+        [(message, pairs)] = warnings
         assert (message, pairs["error"]) == ("TLS handshake failed", logged)
         assert pairs["from_"].startswith("10.0.0.2:")
 
 
 def test_handshake_fails_with_unrecognized_name_if_agent_has_no_certificate():
-    answer, _ = with_https(tls("", ca=""), lambda bench: ask(bench, client()))
+    answer, _ = with_https(make_agent_tls("", ca=""), lambda bench: https_request(bench, client()))
     assert "UNRECOGNIZED_NAME" in answer
 
 
@@ -112,7 +114,7 @@ def test_plain_http_on_https_port_gets_error():
         writer.close()
         return answer
 
-    answer, [(_, pairs)] = with_https(tls(), scenario)
+    answer, [(_, pairs)] = with_https(make_agent_tls(), scenario)
     assert answer == b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
     assert pairs["error"] == "first record does not look like a TLS handshake"
 
@@ -125,11 +127,11 @@ def test_non_tls_bytes_close_connection_silently():
         writer.close()
         return answer
 
-    assert with_https(tls(), scenario)[0] == b""
+    assert with_https(make_agent_tls(), scenario)[0] == b""
 
 
 @pytest.mark.parametrize("begun", [b"", b"\x16\x03\x01\x02\x00"], ids=["silent", "half a greeting"])
-@pytest.mark.parametrize("mine", [tls(), tls("", ca="")], ids=["certificate", "no certificate"])
+@pytest.mark.parametrize("mine", [make_agent_tls(), make_agent_tls("", ca="")], ids=["certificate", "no certificate"])
 def test_handshake_times_out(mine, begun):
     async def scenario(bench):
         reader, writer = await dial(bench)
@@ -140,37 +142,37 @@ def test_handshake_times_out(mine, begun):
         writer.close()
         return bench.world.loop.time() - start
 
-    took, warned = with_https(mine, scenario, handshake_timeout_s=5.0)
+    elapsed_s, warnings = with_https(mine, scenario, handshake_timeout_s=5.0)
     if mine.now.https is None and begun:
-        assert took < 1
+        assert elapsed_s < 1
     else:
-        assert 4.9 < took < 5.1
-        assert [pairs["error"] for _, pairs in warned] == ["TLS handshake timed out"] * bool(mine.now.https)
+        assert 4.9 < elapsed_s < 5.1
+        assert [pairs["error"] for _, pairs in warnings] == ["TLS handshake timed out"] * bool(mine.now.https)
 
 
 def test_thousands_of_half_open_handshakes_leave_others_unaffected():
     async def scenario(bench):
-        opened = []
+        connections = []
         for number in range(3000):
-            opened.append(await dial(bench, f"10.0.1.{number % 4}"))
-            opened[-1][1].write(b"\x16\x03\x01\x02\x00")
+            connections.append(await dial(bench, f"10.0.1.{number % 4}"))
+            connections[-1][1].write(b"\x16\x03\x01\x02\x00")
         await asyncio.sleep(0.1)
         under_way = len(bench.server._handshakes[0]._under_way)
         start = bench.world.loop.time()
-        answer = await ask(bench, client())
-        took = bench.world.loop.time() - start
+        answer = await https_request(bench, client())
+        elapsed_s = bench.world.loop.time() - start
         await asyncio.sleep(6)
         left = len(bench.server._handshakes[0]._under_way)
-        for _, writer in opened:
+        for _, writer in connections:
             writer.transport.abort()
-        return under_way, answer, took, left
+        return under_way, answer, elapsed_s, left
 
-    (under_way, answer, took, left), warned = with_https(tls(), scenario, connections_per_client=200)
+    (under_way, answer, elapsed_s, left), warnings = with_https(make_agent_tls(), scenario, connections_per_client=200)
     assert under_way == 4 * 200
     assert answer.startswith(b"HTTP/1.1 200 OK")
-    assert took < 0.05
+    assert elapsed_s < 0.05
     assert left == 0
-    assert len(warned) < 20
+    assert len(warnings) < 20
 
 
 def test_connections_survive_certificate_change():
@@ -180,15 +182,15 @@ def test_connections_survive_certificate_change():
         reader, writer = await upgrade_to_tls(await dial(bench), client())
         writer.write(keep)
         before = await reader.readuntil(b"/v1/echo")
-        mine.now = tls("stranger").now
+        agent_tls.now = make_agent_tls("stranger").now
         writer.write(keep)
         after = await reader.readuntil(b"/v1/echo")
         writer.close()
-        return before == after, await ask(bench, client()), await ask(bench, client(ca="other-ca"))
+        return before == after, await https_request(bench, client()), await https_request(bench, client(ca="other-ca"))
 
-    mine = tls()
-    (same, old, new), _ = with_https(mine, scenario)
-    assert same
+    agent_tls = make_agent_tls()
+    (survived, old, new), _ = with_https(agent_tls, scenario)
+    assert survived
     assert "certificate verify failed" in old
     assert new.startswith(b"HTTP/1.1 200 OK")
 
@@ -198,6 +200,6 @@ def test_tls_version_below_minimum_is_rejected():
     old.load_verify_locations(cadata=CA.pem)
     old.check_hostname = False
     old.maximum_version = ssl.TLSVersion.TLSv1_2
-    answer, [(_, pairs)] = with_https(tls(min_version="tls13"), lambda bench: ask(bench, old))
+    answer, [(_, pairs)] = with_https(make_agent_tls(min_version="tls13"), lambda bench: https_request(bench, old))
     assert "PROTOCOL_VERSION" in answer
     assert pairs["error"] == "tls: the other side offered only unsupported versions"

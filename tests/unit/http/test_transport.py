@@ -11,19 +11,19 @@ from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from tests.unit.http.bench import connection, serve
 
 
-def status_of(answer):
+def status_line(answer):
     return answer.split(b"\r\n", 1)[0]
 
 
-def body_of(answer):
+def response_body(answer):
     return answer.partition(b"\r\n\r\n")[2]
 
 
-def head_of(answer):
+def response_head(answer):
     return answer.partition(b"\r\n\r\n")[0]
 
 
-def ask(target, *headers, **options):
+def run_get(target, *headers, **options):
     async def scenario(bench):
         bench.answer = await bench.get(target, *headers, **options)
         return bench
@@ -40,9 +40,9 @@ def send(data):
 
 
 def test_handler_receives_decoded_request():
-    bench = ask("/v1/kv/a%20b?x=1&y", "X-Custom: v")
-    assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
-    assert body_of(bench.answer) == b"/v1/kv/a b"
+    bench = run_get("/v1/kv/a%20b?x=1&y", "X-Custom: v")
+    assert status_line(bench.answer) == b"HTTP/1.1 200 OK"
+    assert response_body(bench.answer) == b"/v1/kv/a b"
     (request,) = bench.requests
     assert request.query.pairs == [("x", "1"), ("y", "")]
     assert request.headers["x-custom"] == "v"
@@ -50,7 +50,7 @@ def test_handler_receives_decoded_request():
 
 
 def test_options_response_omits_server_and_content_type_headers():
-    head = head_of(ask("/v1/echo", method="OPTIONS").answer).lower()
+    head = response_head(run_get("/v1/echo", method="OPTIONS").answer).lower()
     assert b"server:" not in head
     assert b"content-type:" not in head
     assert b"allow: options,get,put" in head
@@ -58,8 +58,8 @@ def test_options_response_omits_server_and_content_type_headers():
 
 @pytest.mark.parametrize("path", ["/v1/kv/%ff", "/v1/kv/%c3%28"])
 def test_non_utf8_path_is_accepted(path):
-    bench = ask(path)
-    assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
+    bench = run_get(path)
+    assert status_line(bench.answer) == b"HTTP/1.1 200 OK"
     assert bench.requests[0].path.encode("utf-8", "surrogateescape") == bytes.fromhex(path[8:].replace("%", "")).join(
         [b"/v1/kv/", b""]
     ) or b"\xc3(" in bench.requests[0].path.encode("utf-8", "surrogateescape")
@@ -67,16 +67,16 @@ def test_non_utf8_path_is_accepted(path):
 
 @pytest.mark.parametrize("path", ["/v1/kv/%00", "/v1/kv/%1b", "/v1/kv/%e2%80%8b"])
 def test_unprintable_path_is_rejected_with_empty_body(path):
-    answer = ask(path).answer
-    assert status_of(answer) == b"HTTP/1.1 400 Bad Request"
-    assert body_of(answer) == b""
+    answer = run_get(path).answer
+    assert status_line(answer) == b"HTTP/1.1 400 Bad Request"
+    assert response_body(answer) == b""
 
 
 def test_invalid_percent_escape_is_rejected():
-    answer = ask("/v1/kv/%zz").answer
-    assert body_of(answer) == b"400 Bad Request"
-    assert b"connection: close" in head_of(answer).lower()
-    assert b"date:" not in head_of(answer).lower()
+    answer = run_get("/v1/kv/%zz").answer
+    assert response_body(answer) == b"400 Bad Request"
+    assert b"connection: close" in response_head(answer).lower()
+    assert b"date:" not in response_head(answer).lower()
 
 
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_invalid_percent_escape_is_rejected():
     ],
 )  # fmt: skip
 def test_status_line_matches_go(data, status):
-    assert status_of(send(data).answer) == status
+    assert status_line(send(data).answer) == status
 
 
 def test_trailing_header_whitespace_is_stripped():
@@ -107,7 +107,7 @@ def test_closed_connections_are_freed_without_gc():
             await asyncio.sleep(1)
             writer.transport.abort()
         await asyncio.sleep(1)
-        return [each for each in gc.get_objects() if isinstance(each, RequestReader) and each._log is bench.log]
+        return [obj for obj in gc.get_objects() if isinstance(obj, RequestReader) and obj._log is bench.log]
 
     assert serve(scenario) == []  # a simulation runs with the collector off
 
@@ -124,8 +124,10 @@ def test_closed_connections_are_freed_without_gc():
 )
 def test_lenient_request_is_served_and_ends_connection(request_):
     bench = send(request_ + request_)
-    assert [(each.query.get("a"), each.headers["x-a"], each.body) for each in bench.requests] == [("ü", "b c", b"abc")]
-    assert status_of(bench.answer) == b"HTTP/1.1 200 OK"
+    assert [(request.query.get("a"), request.headers["x-a"], request.body) for request in bench.requests] == [
+        ("ü", "b c", b"abc")
+    ]
+    assert status_line(bench.answer) == b"HTTP/1.1 200 OK"
     assert bench.answer.count(b"HTTP/1.") == 1
     assert b"Connection: close" in bench.answer
 
@@ -153,7 +155,7 @@ def test_pipelined_head_remainder_is_not_parsed_leniently(begun):
         return bench
 
     bench = serve(scenario)
-    assert [each.method for each in bench.requests] == ["GET"]
+    assert [request.method for request in bench.requests] == ["GET"]
     assert b"400 Bad Request" in bench.answer
 
 
@@ -169,28 +171,28 @@ def test_pipelined_head_remainder_is_not_parsed_leniently(begun):
 )
 def test_malformed_request_gets_go_error_and_close(data):
     bench = send(data)
-    assert status_of(bench.answer) == b"HTTP/1.1 400 Bad Request"
-    assert body_of(bench.answer) == b"400 Bad Request"
+    assert status_line(bench.answer) == b"HTTP/1.1 400 Bad Request"
+    assert response_body(bench.answer) == b"400 Bad Request"
     assert bench.requests == []
 
 
 def test_missing_host_header_is_rejected():
     bench = send(b"GET /v1/echo HTTP/1.1\r\n\r\n")
-    assert status_of(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
+    assert status_line(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
     assert bench.requests == []
 
 
 def test_duplicate_host_header_is_rejected():
     bench = send(b"GET /v1/echo HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n")
-    assert status_of(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
+    assert status_line(bench.answer).startswith(b"HTTP/1.1 400 Bad Request")
     assert bench.requests == []
 
 
 def test_unknown_method_gets_allow_header():
     answer = send(b"FOO /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n").answer
-    assert status_of(answer) == b"HTTP/1.1 405 Method Not Allowed"
-    assert body_of(answer) == b"method FOO not allowed"
-    assert b"Allow: OPTIONS,GET,PUT" in head_of(answer)
+    assert status_line(answer) == b"HTTP/1.1 405 Method Not Allowed"
+    assert response_body(answer) == b"method FOO not allowed"
+    assert b"Allow: OPTIONS,GET,PUT" in response_head(answer)
 
 
 @pytest.mark.parametrize("surplus", [b"h", b"xx\r\n\r\n", b"FOO /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n"])
@@ -216,22 +218,22 @@ def test_trailing_garbage_does_not_turn_body_into_request():
 
 def test_too_long_header_block_is_refused():
     bench = send(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nX-Long: " + b"a" * 80_000 + b"\r\n\r\n")
-    assert status_of(bench.answer).split()[1] in (b"400", b"431")
+    assert status_line(bench.answer).split()[1] in (b"400", b"431")
     assert bench.requests == []
 
 
 def test_header_size_limit_is_configurable():
     async def scenario(bench):
-        small = await bench.get("/v1/kv/a", "X-Long: " + "x" * 3000)
-        assert status_of(small) == b"HTTP/1.1 431 Request Header Fields Too Large"
-        assert status_of(await bench.get("/v1/kv/a", "X-Long: " + "x" * 1000)) == b"HTTP/1.1 200 OK"
+        response = await bench.get("/v1/kv/a", "X-Long: " + "x" * 3000)
+        assert status_line(response) == b"HTTP/1.1 431 Request Header Fields Too Large"
+        assert status_line(await bench.get("/v1/kv/a", "X-Long: " + "x" * 1000)) == b"HTTP/1.1 200 OK"
 
     serve(scenario, head_bytes_max=2048)
 
 
 def test_too_many_headers_are_refused():
     bench = send(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n" + b"".join(b"X-%d: v\r\n" % n for n in range(300)) + b"\r\n")
-    assert status_of(bench.answer).split()[1] in (b"400", b"431")
+    assert status_line(bench.answer).split()[1] in (b"400", b"431")
     assert bench.requests == []
 
 
@@ -246,18 +248,18 @@ def test_oversized_content_length_is_rejected_before_reading():
         return answer, bench.requests
 
     answer, requests = serve(scenario)
-    assert status_of(answer) == b"HTTP/1.1 413 Request Entity Too Large"
+    assert status_line(answer) == b"HTTP/1.1 413 Request Entity Too Large"
     assert b"Request body(1000000 bytes) too large, max size: 10 bytes." in answer
     assert b"X-Consul-Default-Acl-Policy: allow" in answer
     assert requests == []
 
 
 def test_body_at_limit_is_accepted():
-    bench = ask("/v1/kv/k", method="PUT", body=b"0123456789")
+    bench = run_get("/v1/kv/k", method="PUT", body=b"0123456789")
     assert bench.requests[0].body == b"0123456789"
 
 
-def chunked(size):
+def chunked_request(size):
     return (
         b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
         + b"%x\r\n" % size
@@ -273,23 +275,23 @@ def test_trailer_does_not_become_header():
 
 
 def test_chunked_body_has_same_limit():
-    bench = send(chunked(10))
+    bench = send(chunked_request(10))
     assert bench.requests[0].body == b"a" * 10
     assert bench.requests[0].body_length is None
-    bench = send(chunked(11))
-    assert status_of(bench.answer) == b"HTTP/1.1 413 Request Entity Too Large"
+    bench = send(chunked_request(11))
+    assert status_line(bench.answer) == b"HTTP/1.1 413 Request Entity Too Large"
     assert bench.requests == []
 
 
 def test_method_is_checked_before_body():
-    answer = ask("/v1/block", method="PUT", body=b"x" * 100).answer
-    assert status_of(answer) == b"HTTP/1.1 405 Method Not Allowed"
+    answer = run_get("/v1/block", method="PUT", body=b"x" * 100).answer
+    assert status_line(answer) == b"HTTP/1.1 405 Method Not Allowed"
 
 
 def test_unknown_path_with_body_is_404():
-    answer = ask("/v1/nothing", method="PUT", body=b"x" * 100).answer
-    assert status_of(answer) == b"HTTP/1.1 404 Not Found"
-    assert body_of(answer) == b""
+    answer = run_get("/v1/nothing", method="PUT", body=b"x" * 100).answer
+    assert status_line(answer) == b"HTTP/1.1 404 Not Found"
+    assert response_body(answer) == b""
 
 
 def test_expect_continue_is_answered_before_the_body():
@@ -304,12 +306,12 @@ def test_expect_continue_is_answered_before_the_body():
 
     first, second = serve(scenario)
     assert first == b"HTTP/1.1 100 Continue\r\n\r\n"
-    assert status_of(second) == b"HTTP/1.1 200 OK"
+    assert status_line(second) == b"HTTP/1.1 200 OK"
 
 
 def test_unknown_expect_header_returns_417():
-    bench = ask("/v1/kv/k", "Expect: wonders", method="PUT", body=b"x")
-    assert status_of(bench.answer) == b"HTTP/1.1 417 Expectation Failed"
+    bench = run_get("/v1/kv/k", "Expect: wonders", method="PUT", body=b"x")
+    assert status_line(bench.answer) == b"HTTP/1.1 417 Expectation Failed"
     assert bench.requests == []
 
 
@@ -321,20 +323,20 @@ def test_unknown_expect_header_returns_417():
     [("gzip", True), ("GZIP", True), ("deflate, gzip;q=0.5", True), ("gzip;q=0", False), ("*", False), ("", False)],
 )
 def test_long_responses_are_compressed_on_request(header, compressed):
-    answer = ask("/v1/long", f"Accept-Encoding: {header}").answer
+    answer = run_get("/v1/long", f"Accept-Encoding: {header}").answer
     assert (b"Content-Encoding: gzip" in answer) is compressed
-    body = body_of(answer)
+    body = response_body(answer)
     assert (gzip.decompress(body) if compressed else body) == b"x" * 5000
 
 
 def test_short_responses_are_not_compressed():
-    assert b"Content-Encoding" not in ask("/v1/echo", "Accept-Encoding: gzip").answer
+    assert b"Content-Encoding" not in run_get("/v1/echo", "Accept-Encoding: gzip").answer
 
 
 def test_internal_error_is_logged_but_not_exposed():
-    bench = ask("/v1/fail")
-    assert status_of(bench.answer) == b"HTTP/1.1 500 Internal Server Error"
-    assert body_of(bench.answer) == b"internal error"
+    bench = run_get("/v1/fail")
+    assert status_line(bench.answer) == b"HTTP/1.1 500 Internal Server Error"
+    assert response_body(bench.answer) == b"internal error"
     assert [message for message, _ in bench.log.errors] == ["Request failed"]
 
 
@@ -348,14 +350,14 @@ def test_blocking_query_ends_within_1s_of_disconnect(how):
         writer.write(b"GET /v1/block?index=1 HTTP/1.1\r\nHost: x\r\n\r\n")
         await asyncio.sleep(5)
         assert bench.cancelled_at is None
-        gone = bench.world.loop.time()
+        disconnected_at = bench.world.loop.time()
         if how == "close":
             writer.close()
         else:
             writer.transport.abort()
         await asyncio.sleep(1)
         assert bench.cancelled_at is not None
-        return bench.cancelled_at - gone
+        return bench.cancelled_at - disconnected_at
 
     assert 0 <= serve(scenario) <= 1
 
@@ -367,7 +369,7 @@ def test_half_closed_client_gets_response():
             writer.write_eof()
             return await asyncio.wait_for(reader.read(), 2)
 
-    assert body_of(serve(scenario)) == b"/v1/echo"
+    assert response_body(serve(scenario)) == b"/v1/echo"
 
 
 def test_incomplete_header_times_out():
@@ -381,9 +383,9 @@ def test_incomplete_header_times_out():
             answer = await asyncio.wait_for(reader.read(), 60)
             return bench.world.loop.time() - start, answer, bench.requests
 
-    took, answer, requests = serve(scenario)
-    assert 9 <= took <= 11
-    assert status_of(answer) == b"HTTP/1.1 408 Request Timeout"
+    elapsed_s, answer, requests = serve(scenario)
+    assert 9 <= elapsed_s <= 11
+    assert status_line(answer) == b"HTTP/1.1 408 Request Timeout"
     assert requests == []
 
 
@@ -395,29 +397,29 @@ def test_stalled_body_times_out():
             answer = await asyncio.wait_for(reader.read(), 120)
             return bench.world.loop.time() - start, answer, bench.requests
 
-    took, answer, requests = serve(scenario)
-    assert 59 <= took <= 62
-    assert status_of(answer) == b"HTTP/1.1 408 Request Timeout"
+    elapsed_s, answer, requests = serve(scenario)
+    assert 59 <= elapsed_s <= 62
+    assert status_line(answer) == b"HTTP/1.1 408 Request Timeout"
     assert requests == []
 
 
 def test_connections_over_limit_are_rejected_until_one_closes():
     async def scenario(bench):
-        held = [await bench.connect() for _ in range(3)]
-        refused = await bench.exchange(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
+        connections = [await bench.connect() for _ in range(3)]
+        rejection = await bench.exchange(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
         other = await bench.exchange(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n", "10.0.0.3")
-        held[0][1].close()
+        connections[0][1].close()
         await asyncio.sleep(1)
-        again = await bench.get("/v1/echo")
-        for _, writer in held:
+        retry_response = await bench.get("/v1/echo")
+        for _, writer in connections:
             writer.close()
-        return refused, other, again
+        return rejection, other, retry_response
 
-    refused, other, again = serve(scenario, connections_per_client=3)
-    assert status_of(refused) == b"HTTP/1.1 429 Too Many Requests"
-    assert b"Content-Length: 81" in refused
-    assert len(body_of(refused)) == 81
-    assert status_of(other) == status_of(again) == b"HTTP/1.1 200 OK"
+    rejection, other, retry_response = serve(scenario, connections_per_client=3)
+    assert status_line(rejection) == b"HTTP/1.1 429 Too Many Requests"
+    assert b"Content-Length: 81" in rejection
+    assert len(response_body(rejection)) == 81
+    assert status_line(other) == status_line(retry_response) == b"HTTP/1.1 200 OK"
 
 
 def test_connections_are_kept_alive():
@@ -434,13 +436,13 @@ def test_connections_are_kept_alive():
 def test_idle_connection_holds_no_parser():
     async def scenario(bench):
         async with connection(bench) as (_, writer):
-            seen = []
-            for piece in (b"", b"GET /v1/block", b" HTTP/1.1\r\nHost: x\r\n\r\n"):
-                writer.write(piece)
+            parser_states = []
+            for chunk in (b"", b"GET /v1/block", b" HTTP/1.1\r\nHost: x\r\n\r\n"):
+                writer.write(chunk)
                 await asyncio.sleep(0.1)
-                (made,) = bench.server._connections
-                seen.append(made._reader is not None)
-            return seen, len(bench.requests)
+                (server_connection,) = bench.server._connections
+                parser_states.append(server_connection._reader is not None)
+            return parser_states, len(bench.requests)
 
     assert serve(scenario) == ([False, True, False], 1)
 
@@ -465,6 +467,6 @@ def test_shutdown_returns_500_unless_simulating_crash(silently):
             await asyncio.sleep(1)
             await bench.server.stop(silently=silently)
             with contextlib.suppress(ConnectionResetError):
-                return body_of(await reader.read())
+                return response_body(await reader.read())
 
     assert serve(scenario) == (None if silently else b"the agent is shutting down")

@@ -29,14 +29,14 @@ class Leaderless(FakeCaller):
         return await super().call(method, request)
 
 
-def services(caller, query=""):
+def get_services(caller, query=""):
     async def scenario(world):
         request = Request("GET", "/v1/internal/ui/services", Query(query), {}, b"", "10.0.0.9")
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         try:
             return (await InternalUI(caller, Defaults("dc1", "node-a")).services(request)).status, caller.asked[-1][1]
         finally:
-            assert asyncio.get_running_loop().time() - began < 1, "within a second"
+            assert asyncio.get_running_loop().time() - started_at < 1, "within a second"
 
     return run_sim(1, scenario)
 
@@ -46,10 +46,10 @@ def services(caller, query=""):
     [("Follower", "", True), ("Candidate", "", True), ("Client", "", False), ("Follower", "dc=dc2", False)],
 )
 def test_leaderless_server_returns_stale_data_immediately(role, query, is_stale):
-    status, asked = services(Leaderless(role), query)
-    assert (status, asked.allow_stale) == (200, is_stale)
+    status, rpc_request = get_services(Leaderless(role), query)
+    assert (status, rpc_request.allow_stale) == (200, is_stale)
 
 
 def test_server_without_state_fails_fast_with_reason():
     with pytest.raises(HTTPError, match=r"^No cluster leader: 2 of 3 servers failed$"):
-        services(Leaderless("Follower", answers=False))
+        get_services(Leaderless("Follower", answers=False))

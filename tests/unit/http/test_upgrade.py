@@ -8,20 +8,20 @@ from tests.unit.http.bench import connection, serve
 
 OFFER = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAEAAEAA\r\n"
 LAST = b"GET /v1/kv/last HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-CHUNKED = b"Transfer-Encoding: chunked\r\n"
+CHUNKED_HEADER = b"Transfer-Encoding: chunked\r\n"
 
 
 def put(rest, offer=OFFER, path=b"/v1/echo"):
     return b"PUT %s HTTP/1.1\r\nHost: x\r\n%s%s" % (path, offer, rest)
 
 
-def exchange(*pieces):
+def exchange(*chunks):
     """The bodies that reached a handler, and all that was answered."""
 
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
-            for piece in pieces:
-                writer.write(piece)
+            for chunk in chunks:
+                writer.write(chunk)
                 await asyncio.sleep(0.01)
             answer = await reader.read()
         return [request.body for request in bench.requests], answer
@@ -36,12 +36,12 @@ def exchange(*pieces):
         (b"\r\n", b""),
         (b"Content-Length: 0\r\n\r\n", b""),
         (b"Content-Length: %d\r\n\r\n%s" % (len(LAST), LAST), LAST),
-        (CHUNKED + b"\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n", b"abc"),
+        (CHUNKED_HEADER + b"\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n", b"abc"),
     ],
 )
 def test_upgrade_header_keeps_body_and_connection(rest, body, size):
     data = put(rest) * 2 + LAST
-    bodies, answer = exchange(*(data[at : at + size] for at in range(0, len(data), size)))
+    bodies, answer = exchange(*(data[offset : offset + size] for offset in range(0, len(data), size)))
     assert bodies == [body, body, b""]
     assert answer.count(b"HTTP/1.1 200 OK") == 3
 
@@ -53,10 +53,10 @@ def test_upgrade_header_keeps_body_and_connection(rest, body, size):
         b"Expect: 100-continue\r\nContent-Length: 1\r\n\r\na",
         b"Content-Length: 11\r\n\r\n",
         b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab",
-        CHUNKED + b"Content-Length: 5\r\n\r\n0\r\n\r\n",
-        CHUNKED + b"Transfer-Encoding: gzip\r\n\r\n0\r\n\r\n",
-        CHUNKED + b"\r\n15\r\n" + b"a" * 21 + b"\r\n0\r\n\r\n",
-        CHUNKED + b"\r\nnot a size\r\n",
+        CHUNKED_HEADER + b"Content-Length: 5\r\n\r\n0\r\n\r\n",
+        CHUNKED_HEADER + b"Transfer-Encoding: gzip\r\n\r\n0\r\n\r\n",
+        CHUNKED_HEADER + b"\r\n15\r\n" + b"a" * 21 + b"\r\n0\r\n\r\n",
+        CHUNKED_HEADER + b"\r\nnot a size\r\n",
     ],
 )
 def test_upgrade_header_does_not_change_framing_or_limits(rest):

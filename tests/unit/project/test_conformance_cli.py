@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from conformance.cli import replay as cli
-from conformance.cli.compare import Result, problems
+from conformance.cli.compare import Result, find_problems
 from tests.support.platforms import needs_proc
 
 TABLE = {"name": "x", "argv": ["consul", "members"], "exit": 0, "stdout": "Node  DC\na     dc1\n", "stderr": ""}
 
 
 def judged(run, code=0, out="", err="", folder="."):
-    return problems(
+    return find_problems(
         {"name": "x", "exit": 0, "stdout": "", "stderr": "", **run}, Result(code, out, err, Path(folder)), "h"
     )
 
@@ -45,9 +45,9 @@ def test_usage_text_may_follow_recorded_prefix():
 
 
 def test_only_per_node_lines_may_be_reordered():
-    for command, good in (("exec", True), ("kv", False)):
+    for command, is_allowed in (("exec", True), ("kv", False)):
         run = {"argv": ["consul", command], "stdout": "a\nb\n"}
-        assert (judged(run, out="b\na\n") == []) is good
+        assert (judged(run, out="b\na\n") == []) is is_allowed
 
 
 LOG = "==> Starting\n\n==> Log data will now stream in as it occurs:\n\n"
@@ -97,9 +97,9 @@ def test_recorded_runs_that_stop_agents_are_replayed_last(setup):
 def test_monitor_is_stopped_only_after_connecting(tmp_path):
     run = {"argv": ["consul", "monitor"], "stdout": "", "stderr": ""}
     with open(tmp_path / "out", "w+b") as out:
-        assert not cli._under_way(run, out, out, 2**22 + 1)  # no such process
+        assert not cli._is_under_way(run, out, out, 2**22 + 1)  # no such process
         with socket.socket():
-            assert cli._under_way(run, out, out, os.getpid())
+            assert cli._is_under_way(run, out, out, os.getpid())
         watch = {**run, "argv": ["consul", "watch"]}
-        assert cli._under_way(watch, out, out, 0)
-        assert not cli._under_way({**watch, "stderr": "Error"}, out, out, 0)
+        assert cli._is_under_way(watch, out, out, 0)
+        assert not cli._is_under_way({**watch, "stderr": "Error"}, out, out, 0)

@@ -34,31 +34,31 @@ def test_every_npm_pin_has_a_version_and_a_digest_and_names_no_host():
 
 def test_install_is_cached_by_pins(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    pins, made = tmp_path / "pins", []
+    pins, install_dirs = tmp_path / "pins", []
     pins.write_text("a==1")
 
     def install(folder: Path) -> None:
-        made.append(folder)
+        install_dirs.append(folder)
 
-    first = installs.installed("a", (pins,), install)
-    assert installs.installed("a", (pins,), install) == first
+    first = installs.ensure_installed("a", (pins,), install)
+    assert installs.ensure_installed("a", (pins,), install) == first
     pins.write_text("a==2")
-    assert installs.installed("a", (pins,), install) != first
-    assert len(made) == 2
+    assert installs.ensure_installed("a", (pins,), install) != first
+    assert len(install_dirs) == 2
 
 
 def test_interrupted_install_is_redone(monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    pins, made = tmp_path / "pins", []
+    pins, install_dirs = tmp_path / "pins", []
     pins.write_text("a==1")
 
     def install(folder: Path) -> None:
-        made.append(folder)
-        if len(made) == 1:
+        install_dirs.append(folder)
+        if len(install_dirs) == 1:
             raise Missing("no registry")
 
     with pytest.raises(Missing):
-        installs.installed("a", (pins,), install)
-    installs.installed("a", (pins,), install)
-    installs.installed("a", (pins,), install)
-    assert len(made) == 2
+        installs.ensure_installed("a", (pins,), install)
+    installs.ensure_installed("a", (pins,), install)
+    installs.ensure_installed("a", (pins,), install)
+    assert len(install_dirs) == 2

@@ -41,14 +41,14 @@ ROUTES = (
 """Of a client with default settings. `/v1/agent/leave` ends it, and is the interrupt's way as well."""
 
 
-def asked():
-    steps = [step for name in mixed_api.names() for step in mixed_api.steps_of(name)["steps"]]
+def requested_paths():
+    steps = [step for name in mixed_api.names() for step in mixed_api.load_scenario(name)["steps"]]
     return {step["do"].split(" ")[1].partition("?")[0] for step in steps if "do" in step}
 
 
 @pytest.mark.parametrize("route", ROUTES)
 def test_every_route_is_exercised_on_consul_client(route):
-    paths = asked()
+    paths = requested_paths()
     assert any(path.startswith(route) and path != route for path in paths) if route.endswith("/") else route in paths
 
 
@@ -59,9 +59,9 @@ def test_special_agent_scenarios_are_skipped():
 
 
 def test_event_names_are_unique_per_round():
-    first, second = (json.dumps(mixed_api.steps_of("event/fire-list", turn)) for turn in (1, 2))
+    first, second = (json.dumps(mixed_api.load_scenario("event/fire-list", turn)) for turn in (1, 2))
     assert "/v1/event/fire/deploy?" in first and "/v1/event/fire/deploy-2?" in second
-    assert mixed_api.steps_of("kv/basic", 1) == mixed_api.steps_of("kv/basic", 2)
+    assert mixed_api.load_scenario("kv/basic", 1) == mixed_api.load_scenario("kv/basic", 2)
 
 
 def text(value):
@@ -69,9 +69,9 @@ def text(value):
 
 
 def test_error_comparison_ignores_forwarding_hops():
-    once, twice = text("rpc error making call: x"), text("rpc error making call: rpc error making call: x")
-    assert mixed_api.hops(once, 1) == mixed_api.hops(twice, 1) == once
-    assert mixed_api.hops(twice, 0) == text("x") != mixed_api.hops(text("y"), 0)
+    one_hop, two_hops = text("rpc error making call: x"), text("rpc error making call: rpc error making call: x")
+    assert mixed_api.normalize_error(one_hop, 1) == mixed_api.normalize_error(two_hops, 1) == one_hop
+    assert mixed_api.normalize_error(two_hops, 0) == text("x") != mixed_api.normalize_error(text("y"), 0)
 
 
 class Side:
@@ -106,13 +106,13 @@ def test_response_must_match_consul_or_recording(monkeypatch, tmp_path, ours, re
             return [self.side.answer]
 
     monkeypatch.setattr(mixed_api, "Play", Play)
-    count, problems = mixed_api.compared("x", Side(ours), Side(real))
+    count, problems = mixed_api.compare_scenario("x", Side(ours), Side(real))
     assert (count, problems == []) == (1, good)
-    with_header = mixed_api.compared("x", Side(ours, {"Odd": "1"}), Side(real))[1]
+    with_header = mixed_api.compare_scenario("x", Side(ours, {"Odd": "1"}), Side(real))[1]
     assert any("header Odd" in problem for problem in with_header)
-    late = Side(real)
-    late.answer = replace(late.answer, took="too long")
-    assert mixed_api.compared("x", Side({"a": 9}), late) == (0, []), "it is not compared, and not counted"
+    slow_side = Side(real)
+    slow_side.answer = replace(slow_side.answer, took="too long")
+    assert mixed_api.compare_scenario("x", Side({"a": 9}), slow_side) == (0, []), "it is not compared, and not counted"
 
 
 @pytest.mark.parametrize(
@@ -136,7 +136,7 @@ class Quiet:
         self.log_lines = lambda: list(lines)
 
 
-def clients(*lines):
+def make_clients(*lines):
     """A client with such a log on quiet servers, and a quiet one to compare with."""
     return [SimpleNamespace(agent=Quiet(*log), servers=[Quiet()]) for log in (lines, ())]
 
@@ -147,7 +147,7 @@ SUSPECT = "[WARN]  agent.client.memberlist.lan: memberlist: Suspect server1 has 
 @pytest.mark.parametrize(("count", "good"), [(0, True), (129, True), (131, False), (600, False)])
 def test_suspicion_is_tolerated_for_load_but_not_protocol_errors(count, good):
     with contextlib.nullcontext() if good else pytest.raises(AssertionError, match="doubts others seldom"):
-        mixed_client.calm(*clients(*[SUSPECT] * count), 600.0)
+        mixed_client.assert_calm(*make_clients(*[SUSPECT] * count), 600.0)
 
 
 def test_log_errors_are_grouped_ignoring_numbers():
@@ -161,7 +161,7 @@ def test_log_errors_are_grouped_ignoring_numbers():
                 "2026-11-23T07:00:11.000Z [INFO]  agent: took 3.1s at server1",
             ]
 
-    assert len(mixed_client.complaints(Logged())) == 2
+    assert len(mixed_client.group_warnings(Logged())) == 2
 
 
 @pytest.mark.parametrize(
@@ -188,6 +188,6 @@ def test_concurrent_runs_use_distinct_networks():
 
 
 def test_dns_questions_are_unique_and_cover_all_types():
-    questions = mixed_dns.questions()
+    questions = mixed_dns.list_questions()
     assert len(questions) == len(set(questions)) > 400
     assert {kind for _, kind, _ in questions} == {*mixed_dns.KINDS, "PTR"}

@@ -27,19 +27,19 @@ FENCE = re.compile(r"^```hex-(?P<codec>[a-z]+)\n(?P<text>.*?)^```$", re.MULTILIN
 
 
 @functools.cache
-def anchors(path):
+def page_anchors(path):
     """What a link to a page may name: its headings as GitHub spells them, its explicit ids, its section numbers."""
     text = re.sub(r"^```.*?^```$", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
-    found = set(re.findall(r'<a id="([^"]+)">', text))
+    names = set(re.findall(r'<a id="([^"]+)">', text))
     for heading in re.findall(r"^#+ (.+)$", text, flags=re.MULTILINE):
-        found.add(re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-"))
+        names.add(re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-"))
         number = re.match(r"(\d+(?:\.\d+)?)\.? ", heading)
         if number:
-            found.add(number[1])
-    return found
+            names.add(number[1])
+    return names
 
 
-def references():
+def doc_references():
     """(where, page, anchor or number) of every mention of a page in the code."""
     for source in SOURCES:
         # A mention may be broken over two lines of a docstring or comment.
@@ -48,33 +48,33 @@ def references():
             before = text[max(0, match.start() - 40) : match.start()]
             if re.search(r"https?://\S*$", before):
                 continue
-            wanted = [match["anchor"]] if match["anchor"] else re.findall(r"\d+(?:\.\d+)?", match["numbers"] or "")
-            yield str(source.relative_to(ROOT)), match["page"], wanted
+            sections = [match["anchor"]] if match["anchor"] else re.findall(r"\d+(?:\.\d+)?", match["numbers"] or "")
+            yield str(source.relative_to(ROOT)), match["page"], sections
 
 
 def test_every_page_and_section_that_the_code_mentions_exists():
-    wrong = []
-    for where, page, wanted in references():
-        if where == "tests/unit/project/test_docs.py":
+    problems = []
+    for source, page, sections in doc_references():
+        if source == "tests/unit/project/test_docs.py":
             continue
         path = DOCS / page
         if path.is_dir():
             continue
         if not path.is_file():
-            wrong.append(f"{where}: docs/{page} does not exist")
+            problems.append(f"{source}: docs/{page} does not exist")
             continue
-        wrong += [f"{where}: docs/{page} has no {name}" for name in wanted if name not in anchors(path)]
-    assert not wrong, "\n".join(wrong)
+        problems += [f"{source}: docs/{page} has no {name}" for name in sections if name not in page_anchors(path)]
+    assert not problems, "\n".join(problems)
 
 
 def test_scan_finds_known_documentation_references_in_code():
-    found = {(page, *wanted) for _, page, wanted in references()}
-    assert ("internals/gossip.md", "7.1", "7.3", "7.7") in found
-    assert ("internals/rpc.md", "yamux") in found
+    mentions = {(page, *sections) for _, page, sections in doc_references()}
+    assert ("internals/gossip.md", "7.1", "7.3", "7.7") in mentions
+    assert ("internals/rpc.md", "yamux") in mentions
 
 
 def test_every_relative_link_of_the_pages_resolves():
-    wrong = []
+    problems = []
     for page in PAGES:
         text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
         for match in LINK.finditer(text):
@@ -83,10 +83,10 @@ def test_every_relative_link_of_the_pages_resolves():
                 continue
             path = (page.parent / target).resolve() if target else page
             if not path.exists():
-                wrong.append(f"{page.relative_to(ROOT)}: {target} does not exist")
-            elif anchor and anchor not in anchors(path):
-                wrong.append(f"{page.relative_to(ROOT)}: {target or page.name} has no #{anchor}")
-    assert not wrong, "\n".join(wrong)
+                problems.append(f"{page.relative_to(ROOT)}: {target} does not exist")
+            elif anchor and anchor not in page_anchors(path):
+                problems.append(f"{page.relative_to(ROOT)}: {target or page.name} has no #{anchor}")
+    assert not problems, "\n".join(problems)
 
 
 def raft_request(data):
@@ -124,7 +124,7 @@ def packet(data):
         gossip.decode_message(message)
 
 
-def dns(data):
+def check_dns(data):
     import dnslib
 
     assert dnslib.DNSRecord.parse(data).pack() is not None
@@ -145,11 +145,11 @@ CODECS = {
     "yamux": yamux,
     "msgpack": msgpack.unpack,
     "time": gotime.decode_time,
-    "dns": dns,
+    "dns": check_dns,
 }
 
 
-def examples():
+def hex_examples():
     for page in PAGES:
         for match in FENCE.finditer(page.read_text()):
             # Text after two blanks explains; only the hex before it counts.
@@ -158,7 +158,7 @@ def examples():
             yield pytest.param(match["codec"], data, id=f"{page.stem}-{match['codec']}-{data[:12]}")
 
 
-@pytest.mark.parametrize(("codec", "data"), list(examples()))
+@pytest.mark.parametrize(("codec", "data"), list(hex_examples()))
 def test_hex_examples_decode(codec, data):
     assert data
     CODECS[codec](bytes.fromhex(data))

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.tutorials import shows
+from conformance.tutorials import has_lines
 from pyconsul_agent.cli.commands.agent import FLAGS
 from pyconsul_agent.cli.flags import parse
 
@@ -18,7 +18,7 @@ EXAMPLES = ROOT / "examples"
 SUFFIX = re.compile(r"_(count|sum)$")
 
 
-def metrics():
+def documented_metrics():
     """Names of the reference as Prometheus sees them."""
     page = (ROOT / "docs" / "reference" / "metrics.md").read_text()
     names = re.findall(r"^\| `([^`<]+)` \|", page, flags=re.MULTILINE)
@@ -28,9 +28,9 @@ def metrics():
 @pytest.mark.parametrize("name", ["alerts.yml", "grafana.json"])
 def test_monitoring_example_uses_existing_metrics(name):
     text = (EXAMPLES / "monitoring" / name).read_text()
-    used = {SUFFIX.sub("", word) for word in re.findall(r"\bconsul_\w+", text)}
-    assert used
-    assert used <= metrics()
+    used_metrics = {SUFFIX.sub("", word) for word in re.findall(r"\bconsul_\w+", text)}
+    assert used_metrics
+    assert used_metrics <= documented_metrics()
 
 
 def test_dashboard_panels_do_not_overlap():
@@ -72,4 +72,4 @@ def test_example_unit_starts_agent():
     [("head\n a   1 x\nb 2\n", True), ("b 2\na 1 x\n", False), ("a 1 x\nb 22\n", False), ("", False)],
 )
 def test_tutorial_output_must_match_in_order(printed, is_shown):
-    assert shows(printed, "a ... x\nb  2\n") is is_shown
+    assert has_lines(printed, "a ... x\nb  2\n") is is_shown

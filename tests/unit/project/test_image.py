@@ -30,16 +30,16 @@ def test_image_scripts_use_portable_interpreter():
 
 def test_entrypoint_has_both_legacy_names():
     dockerfile = (ROOT / "Dockerfile").read_text()
-    for place in ("/bin/start", "/usr/local/bin/docker-entrypoint.sh"):
-        assert f"install start {place} " in dockerfile
+    for path in ("/bin/start", "/usr/local/bin/docker-entrypoint.sh"):
+        assert f"install start {path} " in dockerfile
 
 
 def test_image_config_enables_network_search_and_rejoin():
     for path in ("docker/config/pyconsul.json", "docker/official.json"):
         config = json.loads((ROOT / path).read_text())
         assert config["search_network"] is config["rejoin_after_leave"] is True
-    own = json.loads((ROOT / "docker/config/pyconsul.json").read_text())
-    assert {key: own[key] for key in IMAGE_CONFIG} == IMAGE_CONFIG
+    image_settings = json.loads((ROOT / "docker/config/pyconsul.json").read_text())
+    assert {key: image_settings[key] for key in IMAGE_CONFIG} == IMAGE_CONFIG
 
 
 def test_leave_finishes_within_docker_stop_timeout():
@@ -97,5 +97,7 @@ def test_dockerfile_copies_only_tracked_files():
 
 
 def test_compose_files_share_no_volume():
-    plain, secure = (yaml.safe_load((ROOT / name).read_text()) for name in ("compose.yml", "compose.secure.yml"))
-    assert plain["volumes"].keys().isdisjoint(secure["volumes"])
+    default_compose, secure = (
+        yaml.safe_load((ROOT / name).read_text()) for name in ("compose.yml", "compose.secure.yml")
+    )
+    assert default_compose["volumes"].keys().isdisjoint(secure["volumes"])

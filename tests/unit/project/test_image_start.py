@@ -94,10 +94,10 @@ def test_dev_mode_persists_nothing():
 
 def test_agent_command_finds_older_release_data():
     assert "-config-dir=/config" in command("agent", "-server", files=("/data/node-id",))
-    own = {**IMAGE_CONFIG, "web.json": "{}"}
-    assert "-config-dir=/config" in command("agent", "-server", configs={"/config": own})
-    both = command("agent", files=("/data/node-id", "/consul/data/node-id"))
-    assert "-config-dir=/consul/config" in both
+    config_files = {**IMAGE_CONFIG, "web.json": "{}"}
+    assert "-config-dir=/config" in command("agent", "-server", configs={"/config": config_files})
+    argv = command("agent", files=("/data/node-id", "/consul/data/node-id"))
+    assert "-config-dir=/consul/config" in argv
 
 
 def test_mounted_config_still_gets_data_dir():
@@ -138,39 +138,39 @@ def test_explicit_recursor_replaces_defaults():
     assert named(words=("-recursor=10.0.0.2",)) == ["-recursor=10.0.0.2"]
     assert named(configs={"/config": {**IMAGE_CONFIG, "x.json": '{"recursors": ["10.0.0.2"]}'}}) == []
     assert named(words=("agent",)) == []
-    elsewhere = {"/config": IMAGE_CONFIG, "/etc/c": {"x.hcl": 'recursors = ["10.0.0.2"]', "y.hcl": ""}}
-    assert named(words=("-config-dir", "/etc/c", "-config-dir=/etc/d"), configs=elsewhere) == []
-    assert named(words=("-config-file=/etc/c/x.hcl",), configs=elsewhere) == []
-    assert named(words=("-config-file=/etc/c/y.hcl",), configs=elsewhere) == ["-recursor=8.8.8.8"]
+    config_dirs = {"/config": IMAGE_CONFIG, "/etc/c": {"x.hcl": 'recursors = ["10.0.0.2"]', "y.hcl": ""}}
+    assert named(words=("-config-dir", "/etc/c", "-config-dir=/etc/d"), configs=config_dirs) == []
+    assert named(words=("-config-file=/etc/c/x.hcl",), configs=config_dirs) == []
+    assert named(words=("-config-file=/etc/c/y.hcl",), configs=config_dirs) == ["-recursor=8.8.8.8"]
 
 
 def test_root_drops_privileges_and_keeps_port_53():
-    made = start.command_of(["-server"], Host(uid=0, capabilities=ALL_CAPABILITIES, is_init=True, docker=998))
-    assert made.command[:6] == [
+    launch = start.command_of(["-server"], Host(uid=0, capabilities=ALL_CAPABILITIES, is_init=True, docker=998))
+    assert launch.command[:6] == [
         "setpriv", "--reuid=850", "--regid=850", "--groups=850,998", "--inh-caps=-all,+net_bind_service",
         "--ambient-caps=-all,+net_bind_service",
     ]  # fmt: skip
-    assert made.command[6:9] == ["pyconsul-init", "pyconsul", "agent"]
-    assert (made.owned, made.owner, made.warning) == (("/data", "/config"), (850, 850), "")
+    assert launch.command[6:9] == ["pyconsul-init", "pyconsul", "agent"]
+    assert (launch.owned_folders, launch.owner, launch.warning) == (("/data", "/config"), (850, 850), "")
 
 
 def test_missing_capabilities_skip_caps_flags_or_warn_about_running_as_root():
-    few = start.SETUID | start.SETGID
-    assert not [word for word in command(uid=0, capabilities=few) if "caps" in word]
-    made = start.command_of([], Host(uid=0, capabilities=start.SETUID))
-    assert made.command[0] == "pyconsul"
-    assert made.warning.startswith("not permitted to become pyconsul, running as root: use --user 850")
+    minimal_caps = start.SETUID | start.SETGID
+    assert not [word for word in command(uid=0, capabilities=minimal_caps) if "caps" in word]
+    launch = start.command_of([], Host(uid=0, capabilities=start.SETUID))
+    assert launch.command[0] == "pyconsul"
+    assert launch.warning.startswith("not permitted to become pyconsul, running as root: use --user 850")
 
 
 def test_privilege_drop_can_be_disabled():
-    made = start.command_of(["-server"], Host({"PYCONSUL_RUN_AS": "root"}, uid=0, capabilities=ALL_CAPABILITIES))
-    assert made.command[0] == "pyconsul"
-    assert not made.warning
+    launch = start.command_of(["-server"], Host({"PYCONSUL_RUN_AS": "root"}, uid=0, capabilities=ALL_CAPABILITIES))
+    assert launch.command[0] == "pyconsul"
+    assert not launch.warning
 
 
 def test_chown_can_be_disabled():
     environ = {"CONSUL_DISABLE_PERM_MGMT": "true"}
-    assert start.command_of([], Host(environ, uid=0, capabilities=ALL_CAPABILITIES)).owned == ()
+    assert start.command_of([], Host(environ, uid=0, capabilities=ALL_CAPABILITIES)).owned_folders == ()
 
 
 def test_image_exposes_every_cli_command():
@@ -260,8 +260,8 @@ def test_environment_config_needs_no_chown(monkeypatch):
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o1777)  # as /dev/shm is
         start.write_local(f"{folder}/local.json", "{}", (850, 851))
-        found = os.stat(f"{folder}/local.json")
-    assert (found.st_uid, found.st_mode & 0o777, os.geteuid()) == (850, 0o600, 0)
+        file_stat = os.stat(f"{folder}/local.json")
+    assert (file_stat.st_uid, file_stat.st_mode & 0o777, os.geteuid()) == (850, 0o600, 0)
 
 
 @needs_proc
@@ -280,11 +280,11 @@ def test_no_command_runs_as_pid_1(before):
 
 def test_agent_started_by_program_name_reads_environment_config():
     host = Host({"CONSUL_LOCAL_CONFIG": '{"acl": {"enabled": true}}'})
-    made = start.command_of(["consul", "agent", "-config-dir=/consul/config"], host)
-    assert made.local == "/dev/shm/pyconsul-local.json"
-    assert made.command == [
+    launch = start.command_of(["consul", "agent", "-config-dir=/consul/config"], host)
+    assert launch.local == "/dev/shm/pyconsul-local.json"
+    assert launch.command == [
         "pyconsul", "agent", "-config-file=/opt/pyconsul/official.json", "-config-dir=/consul/config",
-        f"-config-file={made.local}",
+        f"-config-file={launch.local}",
     ]  # fmt: skip
 
 

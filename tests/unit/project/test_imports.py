@@ -228,7 +228,7 @@ OPERATING_SYSTEM = {
 FORBIDDEN_OUTSIDE_ENV = {"time", "random", "secrets", "uuid", "socket", "subprocess", "threading", "signal"}
 
 
-def modules():
+def iter_modules():
     for path in sorted(PACKAGE.rglob("*.py")):
         name = ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
         yield name.removesuffix(".__init__"), path
@@ -244,36 +244,36 @@ def package_of(module):
 
 
 @functools.cache
-def tree_of(path):
+def parse_module(path):
     return ast.parse(path.read_text())
 
 
 @functools.cache
-def imports_of(path):
+def find_imports(path):
     """(module, line) of every import, relative ones refused."""
-    found = []
-    for node in ast.walk(tree_of(path)):
+    imports = []
+    for node in ast.walk(parse_module(path)):
         if isinstance(node, ast.Import):
-            found += [(alias.name, node.lineno) for alias in node.names]
+            imports += [(alias.name, node.lineno) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):
             assert node.level == 0, f"{path}:{node.lineno}: relative import"
-            found.append((node.module, node.lineno))
-    return found
+            imports.append((node.module, node.lineno))
+    return imports
 
 
 def test_layers_import_only_lower_layers():
-    wrong = []
-    for module, path in modules():
+    violations = []
+    for module, path in iter_modules():
         package = package_of(module)
         if module.split(".")[0] in SEES_EVERYTHING:
             continue
-        for imported, line in imports_of(path):
-            if not imported.startswith("pyconsul_agent."):
+        for imported_module, line in find_imports(path):
+            if not imported_module.startswith("pyconsul_agent."):
                 continue
-            target = package_of(imported.removeprefix("pyconsul_agent."))
+            target = package_of(imported_module.removeprefix("pyconsul_agent."))
             if target != package and target not in ALLOWED[package] | FOR_EVERYBODY:
-                wrong.append(f"{module}:{line} imports {imported}")
-    assert not wrong, "\n".join(wrong)
+                violations.append(f"{module}:{line} imports {imported_module}")
+    assert not violations, "\n".join(violations)
 
 
 @functools.cache
@@ -284,70 +284,72 @@ def folder_of(module):
 
 
 def test_subpackages_follow_layer_table():
-    wrong, found = [], set()
-    for module, path in modules():
+    violations, seen_folders = [], set()
+    for module, path in iter_modules():
         folder = folder_of(module)
         if "." not in folder:
             continue
-        found.add(folder)
-        for imported, line in imports_of(path):
+        seen_folders.add(folder)
+        for imported_module, line in find_imports(path):
             target = (
-                folder_of(imported.removeprefix("pyconsul_agent.")) if imported.startswith("pyconsul_agent.") else ""
+                folder_of(imported_module.removeprefix("pyconsul_agent."))
+                if imported_module.startswith("pyconsul_agent.")
+                else ""
             )
             if target.split(".")[0] == folder.split(".")[0] and target not in {folder, *FOLDERS.get(folder, ())}:
-                wrong.append(f"{module}:{line} imports {imported}")
-    assert not wrong, "\n".join(wrong)
-    assert found == set(FOLDERS)
+                violations.append(f"{module}:{line} imports {imported_module}")
+    assert not violations, "\n".join(violations)
+    assert seen_folders == set(FOLDERS)
 
 
 def test_pure_packages_do_not_touch_the_operating_system():
-    wrong = []
-    for module, path in modules():
+    violations = []
+    for module, path in iter_modules():
         if module.split(".")[0] not in PURE and module not in PURE_MODULES:
             continue
-        wrong += [
+        violations += [
             f"{module}:{line} imports {name}"
-            for name, line in imports_of(path)
+            for name, line in find_imports(path)
             if name.split(".")[0] in OPERATING_SYSTEM
         ]
-    assert not wrong, "\n".join(wrong)
+    assert not violations, "\n".join(violations)
 
 
 def test_clock_randomness_and_sockets_are_reached_through_env():
-    wrong = []
-    for module, path in modules():
+    violations = []
+    for module, path in iter_modules():
         if module.split(".")[0] in {"env", "sim", "cli", "api"}:
             continue
-        for name, line in imports_of(path):
+        for name, line in find_imports(path):
             # `random.Random` is how a core names the generator that is handed to it.
             if name == "random" and "random." in path.read_text() and "random.Random" in path.read_text():
-                uses = {
+                used_attributes = {
                     n.attr
-                    for n in ast.walk(tree_of(path))
+                    for n in ast.walk(parse_module(path))
                     if isinstance(n, ast.Attribute) and isinstance(n.value, ast.Name) and n.value.id == "random"
                 }
-                if uses <= {"Random"}:
+                if used_attributes <= {"Random"}:
                     continue
             if name.split(".")[0] in FORBIDDEN_OUTSIDE_ENV:
-                wrong.append(f"{module}:{line} imports {name}")
-    assert not wrong, "\n".join(wrong)
+                violations.append(f"{module}:{line} imports {name}")
+    assert not violations, "\n".join(violations)
 
 
 def test_timeouts_come_from_env():
     """Those of asyncio fail where Debian 12's Python runs us, see env/timeouts.py."""
-    wrong = []
-    for module, path in modules():
-        wrong += [
+    violations = []
+    for module, path in iter_modules():
+        violations += [
             f"{module}:{node.lineno} uses asyncio.{node.attr}"
-            for node in ast.walk(tree_of(path))
+            for node in ast.walk(parse_module(path))
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "asyncio"
             if node.attr in {"timeout", "timeout_at", "Timeout"} and module != "env.timeouts"
         ]
-    assert not wrong, "\n".join(wrong)
+    assert not violations, "\n".join(violations)
 
 
 def test_every_package_is_in_the_table():
-    for module, _ in modules():
+    for module, _ in iter_modules():
         top = module.split(".")[0]
         assert top in SEES_EVERYTHING or package_of(module) in ALLOWED, f"{module} is in no package of the table"
 
@@ -357,7 +359,7 @@ def test_every_package_is_in_the_table():
 TOPS = ("pyconsul_agent", "conformance", "scripts", "tests")
 
 
-def sources():
+def iter_sources():
     """Every module and every script, with its file."""
     for top in TOPS:
         for path in sorted((ROOT / top).rglob("*")):
@@ -367,52 +369,58 @@ def sources():
                 yield name.removesuffix(".__init__"), path
 
 
-def loaded_by(tree, known, *, deferred, typing=False):
-    """Yield the project modules that a module imports at load time and, with `deferred`, inside its functions.
+def iter_project_imports(tree, project_modules, *, include_deferred, typing=False):
+    """Yield the project modules that a module imports at load time and, with `include_deferred`, inside its functions.
 
     Imports for the type checker alone never run, and count only with `typing`.
     """
-    waiting = [tree]
-    while waiting:
-        node = waiting.pop()
+    stack = [tree]
+    while stack:
+        node = stack.pop()
         if not typing and isinstance(node, ast.If) and getattr(node.test, "id", "") == "TYPE_CHECKING":
-            waiting += node.orelse
+            stack += node.orelse
             continue
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not deferred:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not include_deferred:
             continue
         if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names if alias.name in known)
+            yield from (alias.name for alias in node.names if alias.name in project_modules)
         elif isinstance(node, ast.ImportFrom):
             names = {f"{node.module}.{alias.name}" for alias in node.names}
-            yield from names & known or {node.module} & known
+            yield from names & project_modules or {node.module} & project_modules
         elif isinstance(node, ast.stmt | ast.Module | ast.ExceptHandler | ast.match_case):
-            waiting += (inner for inner in ast.iter_child_nodes(node) if not isinstance(inner, ast.expr))
+            stack += (inner for inner in ast.iter_child_nodes(node) if not isinstance(inner, ast.expr))
 
 
-def circles(graph):
+def find_cycles(graph):
     """What is left when all that import nothing left, or are imported by nothing left, are taken away."""
     left = {name: set(imported) - {name} for name, imported in graph.items()}
     while True:
         imported = set().union(*left.values()) if left else set()
-        ends = {name for name, targets in left.items() if not targets or name not in imported}
-        if not ends:
+        acyclic_nodes = {name for name, targets in left.items() if not targets or name not in imported}
+        if not acyclic_nodes:
             return left
-        left = {name: targets - ends for name, targets in left.items() if name not in ends}
+        left = {name: targets - acyclic_nodes for name, targets in left.items() if name not in acyclic_nodes}
 
 
 def test_modules_have_no_import_cycles():
-    files = dict(sources())
-    known = set(files)
-    assert {"tests.support.processes", "scripts.cluster", "pyconsul_agent"} <= known
-    graph = {name: set(loaded_by(tree_of(path), known, deferred=False)) for name, path in files.items()}
-    assert circles(graph) == {}
+    files = dict(iter_sources())
+    project_modules = set(files)
+    assert {"tests.support.processes", "scripts.cluster", "pyconsul_agent"} <= project_modules
+    graph = {
+        name: set(iter_project_imports(parse_module(path), project_modules, include_deferred=False))
+        for name, path in files.items()
+    }
+    assert find_cycles(graph) == {}
 
 
 def test_no_file_imports_a_test_file():
-    files = dict(sources())
+    files = dict(iter_sources())
     tests = {name for name in files if name.rpartition(".")[2].startswith("test_")}
-    imported = {name: set(loaded_by(tree_of(path), tests, deferred=True)) for name, path in files.items()}
-    assert {name: found for name, found in imported.items() if found} == {}
+    imports = {
+        name: set(iter_project_imports(parse_module(path), tests, include_deferred=True))
+        for name, path in files.items()
+    }
+    assert {name: test_modules for name, test_modules in imports.items() if test_modules} == {}
 
 
 def test_every_benchmark_module_imports():
@@ -422,35 +430,41 @@ def test_every_benchmark_module_imports():
 
 
 def test_tests_and_scripts_have_no_import_cycles():
-    files = dict(sources())
-    known = set(files)
+    files = dict(iter_sources())
+    project_modules = set(files)
 
     def part(module):
         return "support" if module.startswith("tests.support") else module.partition(".")[0]
 
     graph = {top: set() for top in (*TOPS, "support")}
     for name, path in files.items():
-        imported = loaded_by(tree_of(path), known, deferred=True)
-        graph[part(name)] |= {part(module) for module in imported}
-    assert circles(graph) == {}
+        imports = iter_project_imports(parse_module(path), project_modules, include_deferred=True)
+        graph[part(name)] |= {part(module) for module in imports}
+    assert find_cycles(graph) == {}
     assert graph["support"] <= {"support", "pyconsul_agent"}
 
 
 def test_no_cycles_including_lazy_and_type_imports():
-    files = {name: path for name, path in sources() if name.startswith("pyconsul_agent")}
+    files = {name: path for name, path in iter_sources() if name.startswith("pyconsul_agent")}
     graph = {
-        name: set(loaded_by(tree_of(path), set(files), deferred=True, typing=True)) for name, path in files.items()
+        name: set(iter_project_imports(parse_module(path), set(files), include_deferred=True, typing=True))
+        for name, path in files.items()
     }
-    assert circles(graph) == {}
+    assert find_cycles(graph) == {}
 
 
 def test_cycle_detector_finds_cycles():
-    assert circles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": {"a"}}) == {"b": {"c"}, "c": {"b"}}
+    assert find_cycles({"a": {"b"}, "b": {"c"}, "c": {"b"}, "d": {"a"}}) == {"b": {"c"}, "c": {"b"}}
 
 
 def test_agent_sleep_is_unaffected_by_asyncio_mocks():
-    outside = {"api", "cli", "proxy", "sim"}  # these run in the program's own time, or never inside another program
-    files = (path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in outside)
+    exempt_packages = {
+        "api",
+        "cli",
+        "proxy",
+        "sim",
+    }  # these run in the program's own time, or never inside another program
+    files = (path for path in PACKAGE.rglob("*.py") if path.relative_to(PACKAGE).parts[0] not in exempt_packages)
     assert not [path for path in files if "asyncio.sleep(" in path.read_text()], "use env.timeouts.sleep"
 
 

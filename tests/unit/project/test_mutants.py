@@ -35,7 +35,7 @@ def test_no_mutant_uses_an_undefined_name(tmp_path):
 
 def test_every_mutant_has_a_name_and_a_suite_of_tests():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 30
-    assert len(TRIED) == len(IN_CI)
+    assert len(CI_MUTANTS) == len(IN_CI)
     for mutant in MUTANTS:
         assert all((ROOT / "tests" / "unit" / f"{file}.py").exists() for file in SUITES[mutant.suite])
 
@@ -48,7 +48,7 @@ healthy tests take long, proves nothing."""
 TIMEOUT_S = 1800
 
 
-def limited() -> None:
+def limit_cpu_time() -> None:
     """In the child: an end to its processor time."""
     resource.setrlimit(resource.RLIMIT_CPU, (PROCESSOR_S, PROCESSOR_S + 5))
 
@@ -61,7 +61,7 @@ IN_CI = (
     "term_not_persisted",
 )
 """Their suites are quick."""
-TRIED = [mutant for mutant in MUTANTS if mutant.name in IN_CI]
+CI_MUTANTS = [mutant for mutant in MUTANTS if mutant.name in IN_CI]
 
 
 def run_suite(suite, folder, mutant=None):
@@ -79,28 +79,28 @@ def run_suite(suite, folder, mutant=None):
     try:
         done = subprocess.run(
             [sys.executable, "-m", "pytest", "-x", "--tb=line", *files], cwd=folder, env=env, timeout=TIMEOUT_S,
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, preexec_fn=limited,
+            stdin=subprocess.DEVNULL, capture_output=True, text=True, preexec_fn=limit_cpu_time,
         )  # fmt: skip
     finally:
         shutil.rmtree(folder)
     return done.returncode, (done.stdout + done.stderr)[-3000:]
 
 
-def by_tier(values, tried, name):
+def tiered_params(values, ci_values, name):
     return [
-        pytest.param(each, id=name(each), marks=pytest.mark.heavy if each in tried else pytest.mark.long)
-        for each in values
+        pytest.param(value, id=name(value), marks=pytest.mark.heavy if value in ci_values else pytest.mark.long)
+        for value in values
     ]
 
 
-@pytest.mark.parametrize("suite", by_tier(SUITES, [mutant.suite for mutant in TRIED], str))
+@pytest.mark.parametrize("suite", tiered_params(SUITES, [mutant.suite for mutant in CI_MUTANTS], str))
 def test_suite_passes_without_mutant(suite, tmp_path):
     """Else its failure would prove nothing."""
     code, output = run_suite(suite, tmp_path)
     assert code == 0, output
 
 
-@pytest.mark.parametrize("mutant", by_tier(MUTANTS, TRIED, lambda mutant: mutant.name))
+@pytest.mark.parametrize("mutant", tiered_params(MUTANTS, CI_MUTANTS, lambda mutant: mutant.name))
 def test_mutant_is_killed(mutant, tmp_path):
     code, output = run_suite(mutant.suite, tmp_path, mutant)
     assert code in (pytest.ExitCode.TESTS_FAILED, -signal.SIGXCPU), output

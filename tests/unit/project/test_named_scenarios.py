@@ -13,7 +13,7 @@ ROWS = [tuple(cell.strip() for cell in line.strip("|").split("|")) for line in T
 FOLDERS = ("raft", "gossip")
 
 
-def functions(path):
+def scenario_functions(path):
     return re.findall(r"^(?:async )?def test_(t_\w+)\(", path.read_text(), flags=re.MULTILINE)
 
 
@@ -21,22 +21,24 @@ def functions(path):
 def test_scenario_location_matches_table(row):
     name, _, places, mutants = row
     assert places
-    for place in places.split(", "):
-        if place in FOLDERS:
-            assert (TESTS / "scenarios" / place / f"{name}.txt").is_file()
+    for location in places.split(", "):
+        if location in FOLDERS:
+            assert (TESTS / "scenarios" / location / f"{name}.txt").is_file()
         else:
-            assert any(name in found.split("_and_") for found in functions(TESTS / place)), place
-    known = {mutant.name for mutant in MUTANTS}
-    assert all(mutant in known for mutant in mutants.split(", ") if mutant)
+            assert any(
+                name in function_name.split("_and_") for function_name in scenario_functions(TESTS / location)
+            ), location
+    mutant_names = {mutant.name for mutant in MUTANTS}
+    assert all(mutant in mutant_names for mutant in mutants.split(", ") if mutant)
 
 
 def test_table_lists_every_scenario_once():
     names = [row[0] for row in ROWS]
     assert len(set(names)) == len(names) >= 53
-    there = {path.stem for folder in FOLDERS for path in (TESTS / "scenarios" / folder).glob("t_*.txt")}
+    existing = {path.stem for folder in FOLDERS for path in (TESTS / "scenarios" / folder).glob("t_*.txt")}
     for path in [*TESTS.glob("unit/*/*.py"), *TESTS.glob("sim/*/*.py")]:
-        there |= {name for found in functions(path) for name in found.split("_and_")}
-    assert there - set(names) <= OF_OUR_OWN, there - set(names)
+        existing |= {name for function_name in scenario_functions(path) for name in function_name.split("_and_")}
+    assert existing - set(names) <= OF_OUR_OWN, existing - set(names)
 
 
 OF_OUR_OWN = {"t_append_conflict", "t_leader_removes_itself", "t_slow_disk_election", "t_undecided_demotion"}

@@ -79,8 +79,8 @@ RULES = {
 
 
 @functools.cache
-def violations():
-    found = {rule: [] for rule in RULES}
+def find_violations():
+    locations = {rule: [] for rule in RULES}
     for path in sorted(PACKAGE.rglob("*.py")):
         name = path.relative_to(PACKAGE).as_posix()
         rules = [rule for rule, owners in RULES.items() if not name.startswith(owners)]
@@ -88,20 +88,20 @@ def violations():
             if isinstance(node, ast.Compare | ast.Call | ast.Subscript | ast.Attribute):
                 for rule in rules:
                     if rule(node):
-                        found[rule].append(f"{name}:{node.lineno}")
-    return found
+                        locations[rule].append(f"{name}:{node.lineno}")
+    return locations
 
 
 def test_error_text_is_matched_only_in_error_codes_module():
-    assert violations()[matches_error_text] == [], "catch a class from errors.py, or use error_codes.has_code"
+    assert find_violations()[matches_error_text] == [], "catch a class from errors.py, or use error_codes.has_code"
 
 
 def test_capability_tags_are_read_only_in_capabilities_module():
-    assert violations()[reads_capability_tag] == [], "use capabilities.supports"
+    assert find_violations()[reads_capability_tag] == [], "use capabilities.supports"
 
 
 def test_only_metadata_tables_access_system_metadata():
-    assert violations()[uses_raw_metadata] == [], "declare a table in server/metadata_tables.py"
+    assert find_violations()[uses_raw_metadata] == [], "declare a table in server/metadata_tables.py"
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ def test_mutable_record_is_assignable_and_unhashable():
 
 
 def test_subclass_inherits_fields_and_keywords():
-    assert [(each.name, each.metadata) for each in fields(Visit)] == [
+    assert [(spec.name, spec.metadata) for spec in fields(Visit)] == [
         ("user", {"wire": "User"}), ("password", {}), ("token", {}), ("pages", {}),
     ]  # fmt: skip
     with pytest.raises(TypeError, match="positional"):
@@ -68,6 +68,6 @@ def test_secrets_are_hidden_by_declaration_and_by_name():
 
 
 def test_traceback_shows_generated_source():
-    with pytest.raises(ZeroDivisionError) as raised:
+    with pytest.raises(ZeroDivisionError) as exc_info:
         compile_function("Sample to nothing", ["return 1 / value"], {})(0)
-    assert "return 1 / value" in "".join(traceback.format_exception(raised.value))
+    assert "return 1 / value" in "".join(traceback.format_exception(exc_info.value))

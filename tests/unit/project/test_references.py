@@ -36,20 +36,22 @@ def test_every_key_has_a_description_and_every_description_a_key():
 
 
 def test_exactly_the_ignored_keys_are_documented_as_ignored():
-    said = {key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")}
-    assert said == {*IGNORED_KEYS, *VALUES_WITHOUT_EFFECT}
+    documented = {
+        key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")
+    }
+    assert documented == {*IGNORED_KEYS, *VALUES_WITHOUT_EFFECT}
 
 
 def test_definition_fields_match_descriptions(reference):
-    wanted = {
-        form.__name__: {each.name for each in fields(form) if not each.metadata.get("imported_only")}
+    expected = {
+        form.__name__: {field.name for field in fields(form) if not field.metadata.get("imported_only")}
         for form, _ in reference["DEFINITIONS"].values()
     }
-    assert {name: set(texts) for name, texts in reference["FIELDS"].items()} == wanted
+    assert {name: set(texts) for name, texts in reference["FIELDS"].items()} == expected
 
 
 def test_documented_parameters_and_permissions_refer_to_existing_routes(reference):
-    routes = {f"{method} {each.pattern[4:]}" for each in reference["routes"]() for method, _ in each.methods}
+    routes = {f"{method} {route.pattern[4:]}" for route in reference["routes"]() for method, _ in route.methods}
     assert {*reference["ROUTES"]["parameters"], *reference["ROUTES"]["rights"]} <= routes
 
 
@@ -57,11 +59,13 @@ def test_every_query_parameter_that_a_handler_reads_is_described(reference):
     http = ROOT / "pyconsul_agent/interfaces/http"
     outside_v1 = ("profiles.py", "ui_files.py")
     sources = [path for path in (*http.glob("*.py"), *http.glob("acl/*.py")) if path.name not in outside_v1]
-    reads = re.compile(r'query\.(?:get|all)\("([\w-]+)"|"([\w-]+)" (?:not )?in (?:request\.)?query\b')
-    read = {first or second for path in sources for first, second in reads.findall(path.read_text())}
-    own = {entry.partition(":")[0] for entries in reference["ROUTES"]["parameters"].values() for entry in entries}
+    read_pattern = re.compile(r'query\.(?:get|all)\("([\w-]+)"|"([\w-]+)" (?:not )?in (?:request\.)?query\b')
+    read = {first or second for path in sources for first, second in read_pattern.findall(path.read_text())}
+    documented = {
+        entry.partition(":")[0] for entries in reference["ROUTES"]["parameters"].values() for entry in entries
+    }
     assert "recurse" in read
-    assert read - own - set(reference["ROUTES"]["shared"]) == set()
+    assert read - documented - set(reference["ROUTES"]["shared"]) == set()
 
 
 def test_documented_permission_suffices_for_read():
@@ -71,21 +75,21 @@ def test_documented_permission_suffices_for_read():
     )
     assert len(rows) > 60
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root"}}
-    refused = []
+    denied_paths = []
     with sync.Agent(acl=acl, connect={"enabled": True}) as agent:
         secrets = {}
         for number, right in enumerate({right for _, right in rows}):
-            rules = "\n".join(rule_for(*each.split(":")) for each in right.split(" and "))
+            rules = "\n".join(rule_for(*permission.split(":")) for permission in right.split(" and "))
             agent.client.acl.create_policy(f"p{number}", rules)
             secrets[right] = agent.client.acl.create_token(policies=[f"p{number}"]).secret
         for path, right in rows:
             if path not in ("/v1/agent/monitor", "/v1/agent/metrics/stream"):  # these never end
                 target = f"{path.replace('…', 'web')}?source=a&destination=b&by=source&name=a&kind="
                 with sync.Consul(agent.url, token=secrets[right]) as client:
-                    refused += [path] * (b"Permission denied" in client.send("GET", target).body)
+                    denied_paths += [path] * (b"Permission denied" in client.send("GET", target).body)
         with sync.Consul(agent.url, token=secrets["acl:read"]) as client:
             assert b"Permission denied" in client.send("GET", "/v1/kv/web").body
-    assert refused == []
+    assert denied_paths == []
 
 
 def rule_for(resource, level):

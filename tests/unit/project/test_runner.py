@@ -12,7 +12,7 @@ from tests.support import environments
 from tests.support.plugin import Scheduling
 from tests.support.processes import ROOT
 
-PASSED = '<testcase name="a"/>'
+PASSED_CASE = '<testcase name="a"/>'
 
 
 @pytest.fixture
@@ -24,19 +24,19 @@ def runner(tmp_path, monkeypatch):
     return names
 
 
-def stand_in(cases, ending):
-    """A command in place of pytest. It reports `cases`, unless they are None, and then runs `ending`."""
+def fake_pytest(cases, final_command):
+    """A command in place of pytest. It reports `cases`, unless they are None, and then runs `final_command`."""
     reporting = "" if cases is None else f"echo '<testsuite>{cases}</testsuite>' > \"${{1#*=}}\""
-    return ["sh", "-c", f"{reporting}\n{ending}", "pytest"]
+    return ["sh", "-c", f"{reporting}\n{final_command}", "pytest"]
 
 
 @pytest.mark.parametrize(
     ("cases", "ending", "passed", "failed"),
     [
-        (PASSED, "exit 0", 1, 0),
-        (PASSED + '<testcase name="b"><failure/></testcase>', "exit 1", 1, 1),
-        (PASSED + '<testcase time="0.1"/>', "exit 2", 1, 1),
-        (PASSED, "exit 1", 1, 1),
+        (PASSED_CASE, "exit 0", 1, 0),
+        (PASSED_CASE + '<testcase name="b"><failure/></testcase>', "exit 1", 1, 1),
+        (PASSED_CASE + '<testcase time="0.1"/>', "exit 2", 1, 1),
+        (PASSED_CASE, "exit 1", 1, 1),
         ("", "exit 5", 0, 1),
         (None, "exit 0", 0, 1),
         (None, "kill -9 $$", 0, 1),
@@ -44,7 +44,7 @@ def stand_in(cases, ending):
 )
 def test_counts_are_correct_for_any_pytest_exit(cases, ending, passed, failed, runner):
     counts = Counter()
-    runner["run"]([stand_in(cases, ending)], counts)
+    runner["run"]([fake_pytest(cases, ending)], counts)
     assert counts == Counter(passed=passed, failed=failed)
 
 
@@ -52,8 +52,8 @@ def test_counts_are_correct_for_any_pytest_exit(cases, ending, passed, failed, r
 def test_parallel_runs_report_all_failures(order, runner, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
-    passing = stand_in(PASSED, f"timeout 60 tee {pipe} </dev/null || exit 2")
-    breaking = stand_in(PASSED, f"timeout 60 cat {pipe} && touch {tmp_path}/met; exit 2")
+    passing = fake_pytest(PASSED_CASE, f"timeout 60 tee {pipe} </dev/null || exit 2")
+    breaking = fake_pytest(PASSED_CASE, f"timeout 60 cat {pipe} && touch {tmp_path}/met; exit 2")
     counts = Counter()
     runner["run"](list(order([passing, breaking])), counts)
     assert (tmp_path / "met").exists()
@@ -62,10 +62,10 @@ def test_parallel_runs_report_all_failures(order, runner, tmp_path):
 
 @pytest.mark.parametrize("lost", ["lib/pytest.py", "pyvenv.cfg", "bin/python"])
 def test_damaged_environment_is_rebuilt(lost, tmp_path, monkeypatch):
-    venv, made = tmp_path / ".venv", []
+    venv, builds = tmp_path / ".venv", []
 
     def make(python, folder):
-        made.append(folder)
+        builds.append(folder)
         for name in ("lib/pytest.py", "pyvenv.cfg", "bin/python"):
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).touch()
@@ -74,10 +74,10 @@ def test_damaged_environment_is_rebuilt(lost, tmp_path, monkeypatch):
     monkeypatch.setattr(environments, "_run", lambda command: None)
     for _ in range(2):
         environments.environment(venv, ROOT / "requirements/runtime.txt")
-    assert len(made) == 1
+    assert len(builds) == 1
     (venv / lost).unlink()
     environments.environment(venv, ROOT / "requirements/runtime.txt")
-    assert len(made) == 2
+    assert len(builds) == 2
 
 
 def test_replacement_worker_gets_unstarted_tests():

@@ -16,35 +16,35 @@ NEXT_TO_ASYNCIO = (
 )  # fmt: skip
 
 
-def succeeds(*words):
+def assert_succeeds(*words):
     done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, stdin=subprocess.DEVNULL)
     assert done.returncode == 0, (done.stdout + done.stderr)[-8000:]
 
 
 def test_ruff_format_check_passes():
-    succeeds(sys.executable, "-m", "ruff", "format", "--check", "--no-cache")
+    assert_succeeds(sys.executable, "-m", "ruff", "format", "--check", "--no-cache")
 
 
 def test_ruff_lint_passes():
-    succeeds(sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise")
+    assert_succeeds(sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise")
 
 
 def test_types_pass_mypy():
-    succeeds(sys.executable, "-m", "mypy")
+    assert_succeeds(sys.executable, "-m", "mypy")
 
 
 @pytest.mark.heavy
 def test_site_builds_without_dead_links():
     with online():
-        succeeds(sys.executable, "scripts/site")
+        assert_succeeds(sys.executable, "scripts/site")
 
 
 @pytest.mark.long
 def test_asyncio_tests_pass_on_newer_python():
-    if not (found := newest()):
+    if not (interpreter := newest()):
         pytest.skip("this machine has no newer Python")
-    venv = ROOT / f".venv-{found.rpartition('python')[2]}"
-    python = environment(venv, ROOT / "requirements/test.txt", python=found)
+    venv = ROOT / f".venv-{interpreter.rpartition('python')[2]}"
+    python = environment(venv, ROOT / "requirements/test.txt", python=interpreter)
     files = sorted(path for pattern in NEXT_TO_ASYNCIO for path in (ROOT / "tests" / "unit").glob(pattern))
-    succeeds(python, "-m", "pytest", "-m", "not (process or long)", *files)
-    succeeds(python, "-m", "pyconsul_agent.simulate", "--seeds", "2", "-q")
+    assert_succeeds(python, "-m", "pytest", "-m", "not (process or long)", *files)
+    assert_succeeds(python, "-m", "pyconsul_agent.simulate", "--seeds", "2", "-q")

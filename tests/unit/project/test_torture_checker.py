@@ -8,38 +8,38 @@ import pytest
 from scripts.lib.torture.judge import Circumstances, judge
 from scripts.lib.torture.plant import PLANTS, planted
 from scripts.lib.torture.record import read_lines
-from tests.recorded_history import recorded
+from tests.recorded_history import record_history
 
-RECORDED = Path(__file__).with_name("torture_history.jsonl")
+HISTORY_PATH = Path(__file__).with_name("torture_history.jsonl")
 """Of real servers under faults: one generation of keys and one of locks."""
-CALM = Circumstances(calm=[(0.0, 1000.0)])
-GOOD = range(200)
+NO_FAULTS = Circumstances(calm=[(0.0, 1000.0)])
+SEEDS = range(200)
 SPOILED_EACH = 20
 
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("block", range(4))
 def test_valid_histories_pass(block):
-    for seed in GOOD[block::4]:
-        assert judge(recorded(seed), CALM) == [], f"seed {seed}"
+    for seed in SEEDS[block::4]:
+        assert judge(record_history(seed), NO_FAULTS) == [], f"seed {seed}"
 
 
 @pytest.mark.parametrize("name", PLANTS)
 def test_injected_fault_is_always_detected(name):
-    spoiled = 0
+    injected_count = 0
     for seed in range(300):
-        operations = planted(name, recorded(seed), random.Random(seed))
+        operations = planted(name, record_history(seed), random.Random(seed))
         if operations is None:
             continue
-        assert judge(operations, CALM), f"seed {seed}"
-        spoiled += 1
-        if spoiled == SPOILED_EACH:
+        assert judge(operations, NO_FAULTS), f"seed {seed}"
+        injected_count += 1
+        if injected_count == SPOILED_EACH:
             break
-    assert spoiled == SPOILED_EACH
+    assert injected_count == SPOILED_EACH
 
 
 def real():
-    with RECORDED.open() as file:
+    with HISTORY_PATH.open() as file:
         return read_lines(file)[0]
 
 
@@ -59,7 +59,7 @@ def test_fault_injected_into_consul_history_is_detected(name):
 
 def test_default_read_may_be_stale_under_consul_leader():
     operations = planted("stale-read", real(), random.Random(1))
-    changed = next(each for each, before in zip(operations, real(), strict=True) if each != before)
-    changed.mode = "default"
+    altered_operation = next(after for after, before in zip(operations, real(), strict=True) if after != before)
+    altered_operation.mode = "default"
     assert judge(operations, Circumstances())
     assert judge(operations, Circumstances(real="s1")) == []

@@ -15,14 +15,14 @@ from scripts.lib.torture.disks import Disks
 from scripts.lib.torture.faults import DECK, draw
 from scripts.lib.torture.finish import missing
 from scripts.lib.torture.record import Generation, Recorder, line, read_lines
-from tests.recorded_history import recorded
+from tests.recorded_history import record_history
 from tests.support.checkers import holders, real_time, register, watched
 
 
-def operation(f, begin, end, **more):
-    more.setdefault("outcome", "ok")
-    more.setdefault("worker", 0)
-    return Operation(number=0, node="s1", f=f, begin=float(begin), end=float(end), **{"key": "k", **more})
+def operation(f, begin, end, **fields):
+    fields.setdefault("outcome", "ok")
+    fields.setdefault("worker", 0)
+    return Operation(number=0, node="s1", f=f, begin=float(begin), end=float(end), **{"key": "k", **fields})
 
 
 # --- the checkers, one rule at a time -------------------------------------------------------------------------------
@@ -41,11 +41,11 @@ def test_unknown_write_may_apply_late_or_never():
 
 def test_failed_cas_requires_different_index():
     put = operation("put", 0, 1, value="a", index=5)
-    refused = operation("cas", 2, 3, value="b", guard=4, outcome="fail", detail="refused")
-    register.check([put, refused])
-    refused.guard = 5
+    failed_cas = operation("cas", 2, 3, value="b", guard=4, outcome="fail", detail="refused")
+    register.check([put, failed_cas])
+    failed_cas.guard = 5
     with pytest.raises(Violation, match="P2 not linearizable"):
-        register.check([put, refused])
+        register.check([put, failed_cas])
 
 
 def test_detects_write_with_two_indexes():
@@ -60,10 +60,10 @@ def test_detects_write_with_two_indexes():
 
 def test_checker_rejects_stale_read_of_value_never_written():
     put = operation("put", 0, 1, value="a", index=5)
-    later = operation("put", 2, 3, value="b", index=6)
-    register.check([put, later, operation("get", 4, 5, mode="stale", read="a", index=5)])
+    later_put = operation("put", 2, 3, value="b", index=6)
+    register.check([put, later_put, operation("get", 4, 5, mode="stale", read="a", index=5)])
     with pytest.raises(Violation, match="I10 read what was not written"):
-        register.check([put, later, operation("get", 4, 5, mode="stale", read="c", index=5)])
+        register.check([put, later_put, operation("get", 4, 5, mode="stale", read="c", index=5)])
 
 
 def test_indexes_of_different_keys_follow_real_time():
@@ -73,26 +73,26 @@ def test_indexes_of_different_keys_follow_real_time():
         real_time.check([first, operation("put", 2, 3, key="b", value="b", index=4)])
 
 
-def held(delay=0, until=None):
-    found = [
+def lock_history(delay=0, until=None):
+    operations = [
         operation("session", 0, 1, key="", session="S", detail=f"ttl=10 delay={delay} behavior=release"),
         operation("acquire", 2, 3, session="S"),
     ]
-    return found + ([operation(until, 5, 6, session="S", key="k" if until == "release" else "")] if until else [])
+    return operations + ([operation(until, 5, 6, session="S", key="k" if until == "release" else "")] if until else [])
 
 
 @pytest.mark.parametrize(
     ("history", "at", "found"),
     [
-        (held(), 9, "two holders"),
-        (held(), 11, ""),
-        (held(until="release"), 5.5, ""),
-        (held(until="destroy"), 5.5, ""),
-        (held(delay=4, until="destroy"), 8.5, "lock delay"),
-        (held(delay=4, until="destroy"), 9.5, ""),
-        (held(delay=4, until="release"), 6, ""),
-        (held(delay=15), 24.5, "lock delay"),
-        (held(delay=15), 25.5, ""),
+        (lock_history(), 9, "two holders"),
+        (lock_history(), 11, ""),
+        (lock_history(until="release"), 5.5, ""),
+        (lock_history(until="destroy"), 5.5, ""),
+        (lock_history(delay=4, until="destroy"), 8.5, "lock delay"),
+        (lock_history(delay=4, until="destroy"), 9.5, ""),
+        (lock_history(delay=4, until="release"), 6, ""),
+        (lock_history(delay=15), 24.5, "lock delay"),
+        (lock_history(delay=15), 25.5, ""),
     ],
 )
 def test_lock_handover_must_be_legal(history, at, found):
@@ -105,7 +105,7 @@ def test_lock_handover_must_be_legal(history, at, found):
 
 
 def test_lock_delay_is_not_checked_across_restart_or_consul_session_end():
-    history = [*held(delay=4, until="destroy"), operation("acquire", 5.5, 7, session="T", worker=1)]
+    history = [*lock_history(delay=4, until="destroy"), operation("acquire", 5.5, 7, session="T", worker=1)]
     with pytest.raises(Violation, match="lock delay"):
         holders.check(history)
     holders.check(history, [6.5])
@@ -115,19 +115,19 @@ def test_lock_delay_is_not_checked_across_restart_or_consul_session_end():
         holders.check(history, consul=())
 
 
-def refused(begin, end):
+def failed_renewal(begin, end):
     return operation("renew", begin, end, key="", session="S", outcome="fail", detail="unknown session")
 
 
 def test_detects_early_session_expiry():
-    history = [*held(), refused(4, 5)]
+    history = [*lock_history(), failed_renewal(4, 5)]
     for consul in (None, ()):
         with pytest.raises(Violation, match="P10 session ended early"):
             holders.check(history, consul=consul)
 
 
 def test_consul_session_may_be_temporarily_unknown():
-    history = [*held(), refused(4, 5), operation("renew", 6, 7, key="", session="S")]
+    history = [*lock_history(), failed_renewal(4, 5), operation("renew", 6, 7, key="", session="S")]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history)
     holders.check(history, consul=[3.5])
@@ -135,7 +135,7 @@ def test_consul_session_may_be_temporarily_unknown():
 
 @pytest.mark.parametrize(("start", "excused"), [(4.5, True), (-4, True), (-6, False), (5.5, False)])
 def test_new_consul_leader_may_end_sessions(start, excused):
-    history = [*held(), refused(4, 5)]
+    history = [*lock_history(), failed_renewal(4, 5)]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history, [start])
     if excused:
@@ -147,7 +147,7 @@ def test_new_consul_leader_may_end_sessions(start, excused):
 
 @pytest.mark.parametrize(("at", "excused"), [(19.5, True), (18.0, False)])
 def test_consul_renewal_racing_expiry_is_inconclusive(at, excused):
-    history = [*held(), operation("renew", at, at + 1, key="", session="S"), refused(at + 2, at + 3)]
+    history = [*lock_history(), operation("renew", at, at + 1, key="", session="S"), failed_renewal(at + 2, at + 3)]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history)
     if excused:
@@ -158,19 +158,19 @@ def test_consul_renewal_racing_expiry_is_inconclusive(at, excused):
 
 
 def test_readers_must_see_lock_holder():
-    seen = operation("get", 4, 5, mode="default", session="S", read="v", index=3, lock_index=1)
-    holders.check([*held(), seen])
+    read = operation("get", 4, 5, mode="default", session="S", read="v", index=3, lock_index=1)
+    holders.check([*lock_history(), read])
     with pytest.raises(Violation, match="I12 holder unknown"):
-        holders.check([*held(), operation("get", 4, 5, mode="default", read="v", index=3, lock_index=1)])
+        holders.check([*lock_history(), operation("get", 4, 5, mode="default", read="v", index=3, lock_index=1)])
 
 
 def test_watcher_must_wake_without_faults():
     put = operation("put", 1, 2, value="a", index=7)
-    seen = operation("get", 11, 12, mode="default", read="a", index=7, header=7)
-    late = operation("get", 0, 10, mode="default", guard=5, header=5, detail="wait 10", worker=2)
-    watched.check([put, seen, late], {}, [])
+    read = operation("get", 11, 12, mode="default", read="a", index=7, header=7)
+    late_watch = operation("get", 0, 10, mode="default", guard=5, header=5, detail="wait 10", worker=2)
+    watched.check([put, read, late_watch], {}, [])
     with pytest.raises(Violation, match="I13 not woken"):
-        watched.check([put, seen, late], {}, [(0, 20)])
+        watched.check([put, read, late_watch], {}, [(0, 20)])
 
 
 def test_stale_watcher_may_regress_only_with_its_server():
@@ -186,19 +186,19 @@ def test_stale_watcher_may_regress_only_with_its_server():
 
 def test_history_round_trips(tmp_path):
     recorder, generation = Recorder(tmp_path / "history.jsonl"), Generation(0, ["k"])
-    wanted = recorded(1)
-    for each in wanted:
-        recorder._file.write(line(each))
+    expected = record_history(1)
+    for entry in expected:
+        recorder._file.write(line(entry))
     recorder.event("kill s1", server="s1")
-    asked = operation("get", 0, 0, outcome="open")
-    recorder.begin(generation, asked)
+    open_operation = operation("get", 0, 0, outcome="open")
+    recorder.begin(generation, open_operation)
     assert generation.under_way == 1
-    asked.outcome = "ok"
-    recorder.end(generation, asked)
+    open_operation.outcome = "ok"
+    recorder.end(generation, open_operation)
     recorder.close()
     with open(tmp_path / "history.jsonl") as file:
         operations, events = read_lines(file)
-    assert operations == [*wanted, asked]
+    assert operations == [*expected, open_operation]
     assert [event["event"] for event in events] == ["kill s1"]
     assert (recorder.operations, recorder.outcomes, generation.under_way) == (1, {"ok": 1}, 0)
 
@@ -244,18 +244,21 @@ def test_log_inspection_is_read_only(raft):
 def test_corruption_changes_one_file_and_is_described(raft, way):
     files = [file for file in raft.rglob("*") if file.is_file() and not file.name.endswith("-shm")]
     before = {file: file.read_bytes() for file in files}
-    said = damage(raft, way, random.Random(3))
-    changed = [file for file in files if not file.exists() or file.read_bytes() != before[file]]
-    assert len(changed) == 1
-    assert changed[0].name in said
-    assert changed[0].name == {"log": "log.sqlite", "wal": "log.sqlite-wal", "snapshot": "state.bin"}[way.split("_")[1]]
+    description = damage(raft, way, random.Random(3))
+    changed_files = [file for file in files if not file.exists() or file.read_bytes() != before[file]]
+    assert len(changed_files) == 1
+    assert changed_files[0].name in description
+    assert (
+        changed_files[0].name
+        == {"log": "log.sqlite", "wal": "log.sqlite-wal", "snapshot": "state.bin"}[way.split("_")[1]]
+    )
 
 
 def test_damage_returns_empty_description_without_target_files(tmp_path):
-    assert [damage(tmp_path, way, random.Random(3)) for way in WAYS] == [""] * len(WAYS)
+    assert [damage(tmp_path, damage_kind, random.Random(3)) for damage_kind in WAYS] == [""] * len(WAYS)
 
 
-class Ended:
+class ExitedServer:
     """A server that has ended with a line in its log."""
 
     real, name, runs, process = "", "s1", True, SimpleNamespace(returncode=1)
@@ -296,7 +299,7 @@ REFUSAL = "[ERROR] agent: fatal error, stopping: raft storage: it is damaged"
     ],
 )
 def test_server_may_exit_only_on_damaged_or_full_disk(tmp_path, capsys, line, is_damaged, small, wrong, done):
-    server = Ended(tmp_path, line, has_small_disk=small)
+    server = ExitedServer(tmp_path, line, has_small_disk=small)
     disks = Disks([server, Other()], random.Random(1), lambda *_, **__: None)
     if is_damaged:
         (tmp_path / "raft" / "snapshots" / "1-1-1").mkdir(parents=True)
@@ -305,8 +308,8 @@ def test_server_may_exit_only_on_damaged_or_full_disk(tmp_path, capsys, line, is
         assert asyncio.run(disks.damaged(server, "flip_snapshot")) == []
         server.log_since_start = lambda: line
         server.done.clear()
-    found = asyncio.run(disks.ended(server))
-    assert [wrong in each for each in found] == ([True] if wrong else [])
+    problems = asyncio.run(disks.ended(server))
+    assert [wrong in problem for problem in problems] == ([True] if wrong else [])
     assert server.done == done
 
 
@@ -329,6 +332,6 @@ def test_torture_exits_with_reason_when_prerequisite_is_missing(monkeypatch):
 )
 def test_watcher_must_reach_final_state(read, index, header, is_last):
     generation = Generation(1, ["k"], last={"k": ("b", 9)}, last_header={"k": 9})
-    seen = operation("get", 0, 1, mode="stale", read=read, index=index, header=header)
-    assert generation.is_last(seen) is is_last
-    assert not Generation(1, ["k"]).is_last(seen), "the last state is not known yet"
+    read_operation = operation("get", 0, 1, mode="stale", read=read, index=index, header=header)
+    assert generation.is_last(read_operation) is is_last
+    assert not Generation(1, ["k"]).is_last(read_operation), "the last state is not known yet"

@@ -54,7 +54,7 @@ CHECKS = (HealthCheck(check_id="a", status="passing"), HealthCheck(check_id="b",
 INSTANCE = CheckServiceNode(node=Node(node="n1", meta={"os": "linux"}), service=WEB, checks=CHECKS)
 
 
-def passes(text, row):
+def matches_filter(text, row):
     return bool(compile_filter(text, type(row)).select([row]))
 
 
@@ -105,7 +105,7 @@ def test_and_binds_tighter_than_or():
     ],
 )  # fmt: skip
 def test_filter_matches_service(text):
-    assert passes(text, WEB)
+    assert matches_filter(text, WEB)
 
 
 @pytest.mark.parametrize(
@@ -117,25 +117,25 @@ def test_filter_matches_service(text):
     ],
 )  # fmt: skip
 def test_filter_excludes_service(text):
-    assert not passes(text, WEB)
+    assert not matches_filter(text, WEB)
 
 
 def test_missing_value_is_empty_and_never_equal():
-    assert passes("Tags is empty", BARE)
-    assert passes("Meta is empty", BARE)
-    assert passes("v1 not in Tags", BARE)
-    assert not passes("v1 in Tags", BARE)
-    assert not passes("Weights.Passing == 1", BARE)
-    assert passes("Weights.Passing != 1", BARE)
+    assert matches_filter("Tags is empty", BARE)
+    assert matches_filter("Meta is empty", BARE)
+    assert matches_filter("v1 not in Tags", BARE)
+    assert not matches_filter("v1 in Tags", BARE)
+    assert not matches_filter("Weights.Passing == 1", BARE)
+    assert matches_filter("Weights.Passing != 1", BARE)
     # no item of an absent list passes anything
-    assert not passes("Proxy.Upstreams.DestinationName != x", BARE)
+    assert not matches_filter("Proxy.Upstreams.DestinationName != x", BARE)
 
 
 def test_list_matches_if_any_item_does():
-    assert passes("Checks.Status == critical", INSTANCE)
-    assert passes("Checks.Status != critical", INSTANCE)
-    assert not passes("not Checks.Status != critical", INSTANCE)
-    assert passes("Node.Meta.os == linux and v1 in Service.Tags", INSTANCE)
+    assert matches_filter("Checks.Status == critical", INSTANCE)
+    assert matches_filter("Checks.Status != critical", INSTANCE)
+    assert not matches_filter("not Checks.Status != critical", INSTANCE)
+    assert matches_filter("Node.Meta.os == linux and v1 in Service.Tags", INSTANCE)
 
 
 @pytest.mark.parametrize(
@@ -191,8 +191,8 @@ def test_errors_match_go_bexpr(text, words):
 
 
 def test_results_match_consul_recording():
-    recorded = json.loads((VECTORS / "filter" / "cases.json").read_text())
-    rows = [decode(ServiceNode, row) for row in recorded["rows"]]
+    recording = json.loads((VECTORS / "filter" / "cases.json").read_text())
+    rows = [decode(ServiceNode, row) for row in recording["rows"]]
 
     def answer(text):
         try:
@@ -200,18 +200,18 @@ def test_results_match_consul_recording():
         except FilterError as error:
             return str(error)
 
-    wrong = [case for case in recorded["cases"] if answer(case["filter"]) != case["is"]]
-    assert not wrong, wrong[:5]
-    assert len(recorded["cases"]) > 400
+    mismatches = [case for case in recording["cases"] if answer(case["filter"]) != case["is"]]
+    assert not mismatches, mismatches[:5]
+    assert len(recording["cases"]) > 400
 
 
 def test_indexes_and_hidden_fields_are_not_selectable():
-    hidden = {
+    hidden_selectors = {
         ServiceNode: ["CreateIndex", "ModifyIndex", "ServiceConnect.SidecarService", "ServiceProxy.Config"],
         HealthCheck: ["Definition", "CreateIndex"],
         NodeService: ["LocallyRegisteredAsSidecar", "Proxy.Upstreams.IngressHosts", "Proxy.Upstreams.Config"],
     }
-    for form, selectors in hidden.items():
+    for form, selectors in hidden_selectors.items():
         for selector in selectors:
             assert problem(f"{selector} == 1", form) == f'Selector "{selector}" is not valid'
 
@@ -241,15 +241,15 @@ class Intention(GoStruct):
 
 
 def test_selectors_derive_from_annotations():
-    known = fields_of(Intention)
-    assert {name: field.kind for name, field in known.items()} == {
+    selectable = fields_of(Intention)
+    assert {name: field.kind for name, field in selectable.items()} == {
         "SourceName": "text", "Precedence": "integer", "Wait": "integer", "OfLists": "map", "OfAnything": "map",
     }  # fmt: skip
-    assert known["OfLists"].inner[""].kind == "list"
-    assert not known["OfAnything"].inner
+    assert selectable["OfLists"].inner[""].kind == "list"
+    assert not selectable["OfAnything"].inner
     row = Intention(of_lists={"a": ("x",), "b": None}, precedence=9)
-    assert passes("x in OfLists.a and Precedence == 9", row)
-    assert not passes("OfLists.b is not empty", row)
+    assert matches_filter("x in OfLists.a and Precedence == 9", row)
+    assert not matches_filter("OfLists.b is not empty", row)
 
 
 @pytest.mark.parametrize(
@@ -273,9 +273,9 @@ def test_invalid_quoted_strings_are_rejected(quoted):
 
 def test_length_depth_and_comparisons_are_bounded():
     assert "longer than" in problem("ID == " + "a" * EXPRESSION_CHARACTERS_MAX)
-    most = " or ".join(["a==1"] * COMPARISONS_MAX)
-    assert isinstance(parse_filter(most), Or)
-    assert problem(f"{most} or a==1") == "Number of match expressions (257) exceeds the limit (256)"
+    longest_filter = " or ".join(["a==1"] * COMPARISONS_MAX)
+    assert isinstance(parse_filter(longest_filter), Or)
+    assert problem(f"{longest_filter} or a==1") == "Number of match expressions (257) exceeds the limit (256)"
     compile_filter("(" * 30 + "Port == 1" + ")" * 30, NodeService)
     for deep in ("(" * 2000, "not " * 900 + "ID == 1", "(" * 200 + "ID == 1" + ")" * 200):
         assert problem(deep) == "the expression is nested too deeply"
@@ -287,29 +287,29 @@ def test_length_depth_and_comparisons_are_bounded():
 )
 def test_long_invalid_input_is_rejected_quickly(piece):
     text = (piece * EXPRESSION_CHARACTERS_MAX)[:EXPRESSION_CHARACTERS_MAX]
-    began = time.process_time()
+    started_at = time.process_time()
     problem(text)
-    assert time.process_time() - began < 1.0
+    assert time.process_time() - started_at < 1.0
 
 
 def test_regexes_do_not_backtrack_catastrophically():
-    assert not passes('Output matches "(a+)+$"', HealthCheck(output="a" * 4096 + "!"))
-    assert not passes('Output matches "' + ".?" * 15 + "." * 10 + '#"', HealthCheck(output="fine " * 800))
+    assert not matches_filter('Output matches "(a+)+$"', HealthCheck(output="a" * 4096 + "!"))
+    assert not matches_filter('Output matches "' + ".?" * 15 + "." * 10 + '#"', HealthCheck(output="fine " * 800))
 
 
 def test_regexes_share_size_limit():
     assert "in total when expanded" in problem(" or ".join(f'ID matches "{n}a{{1000}}"' for n in range(5)))
-    assert passes(" or ".join(f'Output matches "^{n}$"' for n in range(150)), HealthCheck(output="149"))
+    assert matches_filter(" or ".join(f'Output matches "^{n}$"' for n in range(150)), HealthCheck(output="149"))
 
 
 def test_regex_searches_share_budget():
     slow = HealthCheck(output="x" * 4096)
-    kept = compile_filter('Output matches "a[ab]{999}c"', HealthCheck)
+    compiled = compile_filter('Output matches "a[ab]{999}c"', HealthCheck)
     with pytest.raises(ValueError, match="could take too long"):
-        kept.select([slow] * 20)
+        compiled.select([slow] * 20)
     assert compile_filter('Output matches "refused"', HealthCheck).select([slow] * 5000) == []
     # each answer has the whole budget again, and what people ask of many rows is far below it
-    assert kept.select([slow] * 10) == []
+    assert compiled.select([slow] * 10) == []
     rows = [HealthCheck(output=f"HTTP GET http://10.0.0.{n}: 200 OK Output: fine", check_id="x") for n in range(3000)]
     assert len(compile_filter('Output matches "GET .* 200 .*"', HealthCheck).select(rows)) == 3000
 
@@ -336,11 +336,11 @@ WORDS = st.sampled_from(
 @given(st.one_of(st.lists(WORDS, max_size=25).map("".join), st.text(max_size=60)))
 def test_fuzzed_filter_raises_only_filter_error(text):
     try:
-        kept = compile_filter(text, NodeService)
+        compiled = compile_filter(text, NodeService)
     except FilterError as error:
         assert str(error)
         return
-    assert len(kept.select([WEB, BARE])) <= 2
+    assert len(compiled.select([WEB, BARE])) <= 2
 
 
 @settings(max_examples=100, deadline=None)

@@ -42,21 +42,21 @@ def test_expressions_expand_to_name_parts(service, regexp, wanted):
 
 
 def test_template_expands_all_service_string_fields():
-    stored = query(
+    stored_query = query(
         "x", near="${name.suffix}", tags=("${name.suffix}", "t"), node_meta={"${k}": "${name.suffix}"},
         failover=QueryDatacenterOptions(datacenters=("${name.suffix}",)), only_passing=True,
     )  # fmt: skip
-    service = render(stored, "geo-a", segment="").service
+    service = render(stored_query, "geo-a", segment="").service
     assert (service.near, service.tags, service.node_meta) == ("a", ("a", "t"), {"${k}": "a"})
     assert (service.failover.datacenters, service.only_passing) == (("a",), True)
-    assert stored.service.near == "${name.suffix}"
+    assert stored_query.service.near == "${name.suffix}"
 
 
 @pytest.mark.parametrize(("remove", "tags"), [(True, ("a",)), (False, ("a", ""))])
 def test_empty_tags_can_be_left_out(remove, tags):
-    stored = query("x", tags=("a", "${match(1)}"))
-    stored = replace(stored, template=replace(stored.template, remove_empty_tags=remove))
-    assert render(stored, "geo-x", segment="").service.tags == tags
+    stored_query = query("x", tags=("a", "${match(1)}"))
+    stored_query = replace(stored_query, template=replace(stored_query.template, remove_empty_tags=remove))
+    assert render(stored_query, "geo-x", segment="").service.tags == tags
 
 
 @pytest.mark.parametrize(
@@ -84,10 +84,10 @@ def test_repeated_group_matches_maximum_length_dns_name():
 
 
 def test_template_output_is_bounded():
-    stored = query("x", tags=("${name.full}" * 20,) * 10)
-    assert len(render(stored, "n" * 1000, segment="").service.tags) == 10
+    stored_query = query("x", tags=("${name.full}" * 20,) * 10)
+    assert len(render(stored_query, "n" * 1000, segment="").service.tags) == 10
     with pytest.raises(BadTemplate, match=r"the rendered template is too long$"):
-        render(stored, "n" * 10_000, segment="")
+        render(stored_query, "n" * 10_000, segment="")
 
 
 def test_unknown_template_type_is_rejected():

@@ -25,7 +25,7 @@ CONFIG = RaftConfig(fast_bootstrap=False, pre_vote=False)
 L = b"10.0.0.2:8300"
 
 
-class One:
+class RaftHarness:
     """Server n1 with an instant disk; `sent` holds what left."""
 
     def __init__(self, configuration=CONFIGURATION, config=CONFIG, disk=None):
@@ -52,13 +52,13 @@ class One:
                 if not ready.install or installed:
                     self.disk.store(ready, HashStateMachine(9))
                 self.sent += ready.after_sync
-                reverted = self.disk.initial() if ready.revert else None
-                done = CompletedWork(self.disk.last, done.installed, done.install_error, "snap", reverted)
+                reverted_state = self.disk.initial() if ready.revert else None
+                done = CompletedWork(self.disk.last, done.installed, done.install_error, "snap", reverted_state)
                 self.raft.advance(done, self.now)
 
-    def ask(self, request, **more):
+    def ask(self, request, **options):
         self.raft.receive(7, request, self.now)
-        self.pump(**more)
+        self.pump(**options)
         replies = [effect for effect in self.sent if isinstance(effect, Reply)]
         self.sent.clear()
         assert len(replies) == 1
@@ -94,13 +94,13 @@ class One:
         return self
 
 
-def vote(term, index=1, last_term=1, candidate=L, **more):
+def vote(term, index=1, last_term=1, candidate=L, **fields):
     return RequestVoteRequest(
-        protocol_version=3, term=term, candidate=candidate, last_log_index=index, last_log_term=last_term, **more
+        protocol_version=3, term=term, candidate=candidate, last_log_index=index, last_log_term=last_term, **fields
     )
 
 
-def append(term, previous=(0, 0), entries=(), commit=0, leader=L, **more):
+def append(term, previous=(0, 0), entries=(), commit=0, leader=L, **fields):
     return AppendEntriesRequest(
         protocol_version=3,
         term=term,
@@ -109,7 +109,7 @@ def append(term, previous=(0, 0), entries=(), commit=0, leader=L, **more):
         prev_log_term=previous[1],
         entries=tuple(LogEntry(index=i, term=t, data=b"x") for i, t in entries),
         leader_commit_index=commit,
-        **more,
+        **fields,
     )
 
 

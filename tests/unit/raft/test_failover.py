@@ -12,10 +12,10 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import RequestVoteRequest
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import simulate
-from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, peers_of
+from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, make_peers
 
 
-def outages(config, *, rounds, count=3, seed=1):
+def measure_outages(config, *, rounds, count=3, seed=1):
     """Seconds from each kill of a leader to the next write; every other time one follower lacks the last entry."""
     times, draw = [], random.Random(seed)
 
@@ -26,14 +26,16 @@ def outages(config, *, rounds, count=3, seed=1):
             await asyncio.sleep(0.3 + draw.random() / 10)
             leader = await cluster.leader()
             if number % 2:
-                behind = draw.choice([member for member in cluster.alive() if member is not leader])
+                lagging_follower = draw.choice([member for member in cluster.alive() if member is not leader])
                 send = leader.node._peers.send
-                leader.node._peers.send = lambda request, to=behind.id, send=send: request.to.id == to or send(request)
+                leader.node._peers.send = lambda request, to=lagging_follower.id, send=send: (
+                    request.to.id == to or send(request)
+                )
                 await cluster.write(b"last")
-            began = loop.time()
+            started_at = loop.time()
             leader.kill()
             await cluster.write(b"next")
-            times.append(loop.time() - began)
+            times.append(loop.time() - started_at)
             leader.process.start()
             await asyncio.sleep(0.1)
             await cluster.level()
@@ -44,11 +46,11 @@ def outages(config, *, rounds, count=3, seed=1):
 
 @pytest.mark.parametrize(("multiplier", "count"), [(1, 3), (5, 3), (10, 5)])
 def test_writes_resume_within_200ms_of_leader_kill(multiplier, count):
-    assert max(outages(RaftConfig.scaled(multiplier), rounds=8, count=count)) < 0.2
+    assert max(measure_outages(RaftConfig.scaled(multiplier), rounds=8, count=count)) < 0.2
 
 
 def test_older_log_costs_extra_round_without_pre_vote():
-    assert max(outages(replace(RaftConfig.scaled(5), pre_vote=False), rounds=8)) < 0.25
+    assert max(measure_outages(replace(RaftConfig.scaled(5), pre_vote=False), rounds=8)) < 0.25
 
 
 @pytest.mark.parametrize("who", ["leader", "followers", "all"])
@@ -97,7 +99,7 @@ def test_lost_syn_does_not_delay_failure_detection():
 
     async def scene(world):
         events = Events()
-        peers = peers_of(Deaf(accepted=0), events)
+        peers = make_peers(Deaf(accepted=0), events)
         peers.on_disconnected(LEADER)
         await asyncio.sleep(0.11)
         assert events.refusals == ["n1"]
@@ -109,7 +111,7 @@ def test_lost_syn_does_not_delay_failure_detection():
 def test_vote_request_ignores_old_backoff():
     async def scene(world):
         host = Dying(accepted=0)
-        peers = peers_of(host, Events())
+        peers = make_peers(host, Events())
         for sequence in range(1, 9):
             peers.send(Request(sequence, LEADER, RequestVoteRequest()))
             await asyncio.sleep(0.001)

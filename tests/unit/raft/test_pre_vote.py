@@ -23,120 +23,127 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire.raft import ReplyDecoder, RequestDecoder, encode_reply, encode_request
 from tests.support.loops import run_sim
 from tests.support.raft_script import Script
-from tests.unit.raft.core_support import CONFIG, One, append, vote
-from tests.unit.runtime.raft_peers_support import LEADER, Events, Writer, peers_of
+from tests.unit.raft.core_support import CONFIG, RaftHarness, append, vote
+from tests.unit.runtime.raft_peers_support import LEADER, Events, Writer, make_peers
 
 ASKING = replace(CONFIG, pre_vote=True)
 GRANT = RequestPreVoteResponse(term=2, granted=True)
 
 
-def next_round(one):
+def next_round(node):
     """Let the timer fire; the requests that leave."""
-    one.sent.clear()
-    one.now = one.raft.deadline
-    one.raft.tick(one.now)
-    one.pump()
-    return list(one.sent)
+    node.sent.clear()
+    node.now = node.raft.deadline
+    node.raft.tick(node.now)
+    node.pump()
+    return list(node.sent)
 
 
-def answer(one, request, reply):
+def answer(node, request, reply):
     """The kinds of messages that leave after this reply."""
-    one.sent.clear()
-    one.raft.received_reply(request.sequence, reply, one.now)
-    one.pump()
-    return [type(effect.message) for effect in one.sent]
+    node.sent.clear()
+    node.raft.received_reply(request.sequence, reply, node.now)
+    node.pump()
+    return [type(effect.message) for effect in node.sent]
 
 
 def test_isolated_server_keeps_term_and_writes_nothing():
-    one = One(config=ASKING)
-    one.readies.clear()
+    node = RaftHarness(config=ASKING)
+    node.readies.clear()
     for _ in range(30):
-        asked = next_round(one)
-        assert [(type(each.message), each.message.term) for each in asked] == [(RequestPreVoteRequest, 2)] * 2
-    assert (one.raft.term, one.raft.role) == (1, Role.CANDIDATE)
-    assert not any(ready.must_sync for ready in one.readies)
-    assert one.raft.deadline - one.now >= ASKING.election_timeout_s, "the quick tries come to an end"
+        requests = next_round(node)
+        assert [(type(request.message), request.message.term) for request in requests] == [
+            (RequestPreVoteRequest, 2)
+        ] * 2
+    assert (node.raft.term, node.raft.role) == (1, Role.CANDIDATE)
+    assert not any(ready.must_sync for ready in node.readies)
+    assert node.raft.deadline - node.now >= ASKING.election_timeout_s, "the quick tries come to an end"
 
 
 @pytest.mark.parametrize("reply", [GRANT, UNEXPECTED_COMMAND, RequestVoteResponse(term=1)])
 def test_pre_vote_quorum_starts_election_but_does_not_win_it(reply):
-    one = One(config=ASKING)
-    first, second = next_round(one)
-    assert answer(one, first, reply) == [RequestVoteRequest] * 2
-    assert answer(one, second, reply) == []
-    assert (one.raft.term, one.raft.role) == (2, Role.CANDIDATE)
+    node = RaftHarness(config=ASKING)
+    first, second = next_round(node)
+    assert answer(node, first, reply) == [RequestVoteRequest] * 2
+    assert answer(node, second, reply) == []
+    assert (node.raft.term, node.raft.role) == (2, Role.CANDIDATE)
 
 
 @pytest.mark.parametrize("reply", [RequestPreVoteResponse(term=2), None, "raft is already shutdown"])
 def test_rejections_and_errors_do_not_count_as_pre_votes(reply):
-    one = One(config=ASKING)
-    for request in next_round(one):
-        assert answer(one, request, reply) == []
-    assert one.raft.term == 1
+    node = RaftHarness(config=ASKING)
+    for request in next_round(node):
+        assert answer(node, request, reply) == []
+    assert node.raft.term == 1
 
 
 @pytest.mark.parametrize("meanwhile", [append(1), vote(1), vote(2)], ids=["leader", "vote", "vote in a later term"])
 def test_pre_vote_is_cancelled_by_leader_contact_or_vote(meanwhile):
-    one = One(config=ASKING)
-    first, _ = next_round(one)
-    one.ask(meanwhile)
-    assert answer(one, first, GRANT) == []
-    assert (one.raft.term, one.raft.role) == (meanwhile.term, Role.FOLLOWER)
+    node = RaftHarness(config=ASKING)
+    first, _ = next_round(node)
+    node.ask(meanwhile)
+    assert answer(node, first, GRANT) == []
+    assert (node.raft.term, node.raft.role) == (meanwhile.term, Role.FOLLOWER)
 
 
 def test_late_vote_wins_term_during_next_pre_vote():
-    one = One(config=ASKING)
-    answer(one, next_round(one)[0], GRANT)
-    slow = one.sent[0]
-    again, _ = next_round(one)
-    answer(one, slow, RequestVoteResponse(term=2, granted=True))
-    answer(one, again, replace(GRANT, term=3))
-    assert (one.raft.term, one.raft.role) == (2, Role.LEADER)
+    node = RaftHarness(config=ASKING)
+    answer(node, next_round(node)[0], GRANT)
+    slow = node.sent[0]
+    next_pre_vote, _ = next_round(node)
+    answer(node, slow, RequestVoteResponse(term=2, granted=True))
+    answer(node, next_pre_vote, replace(GRANT, term=3))
+    assert (node.raft.term, node.raft.role) == (2, Role.LEADER)
 
 
 def test_rejection_with_higher_term_triggers_early_retry():
-    one = One(config=ASKING)
-    answer(one, next_round(one)[0], RequestPreVoteResponse(term=7))
-    assert one.raft.refusals == {"n2": VoteRejection(2, 7)}
-    assert one.raft.deadline - one.now < 0.4
-    assert next_round(one)[0].message.term == 8
+    node = RaftHarness(config=ASKING)
+    answer(node, next_round(node)[0], RequestPreVoteResponse(term=7))
+    assert node.raft.refusals == {"n2": VoteRejection(2, 7)}
+    assert node.raft.deadline - node.now < 0.4
+    assert next_round(node)[0].message.term == 8
 
 
 def test_timeout_now_skips_pre_vote_and_losing_candidate_becomes_follower():
-    one = One(config=ASKING)
-    one.ask(TimeoutNowRequest(protocol_version=3))
-    assert one.raft.term == 2
-    one.now = one.raft.deadline - 0.01
-    one.ask(append(2))
-    assert next_round(one) == []
-    assert one.raft.role is Role.FOLLOWER
+    node = RaftHarness(config=ASKING)
+    node.ask(TimeoutNowRequest(protocol_version=3))
+    assert node.raft.term == 2
+    node.now = node.raft.deadline - 0.01
+    node.ask(append(2))
+    assert next_round(node) == []
+    assert node.raft.role is Role.FOLLOWER
 
 
 def test_pre_vote_is_denied_during_lease_from_before_restart():
-    one = One(disk=One().disk)
+    node = RaftHarness(disk=RaftHarness().disk)
     request = RequestPreVoteRequest(protocol_version=3, id=b"n3", addr=b"x", term=2, last_log_index=1, last_log_term=1)
-    assert not one.ask(request).granted
-    one.now += CONFIG.read_lease_s
-    assert one.ask(request).granted
+    assert not node.ask(request).granted
+    node.now += CONFIG.read_lease_s
+    assert node.ask(request).granted
 
 
 def test_encoding_matches_hashicorp_raft():
     path = Path(__file__).parents[3] / "conformance/vectors/raft/pre_vote.json"
-    recorded = {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
-    ours, theirs = ({"protocol_version": 3, "id": b"n%d" % n, "addr": b"127.0.0.%d:8300" % n} for n in (1, 2))
-    asked = next_round(One(config=ASKING))[0].message
-    for name, request in {"our_request": replace(asked, **ours), "their_request": replace(asked, **theirs)}.items():
+    vectors = {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
+    our_identity, their_identity = (
+        {"protocol_version": 3, "id": b"n%d" % n, "addr": b"127.0.0.%d:8300" % n} for n in (1, 2)
+    )
+    pre_vote = next_round(RaftHarness(config=ASKING))[0].message
+    for name, request in {
+        "our_request": replace(pre_vote, **our_identity),
+        "their_request": replace(pre_vote, **their_identity),
+    }.items():
         requests = RequestDecoder()
-        requests.feed(recorded[name])
-        assert (requests.next(), encode_request(request)) == (request, recorded[name])
+        requests.feed(vectors[name])
+        assert (requests.next(), encode_request(request)) == (request, vectors[name])
     for name, reply in {
-        "our_grant": replace(GRANT, **ours),
-        "their_grant": replace(GRANT, **theirs),
-        "their_refusal": replace(GRANT, **theirs, granted=False),
+        "our_grant": replace(GRANT, **our_identity),
+        "their_grant": replace(GRANT, **their_identity),
+        "their_refusal": replace(GRANT, **their_identity, granted=False),
     }.items():
         replies = ReplyDecoder()
-        replies.feed(recorded[name])
-        assert (replies.next(RequestPreVoteRequest), encode_reply("", reply)) == (("", reply), recorded[name])
+        replies.feed(vectors[name])
+        assert (replies.next(RequestPreVoteRequest), encode_reply("", reply)) == (("", reply), vectors[name])
 
 
 @pytest.mark.parametrize(
@@ -188,7 +195,7 @@ class Old(Writer):
 def test_old_peer_gets_at_most_one_pre_vote_request(by_gossip, types):
     async def scene(world):
         host, events = Old(), Events()
-        peers = peers_of(host, events, knows_pre_vote=lambda server_id: by_gossip)
+        peers = make_peers(host, events, knows_pre_vote=lambda server_id: by_gossip)
         for sequence, message in enumerate((RequestPreVoteRequest(), RequestVoteRequest(), RequestPreVoteRequest())):
             peers.send(Request(sequence, LEADER, message))
             await asyncio.sleep(1)
@@ -213,17 +220,17 @@ class Closing(Old):
         self.reader.feed_eof()
 
 
-class Nobody(Old):
+class UnreachablePeer(Old):
     async def open(self, protocol, host, port, *, timeout_s):
         raise DialRefused("connection refused")
 
 
 @pytest.mark.parametrize("by_gossip", [False, True])
-@pytest.mark.parametrize("host", [Stranger, Closing, Nobody])
+@pytest.mark.parametrize("host", [Stranger, Closing, UnreachablePeer])
 def test_absent_voter_grants_no_pre_vote(host, by_gossip):
     async def scene(world):
         events = Events()
-        peers = peers_of(host(), events, knows_pre_vote=lambda server_id: by_gossip)
+        peers = make_peers(host(), events, knows_pre_vote=lambda server_id: by_gossip)
         peers.send(Request(7, LEADER, RequestPreVoteRequest(term=2)))
         await asyncio.sleep(5)
         assert events.replies == [(7, None)]
@@ -233,14 +240,14 @@ def test_absent_voter_grants_no_pre_vote(host, by_gossip):
 
 
 def test_presence_check_has_no_side_effects():
-    one = One(config=ASKING)
-    one.readies.clear()
-    assert not one.ask(presence_check(Request(1, LEADER, rival(9))).message).granted
-    assert one.raft.term == 1
-    assert not any(ready.must_sync for ready in one.readies)
+    node = RaftHarness(config=ASKING)
+    node.readies.clear()
+    assert not node.ask(presence_check(Request(1, LEADER, rival_pre_vote(9))).message).granted
+    assert node.raft.term == 1
+    assert not any(ready.must_sync for ready in node.readies)
 
 
-def rival(last_index):
+def rival_pre_vote(last_index):
     return RequestPreVoteRequest(
         protocol_version=3, id=b"n3", addr=b"x", term=2, last_log_index=last_index, last_log_term=1
     )
@@ -248,34 +255,34 @@ def rival(last_index):
 
 @pytest.mark.parametrize(("last_index", "term"), [(1, 2), (2, 1)])
 def test_tie_is_broken_by_newer_log_then_lower_id(last_index, term):
-    one = One(config=ASKING)
-    _, to_rival = next_round(one)
-    assert one.ask(rival(last_index)).granted
-    answer(one, to_rival, GRANT)
-    assert one.raft.term == term
+    node = RaftHarness(config=ASKING)
+    _, to_rival = next_round(node)
+    assert node.ask(rival_pre_vote(last_index)).granted
+    answer(node, to_rival, GRANT)
+    assert node.raft.term == term
 
 
 def test_rejecting_older_log_starts_own_pre_vote():
-    one = One(config=ASKING)
-    next_round(one)
-    assert not one.ask(rival(0)).granted
-    assert one.raft.deadline == one.now
+    node = RaftHarness(config=ASKING)
+    next_round(node)
+    assert not node.ask(rival_pre_vote(0)).granted
+    assert node.raft.deadline == node.now
 
 
 def test_competing_pre_vote_does_not_shorten_lease():
-    one = One(config=ASKING)
-    one.ask(append(1))
-    one.raft.peer_refused("n2", one.now)
-    one.ask(vote(2, index=0))  # of the leader itself: refused, and the leader is forgotten
-    one.ask(rival(0))
-    assert one.raft.deadline >= one.now + ASKING.read_lease_s
+    node = RaftHarness(config=ASKING)
+    node.ask(append(1))
+    node.raft.peer_refused("n2", node.now)
+    node.ask(vote(2, index=0))  # of the leader itself: refused, and the leader is forgotten
+    node.ask(rival_pre_vote(0))
+    assert node.raft.deadline >= node.now + ASKING.read_lease_s
 
 
 def test_candidate_outranked_by_older_log_retries_soon():
-    one = One(config=ASKING)
-    answer(one, next_round(one)[0], GRANT)
-    assert not one.ask(vote(3, index=0)).granted
-    assert one.raft.deadline - one.now < 0.4
+    node = RaftHarness(config=ASKING)
+    answer(node, next_round(node)[0], GRANT)
+    assert not node.ask(vote(3, index=0)).granted
+    assert node.raft.deadline - node.now < 0.4
 
 
 @pytest.mark.parametrize("pre_vote", [0, 1])

@@ -10,12 +10,12 @@ from pyconsul_agent.runtime.raft import apply as raft_apply
 from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.structs.raft import EntryType, LogEntry, SnapshotMeta
 from tests.support.loops import run_async
-from tests.support.raft_cluster import ListMachine, simulate, small, until
+from tests.support.raft_cluster import ListMachine, raft_config, simulate, until
 
 RESTORE_S = 20.0
 
 
-async def restarted(member, *, restore_s=RESTORE_S):
+async def restart_member(member, *, restore_s=RESTORE_S):
     """The member, killed and started again, with its restore under way."""
     member.kill()
     member.restore_s = restore_s
@@ -32,15 +32,15 @@ async def with_snapshot(cluster, member, count=5):
     await member.do(lambda node: node.take_snapshot())
 
 
-async def alone(cluster):
+async def restart_single_server(cluster):
     """The only server, started again, with its restore under way."""
     member = await cluster.boot()
     await with_snapshot(cluster, member)
-    return await restarted(member)
+    return await restart_member(member)
 
 
-def written(count, *more):
-    return [b"\x07%d" % n for n in range(count)] + list(more)
+def expected_commands(count, *extra):
+    return [b"\x07%d" % n for n in range(count)] + list(extra)
 
 
 def test_follower_acknowledges_entries_while_it_restores():
@@ -48,14 +48,14 @@ def test_follower_acknowledges_entries_while_it_restores():
         leader = await cluster.boot()
         follower, other = (m for m in cluster.alive() if m is not leader)
         await with_snapshot(cluster, follower)
-        await restarted(follower)
+        await restart_member(follower)
         other.kill()
         async with asyncio.timeout(RESTORE_S / 4):  # the quorum is the leader and the one that restores
             await cluster.write(b"meanwhile")
         assert not follower.node.settled
         assert (follower.node.applied_index, follower.machine.items) == (0, [])
         await follower.do(lambda node: node.wait_restored())
-        await until(lambda: follower.machine.items == written(5, b"\x07meanwhile"))
+        await until(lambda: follower.machine.items == expected_commands(5, b"\x07meanwhile"))
         assert follower.node.settled
 
     simulate(scenario, count=3)
@@ -66,7 +66,7 @@ def test_server_votes_while_it_restores():
         leader = await cluster.boot()
         follower, other = (m for m in cluster.alive() if m is not leader)
         await with_snapshot(cluster, follower)
-        await restarted(follower)
+        await restart_member(follower)
         await asyncio.sleep(1)
         leader.kill()
         await until(lambda: Role.LEADER in (follower.node.role, other.node.role), RESTORE_S / 2)
@@ -77,7 +77,7 @@ def test_server_votes_while_it_restores():
 
 def test_leadership_is_announced_only_after_restore():
     async def scenario(cluster):
-        member = await alone(cluster)
+        member = await restart_single_server(cluster)
         member.events.clear()
         changes = []
         member.node.on_leader_change(lambda address, _: changes.append(address))
@@ -96,7 +96,7 @@ def test_leadership_is_announced_only_after_restore():
 
 def test_snapshot_is_rejected_during_restore():
     async def scenario(cluster):
-        member = await alone(cluster)
+        member = await restart_single_server(cluster)
         with pytest.raises(RaftError, match="still being restored"):
             await member.do(lambda node: node.take_snapshot())
 
@@ -107,12 +107,12 @@ def test_concurrent_restore_is_rejected():
     async def scenario(cluster):
         member = await cluster.boot()
         await with_snapshot(cluster, member)
-        await restarted(member)
+        await restart_member(member)
         await until(lambda: member.node.role is Role.LEADER, RESTORE_S / 2)
         with pytest.raises(RaftError, match="still being restored"):
             await member.do(lambda node: node.restore([b"other"], SnapshotMeta(index=9, term=1)))
         await member.do(lambda node: node.wait_restored())
-        assert member.machine.items == written(5)
+        assert member.machine.items == expected_commands(5)
 
     simulate(scenario, count=1)
 
@@ -128,20 +128,20 @@ def test_leader_snapshot_is_installed_after_local_restore():
             await cluster.write(b"%d" % n)
         await leader.do(lambda node: node.take_snapshot())
         await asyncio.sleep(5)  # no entries are on their way any more: the snapshot is the first that it gets
-        await restarted(follower)
-        await until(lambda: follower.machine.items == written(30), 3 * RESTORE_S)
+        await restart_member(follower)
+        await until(lambda: follower.machine.items == expected_commands(30), 3 * RESTORE_S)
         await asyncio.sleep(RESTORE_S)
-        assert (follower.machine.restores, follower.machine.items) == (2, written(30))
+        assert (follower.machine.restores, follower.machine.items) == (2, expected_commands(30))
         await cluster.write(b"after")
         await cluster.level()
-        assert follower.machine.items == written(30, b"\x07after")
+        assert follower.machine.items == expected_commands(30, b"\x07after")
 
-    simulate(scenario, count=3, config=small(trailing_logs=3, memory_entries_max=8))
+    simulate(scenario, count=3, config=raft_config(trailing_logs=3, memory_entries_max=8))
 
 
 def test_server_stops_promptly_during_restore():
     async def scenario(cluster):
-        member = await alone(cluster)
+        member = await restart_single_server(cluster)
         member.stopping.set()
         async with asyncio.timeout(1):
             await member.process.wait()
@@ -156,7 +156,7 @@ def test_failed_restore_stops_server_without_exposing_state():
         member.kill()
         name = next(iter(member.disk.snapshots))
         member.disk.snapshots[name] = (member.disk.snapshots[name][0], b"bad")
-        await restarted(member, restore_s=0.5)
+        await restart_member(member, restore_s=0.5)
         await until(lambda: member.fatal)
         assert "failed to restore snapshot" in str(member.fatal[0])
         assert not member.node.settled and not member.node.is_leader
@@ -172,13 +172,13 @@ def test_heartbeats_continue_under_apply_backlog(monkeypatch):
         leader = await cluster.boot()
         follower = next(m for m in cluster.alive() if m is not leader)
         await with_snapshot(cluster, follower)
-        await restarted(follower)
+        await restart_member(follower)
         for n in range(5, 40):
             await cluster.write(b"%d" % n)
         await asyncio.sleep(2)
         assert follower.node.last_contact_s < 0.5
         assert follower.node.last_index == leader.node.last_index
-        await until(lambda: follower.machine.items == written(40), 2 * RESTORE_S)
+        await until(lambda: follower.machine.items == expected_commands(40), 2 * RESTORE_S)
 
     simulate(scenario, count=3)
 
@@ -192,17 +192,17 @@ class Still:
 
 def test_applier_signals_free_capacity(monkeypatch):
     monkeypatch.setattr(raft_apply, "BACKLOG_MAX", 3)
-    told = []
+    notifications = []
 
     async def main():
-        applier = Applier(ListMachine(), Still(), lambda: told.append(applier.backlog))
+        applier = Applier(ListMachine(), Still(), lambda: notifications.append(applier.backlog))
         entries = tuple(LogEntry(index=n, term=1, type=EntryType.COMMAND, data=b"x") for n in range(1, 6))
         assert applier.has_room()
         applier.put(entries, ())
-        assert not applier.has_room() and not told
+        assert not applier.has_room() and not notifications
         task = asyncio.ensure_future(applier.run())
         await applier.wait_applied(5)
         task.cancel()
-        assert told == [0] and applier.has_room()
+        assert notifications == [0] and applier.has_room()
 
     run_async(main())

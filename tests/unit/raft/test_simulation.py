@@ -83,8 +83,8 @@ def test_lease_is_safe_under_partitions_and_false_suspicion():
 
 @pytest.mark.parametrize("seed", range(5))
 def test_crashed_leader_is_replaced_within_a_second_at_default_timing(seed):
-    calm = FaultRates(loss=0.0, latency_s=0.002, sync_s=0.004, crashes=0.0)
-    simulation = Simulation(seed, size=3, weather=calm, config=RaftConfig.scaled(5))
+    fault_free = FaultRates(loss=0.0, latency_s=0.002, sync_s=0.004, crashes=0.0)
+    simulation = Simulation(seed, size=3, weather=fault_free, config=RaftConfig.scaled(5))
     simulation.run(1.0)  # P17: the first leader within 1.5 s
     leader = simulation.leader()
     assert leader is not None

@@ -10,7 +10,7 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.recovery import sealed_ca
 from pyconsul_agent.wire import backup
 from tests.sim.enrollment_support import simulate
-from tests.sim.takeover_support import QUIET, leading, restore
+from tests.sim.takeover_support import QUIET, restore, wait_until_leader
 
 CA_KEY = sealed_ca.new_key_text()
 ROOTS = "GET /v1/connect/ca/roots"
@@ -22,7 +22,7 @@ def run(line):
     return code, out.getvalue()
 
 
-def sealed(archive, tmp_path):
+def seal_archive(archive, tmp_path):
     (tmp_path / "clear.snap").write_bytes(archive)
     with open(tmp_path / "clear.snap", "rb") as file:
         return b"".join(sealed_ca.ArchivedCA(file).encrypted_archive(sealed_ca.parse_key(CA_KEY, "")))
@@ -34,11 +34,11 @@ def test_restore_uses_the_ca_key_next_to_a_snapshot(tmp_path):
         site.flags = QUIET
         server = await site.found()
         await asyncio.sleep(2)
-        root, archive = (await site.ok(ROOTS))["ActiveRootID"], sealed(await site.snapshot(), tmp_path)
+        root, archive = (await site.ok(ROOTS))["ActiveRootID"], seal_archive(await site.snapshot(), tmp_path)
         server.kill()
         new = site.add()
         site.files(new).write_atomic("/consul-ca.key", CA_KEY)
-        await leading(site, restore(site, new, archive))
+        await wait_until_leader(site, restore(site, new, archive))
         assert root and (await site.ok(ROOTS))["ActiveRootID"] == root
 
     simulate(scenario)
@@ -52,7 +52,7 @@ def test_backup_verify_accepts_only_restorable_archives(tmp_path):
         await site.found(**QUIET)
         await asyncio.sleep(2)
         await site.ok("PUT /v1/kv/color", "blue")
-        archives.append(sealed(await site.snapshot(), tmp_path))
+        archives.append(seal_archive(await site.snapshot(), tmp_path))
 
     simulate(scenario)
     path = tmp_path / "a.snap"

@@ -16,32 +16,44 @@ VOTERS = tuple(Server(id=name, address=name) for name in "abc")
 ABSENT = (MachineProgress(name="C1", is_current=False),)
 
 
-def intact(name, index, *, term=2, backup=0, **more):
+def intact(name, index, *, term=2, backup=0, **overrides):
     return ServerReport(
         name=name,
         id=name,
         address=name,
         log=DataCopy(term=term, index=index, voters=VOTERS),
         backup=DataCopy(is_backup=True, term=term, index=backup, voters=VOTERS),
-        **{"reached": index, **more},
+        **{"reached": index, **overrides},
     )
 
 
-def damaged(name, index, **more):
-    return intact(name, index, is_complete=False, reached=100, **more)
+def damaged_report(name, index, **overrides):
+    return intact(name, index, is_complete=False, reached=100, **overrides)
 
 
-def leader(name, **more):
-    return ServerReport(name=name, has_leader=True, **more)
+def leader(name, **fields):
+    return ServerReport(name=name, has_leader=True, **fields)
 
 
 RECOVERABLE = {
     "one server is left": ([intact("b", 100)], ("b", 100, False, 0)),
-    "two logs are damaged": ([damaged("a", 90), intact("b", 100), damaged("c", 80)], ("b", 100, False, 0)),
-    "a damaged log is ahead of the intact one": ([damaged("a", 90), intact("b", 70)], ("a", 90, False, 10)),
-    "a later term beats a longer log": ([damaged("a", 90), damaged("b", 80, term=3)], ("b", 80, False, 20)),
-    "a backup is ahead of all logs": ([damaged("a", 0, backup=60), damaged("b", 50)], ("a", 60, True, 40)),
-    "a log is as good as a backup": ([damaged("a", 60), damaged("b", 0, backup=60)], ("a", 60, False, 40)),
+    "two logs are damaged": (
+        [damaged_report("a", 90), intact("b", 100), damaged_report("c", 80)],
+        ("b", 100, False, 0),
+    ),
+    "a damaged log is ahead of the intact one": ([damaged_report("a", 90), intact("b", 70)], ("a", 90, False, 10)),
+    "a later term beats a longer log": (
+        [damaged_report("a", 90), damaged_report("b", 80, term=3)],
+        ("b", 80, False, 20),
+    ),
+    "a backup is ahead of all logs": (
+        [damaged_report("a", 0, backup=60), damaged_report("b", 50)],
+        ("a", 60, True, 40),
+    ),
+    "a log is as good as a backup": (
+        [damaged_report("a", 60), damaged_report("b", 0, backup=60)],
+        ("a", 60, False, 40),
+    ),
     "an earlier recovery gave up the longer log": ([intact("a", 50, restored=7), intact("b", 90)], ("a", 50, False, 0)),
 }
 
@@ -57,10 +69,10 @@ def test_plan_selects_best_data_source(case):
 @pytest.mark.parametrize(
     ("reports", "is_listed"),
     [
-        ([damaged("a", 90), intact("b", 100), damaged("c", 80)], False),
-        ([damaged("a", 90), intact("b", 100)], True),
-        ([damaged("a", 90), intact("b", 100), intact("c", 0, is_complete=False)], True),
-        ([damaged("a", 90), damaged("b", 70), damaged("c", 80)], True),
+        ([damaged_report("a", 90), intact("b", 100), damaged_report("c", 80)], False),
+        ([damaged_report("a", 90), intact("b", 100)], True),
+        ([damaged_report("a", 90), intact("b", 100), intact("c", 0, is_complete=False)], True),
+        ([damaged_report("a", 90), damaged_report("b", 70), damaged_report("c", 80)], True),
     ],
     ids=["all voters report", "a voter is missing", "a voter has no log", "later entries are lost"],
 )
@@ -71,7 +83,7 @@ def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is
 @pytest.mark.parametrize(
     ("reports", "state"),
     [
-        ([damaged("a", 90), leader("b")], ClusterState.HAS_LEADER),
+        ([damaged_report("a", 90), leader("b")], ClusterState.HAS_LEADER),
         ([leader("a", restored=7)], ClusterState.HAS_LEADER),
         ([leader("a", restored=7, is_confirmed=True), intact("b", 9)], ClusterState.HAS_LEADER),
         ([leader("a", restored=7, is_authorized=False), leader("b")], ClusterState.HAS_LEADER),
@@ -81,7 +93,7 @@ def test_plan_lists_a_former_server_only_if_it_may_have_later_writes(reports, is
         ([leader("a", restored=7, machines=ABSENT, awaited=("c1",), is_confirmed=True)], ClusterState.HAS_LEADER),
         ([leader("a", restored=7, machines=ABSENT, awaited=("retired",))], ClusterState.HAS_LEADER),
         ([intact("a", 90), intact("b", 80, is_stopped=True)], ClusterState.CAN_ELECT),
-        ([damaged("a", 0), damaged("b", 0)], ClusterState.NO_DATA),
+        ([damaged_report("a", 0), damaged_report("b", 0)], ClusterState.NO_DATA),
         ([], ClusterState.NO_DATA),
     ],
 )
@@ -92,8 +104,8 @@ def test_plan_classifies_non_recoverable_cluster_states(reports, state):
 @pytest.mark.parametrize(
     ("reports", "missing", "may_lose_writes"),
     [
-        ([damaged("a", 90), intact("b", 100), damaged("c", 80)], {}, False),
-        ([damaged("a", 90), damaged("b", 70), damaged("c", 80)], {}, True),
+        ([damaged_report("a", 90), intact("b", 100), damaged_report("c", 80)], {}, False),
+        ([damaged_report("a", 90), damaged_report("b", 70), damaged_report("c", 80)], {}, True),
         ([intact("b", 100)], {"a": "no response", "c": "no response"}, True),
         ([leader("a", restored=7), intact("b", 100)], {}, True),
     ],

@@ -26,7 +26,7 @@ def offer(*, has_leader=True, has_followers=True, ahead_ms=0, **terms):
 
 def evidence(**changes):
     """Return the view of a client whose three servers are gone, and whose last leader predates the restore."""
-    usual = Evidence(
+    defaults = Evidence(
         now_ms=NOW_S * 1000,
         spans=(span(100, 900),),
         has_leader=False,
@@ -36,10 +36,10 @@ def evidence(**changes):
         gone=3,
         unreachable=0,
     )
-    return replace(usual, **changes)
+    return replace(defaults, **changes)
 
 
-CONFIRMED = offer(found_down=False, confirmed=CONFIRMED_S)
+CONFIRMED_OFFER = offer(found_down=False, confirmed=CONFIRMED_S)
 FROM_0_3_0 = offer(began=0, found_down=False)
 VERDICTS = {
     "all servers are gone": (offer(), evidence(), Verdict.JOIN),
@@ -78,39 +78,63 @@ VERDICTS = {
     ),
     "the restored cluster has no leader": (offer(has_leader=False), evidence(), Verdict.WAIT),
     "the restore is neither proven nor confirmed": (offer(found_down=False), evidence(), Verdict.WAIT),
-    "a quorum is running, despite a confirmation": (CONFIRMED, evidence(running=[server()] * 2, gone=1), Verdict.WAIT),
-    "this server completes a quorum": (CONFIRMED, evidence(running=[server()], is_server=True, gone=1), Verdict.WAIT),
+    "a quorum is running, despite a confirmation": (
+        CONFIRMED_OFFER,
+        evidence(running=[server()] * 2, gone=1),
+        Verdict.WAIT,
+    ),
+    "this server completes a quorum": (
+        CONFIRMED_OFFER,
+        evidence(running=[server()], is_server=True, gone=1),
+        Verdict.WAIT,
+    ),
     "unreachable servers may form a quorum": (offer(), evidence(gone=2, unreachable=2), Verdict.WAIT),
     "too few servers are known to be gone": (offer(), evidence(gone=1), Verdict.WAIT),
-    "a confirmation covers unreachable servers": (CONFIRMED, evidence(gone=0, unreachable=3), Verdict.JOIN),
+    "a confirmation covers unreachable servers": (CONFIRMED_OFFER, evidence(gone=0, unreachable=3), Verdict.JOIN),
     "a restore by 0.3.0 needs no confirmation": (FROM_0_3_0, evidence(gone=0, unreachable=3), Verdict.JOIN),
 }
 
 
 @pytest.mark.parametrize("case", VERDICTS)
 def test_verdict_matches_rule_table(case):
-    offered, known, expected = VERDICTS[case]
-    assert rules.decide_takeover(offered, known) is expected
+    takeover_offer, local_evidence, expected = VERDICTS[case]
+    assert rules.decide_takeover(takeover_offer, local_evidence) is expected
 
 
-RETURNED = evidence(has_leader=True, spans=(span(100, 900), span(1150, 1190)))
+RETURNED_EVIDENCE = evidence(has_leader=True, spans=(span(100, 900), span(1150, 1190)))
 REMOVALS = {
-    "the cluster was down from the restore to the removal": (CONFIRMED, RETURNED, True),
-    "no server was removed": (offer(), RETURNED, False),
-    "a restore without followers may be a drill": (offer(confirmed=CONFIRMED_S, has_followers=False), RETURNED, False),
-    "a recovery needs no followers": (offer(confirmed=CONFIRMED_S, has_followers=False, recovery="r"), RETURNED, True),
-    "there is no record from before the restore": (CONFIRMED, replace(RETURNED, spans=[span(1150, 1190)]), False),
-    "there was a leader before the removal": (
-        CONFIRMED,
-        replace(RETURNED, spans=[span(100, 900), span(1020, 1030), span(1150, 1190)]),
+    "the cluster was down from the restore to the removal": (CONFIRMED_OFFER, RETURNED_EVIDENCE, True),
+    "no server was removed": (offer(), RETURNED_EVIDENCE, False),
+    "a restore without followers may be a drill": (
+        offer(confirmed=CONFIRMED_S, has_followers=False),
+        RETURNED_EVIDENCE,
         False,
     ),
-    "the leader from before the restore still leads": (CONFIRMED, replace(RETURNED, spans=[span(100, 900)]), False),
-    "the cluster is still down": (CONFIRMED, evidence(), True),
+    "a recovery needs no followers": (
+        offer(confirmed=CONFIRMED_S, has_followers=False, recovery="r"),
+        RETURNED_EVIDENCE,
+        True,
+    ),
+    "there is no record from before the restore": (
+        CONFIRMED_OFFER,
+        replace(RETURNED_EVIDENCE, spans=[span(1150, 1190)]),
+        False,
+    ),
+    "there was a leader before the removal": (
+        CONFIRMED_OFFER,
+        replace(RETURNED_EVIDENCE, spans=[span(100, 900), span(1020, 1030), span(1150, 1190)]),
+        False,
+    ),
+    "the leader from before the restore still leads": (
+        CONFIRMED_OFFER,
+        replace(RETURNED_EVIDENCE, spans=[span(100, 900)]),
+        False,
+    ),
+    "the cluster is still down": (CONFIRMED_OFFER, evidence(), True),
 }
 
 
 @pytest.mark.parametrize("case", REMOVALS)
 def test_removal_binding_decision_matches_rule_table(case):
-    offered, known, expected = REMOVALS[case]
-    assert rules.is_removal_binding(offered, known) is expected
+    removal_offer, local_evidence, expected = REMOVALS[case]
+    assert rules.is_removal_binding(removal_offer, local_evidence) is expected

@@ -10,10 +10,10 @@ class Recorder:
     def event(self, name, /, **fields):
         self.lines.append((name, fields))
 
-    def _say(self, message, **pairs):
+    def _record(self, message, **pairs):
         self.lines.append((message, pairs))
 
-    trace = debug = info = warn = error = _say
+    trace = debug = info = warn = error = _record
 
     def named(self, name):
         return self

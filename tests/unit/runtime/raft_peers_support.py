@@ -61,7 +61,7 @@ class Writer:
         pass
 
 
-def peers_of(host, events, **more):
+def make_peers(host, events, **kwargs):
     async def open_snapshot(identity):
         raise AssertionError(identity)
 
@@ -71,5 +71,5 @@ def peers_of(host, events, **more):
         open_snapshot=open_snapshot,
         events=events,
         log=Recorder(),
-        **more,
+        **kwargs,
     )

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 
-AT = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
+SERVER_ADDRESS = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
 CA, OTHER = Authority("ours"), Authority("another")
 
 FILES = MemoryFiles({"ca": CA.pem, "other-ca": OTHER.pem})
@@ -31,13 +31,13 @@ for name, (certificate, key) in PAIRS.items():
     FILES.write_atomic(f"{name}-key", key.encode())
 
 
-def tls(certificate="", *, ca="ca", **settings):
+def make_agent_tls(certificate="", *, ca="ca", **settings):
     """An agent's TLS with one of the certificates."""
     pair = {"cert_file": certificate, "key_file": f"{certificate}-key"} if certificate else {}
     return AgentTLS(load_contexts(FILES, TLSSettings(ca_file=ca, **pair, **settings), TLSSettings()))
 
 
-VERIFIED = tls("server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=True)
+VERIFYING_TLS = make_agent_tls("server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=True)
 
 
 def world(mine, **handlers):
@@ -45,7 +45,7 @@ def world(mine, **handlers):
     return World(tls=mine, datacenter="dc1", anonymous=anonymous, **handlers)
 
 
-async def leader_of(world, theirs, server=AT):
+async def query_leader(world, theirs, server=SERVER_ADDRESS):
     """What a client with this TLS is answered."""
     pool = RPCPool(ServerDialer(world.net, tls=theirs, datacenter="dc1"), world.clock, world.log)
     try:

@@ -77,10 +77,10 @@ async def three(cluster, **changes):
 
 
 def read(subscription):
-    found = []
+    events = []
     while subscription._events:
-        found.append(subscription._events.popleft())
-    return found
+        events.append(subscription._events.popleft())
+    return events
 
 
 ALL_ALIVE = {"a": "alive", "b": "alive", "c": "alive"}
@@ -117,9 +117,9 @@ def test_member_events_reach_subscribers_and_the_log():
 def test_leaving_member_is_marked_left():
     async def scenario(cluster):
         await three(cluster)
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await cluster.pools["c"].leave()
-        assert 3.0 <= asyncio.get_running_loop().time() - began < 9.0
+        assert 3.0 <= asyncio.get_running_loop().time() - started_at < 9.0
         await cluster.pools["c"].stop()
         await asyncio.sleep(5)
         assert cluster.statuses("a") == cluster.statuses("b") == ALL_ALIVE | {"c": "left"}
@@ -177,9 +177,9 @@ def test_query_is_answered_by_targeted_nodes():
         cluster.pools["a"]._driver.swim.send_user(("10.0.0.2", 8301), encode(query))
         cluster.pools["a"]._driver.perform(cluster.pools["a"]._now())
         await asyncio.sleep(0.5)
-        (received,) = [e for e in read(subscription) if isinstance(e, QueryReceived)]
-        assert cluster.pools["b"].respond(received, b"0.5")
-        assert not cluster.pools["b"].respond(received, b"0.5")
+        (query_event,) = [e for e in read(subscription) if isinstance(e, QueryReceived)]
+        assert cluster.pools["b"].respond(query_event, b"0.5")
+        assert not cluster.pools["b"].respond(query_event, b"0.5")
 
     run(scenario)
 
@@ -239,12 +239,12 @@ def test_only_members_with_key_can_join():
         await three(cluster, keyring=Keyring((KEY,)))
         assert cluster.statuses("a") == ALL_ALIVE
         assert cluster.pools["a"].stats()["encrypted"] == "true"
-        plain = await cluster.start("d", 4)
+        keyless_pool = await cluster.start("d", 4)
         with pytest.raises(NetError, match="Remote state is encrypted and encryption is not configured"):
-            await plain.join(["10.0.0.1"])
-        wrong = await cluster.start("e", 5, keyring=Keyring((OTHER_KEY,)))
+            await keyless_pool.join(["10.0.0.1"])
+        wrong_key_pool = await cluster.start("e", 5, keyring=Keyring((OTHER_KEY,)))
         with pytest.raises(NetError, match="No installed keys could decrypt the message"):
-            await wrong.join(["10.0.0.1"])
+            await wrong_key_pool.join(["10.0.0.1"])
         assert cluster.statuses("a") == ALL_ALIVE
 
     run(scenario)
@@ -268,8 +268,8 @@ def test_members_stay_alive_during_key_rotation():
 
 def test_key_operations_reach_all_members_and_count_responses():
     async def scenario(cluster):
-        kept = []
-        await three(cluster, keyring=Keyring((KEY,)), on_keyring=kept.append)
+        saved_keyrings = []
+        await three(cluster, keyring=Keyring((KEY,)), on_keyring=saved_keyrings.append)
         pool = cluster.pools["a"]
         outcome = await pool.key_operation("install-key", OTHER_KEY)
         assert (outcome.error, outcome.answers, outcome.nodes) == (None, 3, 3)
@@ -280,7 +280,7 @@ def test_key_operations_reach_all_members_and_count_responses():
         assert (await pool.key_operation("remove-key", KEY)).error is None
         await asyncio.sleep(40)
         assert [pool.keyring.keys for pool in cluster.pools.values()] == [(OTHER_KEY,)] * 3
-        assert kept[-1].keys == (OTHER_KEY,)
+        assert saved_keyrings[-1].keys == (OTHER_KEY,)
         assert cluster.statuses("b") == ALL_ALIVE
 
     run(scenario)
@@ -368,9 +368,9 @@ def test_last_two_members_can_leave_concurrently():
             await cluster.start(name, number)
         await cluster.pools["b"].join(["10.0.0.1"])
         await asyncio.sleep(3)
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await asyncio.gather(*(pool.leave() for pool in cluster.pools.values()))
-        assert asyncio.get_running_loop().time() - began < 5.5
+        assert asyncio.get_running_loop().time() - started_at < 5.5
         for log in cluster.logs.values():
             assert not log.said("timeout while waiting for graceful leave")
             assert not log.said("timeout waiting for leave broadcast")
@@ -417,15 +417,15 @@ def test_silent_connections_are_closed_in_time():
     async def scenario(cluster):
         await cluster.start("a", 1)
         env = make_env(cluster.world, cluster.world.host("10.0.0.66"))
-        lost = asyncio.get_running_loop().create_future()
+        closed_at = asyncio.get_running_loop().create_future()
 
         class Silent(asyncio.Protocol):
             def connection_lost(self, error):
-                lost.set_result(asyncio.get_running_loop().time())
+                closed_at.set_result(asyncio.get_running_loop().time())
 
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await env.net.connect(Silent, "10.0.0.1", 8301)
-        assert 9 < await lost - began < 12
+        assert 9 < await closed_at - started_at < 12
         assert cluster.logs["a"].said("gossip stream timed out")
 
     run(scenario)
@@ -500,8 +500,8 @@ def test_stats_have_the_keys_of_consul_info():
     ],
 )
 def test_join_addresses_are_parsed(text, target):
-    found = parse_join_address(text, 8301)
-    assert (found.name, found.host, found.port) == target
+    parsed = parse_join_address(text, 8301)
+    assert (parsed.name, parsed.host, parsed.port) == target
 
 
 @pytest.mark.parametrize("text", ["", "a:", "a:x", "a:0", "a:65536", "[::1", "[::1]x", "a:-1", "n/"])
@@ -528,18 +528,18 @@ def test_slow_subscriber_loses_the_oldest_events():
 @pytest.mark.parametrize("size", [16, 24, 32])
 def test_cipher_decrypts_only_with_matching_key(size):
     cipher, other = AESCipher(bytes(size)), AESCipher(b"x" * size)
-    sealed = cipher.seal(bytes(12), b"plain", b"aad")
-    assert len(sealed) == 5 + 16
-    assert cipher.open(bytes(12), sealed, b"aad") == b"plain"
-    assert cipher.open(bytes(12), sealed, b"other") is None
-    assert other.open(bytes(12), sealed, b"aad") is None
+    ciphertext = cipher.seal(bytes(12), b"plain", b"aad")
+    assert len(ciphertext) == 5 + 16
+    assert cipher.open(bytes(12), ciphertext, b"aad") == b"plain"
+    assert cipher.open(bytes(12), ciphertext, b"other") is None
+    assert other.open(bytes(12), ciphertext, b"aad") is None
 
 
 def test_plaintext_packets_are_dropped_unless_allowed():
-    drawn = []
+    nonce_sizes = []
 
     def token(size):
-        drawn.append(size)
+        nonce_sizes.append(size)
         return bytes(size)
 
     strict = GossipEncryption(Keyring((KEY,)), token)
@@ -549,7 +549,7 @@ def test_plaintext_packets_are_dropped_unless_allowed():
     assert lenient.unpack(b"\x00plain") == b"\x00plain"
     assert lenient.packet(b"plain") == b"plain"
     assert lenient.unpack(strict.packet(b"plain")) == b"plain"
-    assert drawn == [12]
+    assert nonce_sizes == [12]
 
 
 def test_internal_error_does_not_stop_gossip():
@@ -626,50 +626,50 @@ def test_stalled_loop_does_not_suspect_peers(stall_s):
     assert not logs["a"].said("marked_failed")
 
 
-def rejoined_by(answers, *, interval_s=30.0):
+def run_rejoin(answers, *, interval_s=30.0):
     """(who was contacted when, when it was over): `answers` maps a name to (seconds, whether it answers)."""
-    contacted = []
+    contacts = []
 
     async def main():
         loop = asyncio.get_running_loop()
         started = loop.time()
 
         async def contact(name, address):
-            contacted.append((name, round(loop.time() - started, 3)))
+            contacts.append((name, round(loop.time() - started, 3)))
             after_s, answering = answers[name]
             await asyncio.sleep(after_s)
             return answering
 
-        known = {name: f"10.0.0.{number}:8301" for number, name in enumerate(answers)}
+        known_members = {name: f"10.0.0.{number}:8301" for number, name in enumerate(answers)}
         await rejoin(
-            known, contact, lambda: False, random.Random(3), Recorder(), pool="lan", own_name="me",
+            known_members, contact, lambda: False, random.Random(3), Recorder(), pool="lan", own_name="me",
             interval_s=interval_s,
         )  # fmt: skip
         return round(loop.time() - started, 3)
 
-    return contacted, run_virtual(main())
+    return contacts, run_virtual(main())
 
 
 def test_rejoin_contacts_three_snapshot_members():
-    contacted, over = rejoined_by(dict.fromkeys("abcde", (0.01, True)))
-    assert len(contacted) == 3
-    assert over == pytest.approx(0.03)
+    contacts, finished_at = run_rejoin(dict.fromkeys("abcde", (0.01, True)))
+    assert len(contacts) == 3
+    assert finished_at == pytest.approx(0.03)
 
 
 def test_unresponsive_address_delays_rejoin_by_at_most_1s():
-    contacted, _ = rejoined_by(dict.fromkeys("abcd", (10.0, False)) | {"e": (0.01, True)})
-    assert len(contacted) == 5
-    assert dict(contacted)["e"] <= 4.0
-    assert contacted[-1][1] <= 4.0
+    contacts, _ = run_rejoin(dict.fromkeys("abcd", (10.0, False)) | {"e": (0.01, True)})
+    assert len(contacts) == 5
+    assert dict(contacts)["e"] <= 4.0
+    assert contacts[-1][1] <= 4.0
 
 
 def test_rejoin_retries_until_peer_responds():
-    tries = []
+    attempts = []
 
     class Slowly(dict):
         def __getitem__(self, name):
-            tries.append(name)
-            return (0.01, len(tries) > 4)
+            attempts.append(name)
+            return (0.01, len(attempts) > 4)
 
-    _, over = rejoined_by(Slowly.fromkeys("ab"), interval_s=30.0)
-    assert (len(tries), over > 60.0) == (6, True)
+    _, finished_at = run_rejoin(Slowly.fromkeys("ab"), interval_s=30.0)
+    assert (len(attempts), finished_at > 60.0) == (6, True)

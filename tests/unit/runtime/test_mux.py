@@ -36,8 +36,8 @@ class Pipe(asyncio.Transport):
         self.held = []
 
     def let_go(self):
-        held, self.held = self.held, None
-        for data in held:
+        buffered, self.held = self.held, None
+        for data in buffered:
             self.write(data)
         if self.paused:
             self.paused = False
@@ -60,21 +60,23 @@ class Pipe(asyncio.Transport):
     resume_reading = pause_reading
 
 
-def ends(**options):
+def make_connection_pair(**options):
     """A client's and a server's end, and the pipes under them."""
     loop, pipes = asyncio.get_running_loop(), (Pipe(), Pipe())
-    made = []
+    connections = []
     for pipe, is_client in zip(pipes, (True, False), strict=True):
         reader = DirectReader(limit=256 * 1024, loop=loop)
         pipe.protocol = asyncio.StreamReaderProtocol(reader, loop=loop)
         pipe.protocol.connection_made(pipe)
         writer = asyncio.StreamWriter(pipe, pipe.protocol, reader, loop)
-        made.append(MuxConnection(reader, writer, is_client=is_client, clock=Clock(), **({} if is_client else options)))
+        connections.append(
+            MuxConnection(reader, writer, is_client=is_client, clock=Clock(), **({} if is_client else options))
+        )
     pipes[0].other, pipes[1].other = pipes[1], pipes[0]
-    return made, pipes
+    return connections, pipes
 
 
-async def over(client, server, runs):
+async def shut_down(client, server, runs):
     client.end()
     return await asyncio.gather(*runs)
 
@@ -83,12 +85,14 @@ def conversation(scenario):
     """Run `scenario(client, opened, pipes)` between two connections that run."""
 
     async def whole():
-        opened = asyncio.Queue()
-        (client, server), pipes = ends(on_stream=lambda stream: (server.accept(stream), opened.put_nowait(stream)))
-        runs = [asyncio.create_task(each.run()) for each in (client, server)]
+        accepted_streams = asyncio.Queue()
+        (client, server), pipes = make_connection_pair(
+            on_stream=lambda stream: (server.accept(stream), accepted_streams.put_nowait(stream))
+        )
+        runs = [asyncio.create_task(connection.run()) for connection in (client, server)]
         await asyncio.sleep(0)
-        result = await scenario(client, opened, pipes)
-        await over(client, server, runs)
+        result = await scenario(client, accepted_streams, pipes)
+        await shut_down(client, server, runs)
         return result
 
     return run(whole())
@@ -145,22 +149,22 @@ def test_backpressure_pauses_writes_and_keeps_order():
         for number in range(2000):
             sender.write(b"%05d " % number * 20)
         await asyncio.sleep(1)
-        held = pipes[0].get_write_buffer_size()
+        buffered_bytes = pipes[0].get_write_buffer_size()
         pipes[0].let_go()
-        wanted = b"start " + b"".join(b"%05d " % number * 20 for number in range(2000))
-        got = b""
-        while len(got) < len(wanted):
-            got += await receiver.read()
-        return held, got == wanted
+        expected = b"start " + b"".join(b"%05d " % number * 20 for number in range(2000))
+        received = b""
+        while len(received) < len(expected):
+            received += await receiver.read()
+        return buffered_bytes, received == expected
 
-    held, same = conversation(scenario)
-    assert 0 < held <= 200 * 1024 and same
+    buffered_bytes, is_intact = conversation(scenario)
+    assert 0 < buffered_bytes <= 200 * 1024 and is_intact
 
 
 def test_connection_close_ends_both_sides():
     async def whole():
-        (client, server), pipes = ends(on_stream=lambda stream: None)
-        runs = [asyncio.create_task(each.run()) for each in (client, server)]
+        (client, server), pipes = make_connection_pair(on_stream=lambda stream: None)
+        runs = [asyncio.create_task(connection.run()) for connection in (client, server)]
         stream = client.open(b"x")
         await asyncio.sleep(1)
         pipes[1].close()
@@ -173,16 +177,18 @@ def test_connection_close_ends_both_sides():
 
 def test_data_received_before_session_start_is_kept():
     async def whole():
-        opened = asyncio.Queue()
-        (client, server), _ = ends(on_stream=lambda stream: (server.accept(stream), opened.put_nowait(stream)))
+        accepted_streams = asyncio.Queue()
+        (client, server), _ = make_connection_pair(
+            on_stream=lambda stream: (server.accept(stream), accepted_streams.put_nowait(stream))
+        )
         first = asyncio.create_task(client.run())
         stream = client.open(b"early")
         await asyncio.sleep(1)
         second = asyncio.create_task(server.run())
-        got = await (await opened.get()).read()
+        received = await (await accepted_streams.get()).read()
         stream.write(b" late")
         await asyncio.sleep(1)
-        await over(client, server, [first, second])
-        return got
+        await shut_down(client, server, [first, second])
+        return received
 
     assert run(whole()) == b"early"

@@ -25,7 +25,7 @@ from pyconsul_agent.structs.raft import InstallSnapshotRequest, SnapshotMeta, Su
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.raft import ReplyDecoder, encode_request
 from tests.support.loops import run_async, run_sim
-from tests.support.raft_cluster import ListMachine, Member, Recorder, configuration, simulate, small, until
+from tests.support.raft_cluster import ListMachine, Member, Recorder, configuration, raft_config, simulate, until
 
 
 def test_three_servers_elect_leader_and_replicate():
@@ -62,13 +62,13 @@ def test_staggered_writers_are_batched_and_acked_when_durable():
     async def scenario(cluster):
         leader = await cluster.boot()
         await asyncio.sleep(1)  # the entry of its election is stored
-        before, stored = leader.disk.commits, []
+        before, durable_flags = leader.disk.commits, []
 
         def write(node, name, left):
             data = b"\x07%b%d" % (name, left)
 
             def ended(result, seconds):
-                stored.append(any(entry.data == data for entry in leader.disk.log.values()))
+                durable_flags.append(any(entry.data == data for entry in leader.disk.log.values()))
                 if left:
                     asyncio.get_running_loop().call_soon(write, node, name, left - 1)
 
@@ -80,8 +80,8 @@ def test_staggered_writers_are_batched_and_acked_when_durable():
             write(node, b"b", 19)
 
         await leader.do(two)
-        await until(lambda: len(stored) == 40)
-        assert all(stored) and leader.disk.commits - before == 21
+        await until(lambda: len(durable_flags) == 40)
+        assert all(durable_flags) and leader.disk.commits - before == 21
 
     simulate(scenario, count=1)
 
@@ -91,10 +91,10 @@ def test_follower_stores_entries_before_applying_commit():
         leader = await cluster.boot()
         await cluster.level()
         follower = next(member for member in cluster.alive() if member is not leader)
-        stored, apply = {}, follower.machine.apply
+        last_stored, apply = {}, follower.machine.apply
 
         def noting(entry):
-            stored[entry.data] = [each.data for each in follower.disk.log.values()][-1]
+            last_stored[entry.data] = [log_entry.data for log_entry in follower.disk.log.values()][-1]
             return apply(entry)
 
         follower.machine.apply = noting
@@ -102,7 +102,7 @@ def test_follower_stores_entries_before_applying_commit():
         await asyncio.sleep(0.03)  # both followers have it, and neither was told that it is committed
         await leader.do(lambda node: node.apply(7, b"second"))
         await cluster.level()
-        assert stored[b"\x07first"] == b"\x07second"
+        assert last_stored[b"\x07first"] == b"\x07second"
 
     simulate(scenario, count=3)
 
@@ -113,11 +113,11 @@ def test_killed_leader_is_replaced_and_catches_up():
         for n in range(20):
             await cluster.write(b"%d" % n)
         old.kill()
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         new = await cluster.leader(without=[old])
         await cluster.write(b"after")
-        took = asyncio.get_running_loop().time() - began
-        assert took < 2.0, took
+        elapsed_s = asyncio.get_running_loop().time() - started_at
+        assert elapsed_s < 2.0, elapsed_s
         old.process.start()
         await cluster.level()
         assert new.machine.items[-1] == b"\x07after"
@@ -146,8 +146,8 @@ def test_acknowledged_writes_survive_power_loss_on_all_servers():
 def test_far_behind_server_gets_a_snapshot():
     async def scenario(cluster):
         leader = await cluster.boot()
-        late = next(m for m in cluster.alive() if m is not leader)
-        late.kill()
+        lagging = next(m for m in cluster.alive() if m is not leader)
+        lagging.kill()
         for n in range(60):
             await cluster.write(b"%d" % n)
         leader = await cluster.leader()
@@ -157,17 +157,17 @@ def test_far_behind_server_gets_a_snapshot():
         for n in range(5):
             await cluster.write(b"more%d" % n)
         await asyncio.sleep(1)  # a request from before the compaction may still be waiting for its connection
-        late.process.start()
-        await until(lambda: late.node is not None and late.machine.restores > 0)
+        lagging.process.start()
+        await until(lambda: lagging.node is not None and lagging.machine.restores > 0)
         await cluster.level()
-        assert len(late.machine.items) == 65
-        late.kill()
-        late.process.start()
+        assert len(lagging.machine.items) == 65
+        lagging.kill()
+        lagging.process.start()
         await cluster.write(b"last")
         await cluster.level()
-        assert len(late.machine.items) == 66
+        assert len(lagging.machine.items) == 66
 
-    simulate(scenario, count=3, config=small(trailing_logs=5))
+    simulate(scenario, count=3, config=raft_config(trailing_logs=5))
 
 
 def test_server_is_added_promoted_demoted_and_removed():
@@ -218,11 +218,11 @@ def test_verify_and_barrier_pass_on_the_leader_and_fail_elsewhere():
 def test_read_that_waits_for_the_state_machine_ends_when_raft_stops():
     async def main():
         applier = Applier(ListMachine(), Slept(None, 0), lambda: None)
-        waiting = asyncio.ensure_future(applier.wait_applied(5))
+        waiter = asyncio.ensure_future(applier.wait_applied(5))
         await asyncio.sleep(0)
         applier.fail(RaftError("stopped"))
         with pytest.raises(RaftError):
-            await asyncio.wait_for(waiting, 1)
+            await asyncio.wait_for(waiter, 1)
 
     run_async(main())
 
@@ -275,8 +275,8 @@ def test_large_kv_command_is_chunked():
         await leader.do(lambda node: node.apply(CommandType.KVS, b"v" * (512 * 1024)))
         await leader.do(lambda node: node.apply(CommandType.KVS, b"v" * (512 * 1024 - 1)))
         await cluster.level()
-        first, second, whole = leader.machine.items
-        assert isinstance(whole, bytes)
+        first, second, unchunked = leader.machine.items
+        assert isinstance(unchunked, bytes)
         assert first[0] == b"\x02" + b"v" * 7
         assert second[0] == b"v"
 
@@ -320,11 +320,11 @@ def test_user_restore_replaces_the_state_on_all_servers():
         for n in range(5):
             await cluster.write(b"%d" % n)
         source = await leader.do(lambda node: node.open_snapshot())
-        saved, state = source.meta, b"".join(source.chunks())
+        saved_meta, state = source.meta, b"".join(source.chunks())
         for n in range(5):
             await cluster.write(b"more%d" % n)
-        saved = SnapshotMeta(index=500, term=saved.term, size=saved.size)
-        await leader.do(lambda node: node.restore([state[:7], state[7:]], saved))
+        saved_meta = SnapshotMeta(index=500, term=saved_meta.term, size=saved_meta.size)
+        await leader.do(lambda node: node.restore([state[:7], state[7:]], saved_meta))
         assert leader.node.last_index >= 501
         assert len(leader.machine.items) == 5
         await cluster.write(b"after")
@@ -353,7 +353,7 @@ async def about_to_restore(cluster):
     return leader, ([b"".join(source.chunks())], source.meta)
 
 
-async def one_state(cluster, *, new):
+async def assert_converged(cluster, *, new):
     """All servers have the old state or all the new one, and go on; which it was."""
     await cluster.write(b"after")
     await cluster.level()
@@ -370,11 +370,11 @@ async def one_state(cluster, *, new):
 @pytest.mark.parametrize("power", [False, True])
 def test_disk_failure_during_restore_leaves_old_or_new_state(operation, power):
     async def scenario(cluster):
-        leader, saved = await about_to_restore(cluster)
+        leader, restore_args = await about_to_restore(cluster)
         leader.disk.fail_in = operation
         with contextlib.suppress(ConsulError, TimeoutError):
             async with asyncio.timeout(3):
-                await leader.do(lambda node: node.restore(*saved))
+                await leader.do(lambda node: node.restore(*restore_args))
         leader.power_off(cluster.world) if power else leader.kill()
         leader.disk.repair()
         await asyncio.sleep(0.5)
@@ -382,7 +382,7 @@ def test_disk_failure_during_restore_leaves_old_or_new_state(operation, power):
         await until(lambda: leader.node is not None)
         leader.fatal.clear()
         leader.log.lines.clear()
-        await one_state(cluster, new=None)
+        await assert_converged(cluster, new=None)
 
     simulate(scenario, count=3, clean=False)
 
@@ -390,40 +390,40 @@ def test_disk_failure_during_restore_leaves_old_or_new_state(operation, power):
 @pytest.mark.parametrize("delay_ms", [0, 1, 2, 3, 5, 8, 13, 21, 34])
 def test_servers_converge_after_leader_is_killed_during_restore(delay_ms):
     async def scenario(cluster):
-        leader, saved = await about_to_restore(cluster)
-        restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*saved)))
+        leader, restore_args = await about_to_restore(cluster)
+        restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*restore_args)))
         await asyncio.sleep(delay_ms / 1000)
-        acknowledged = restoring.done()
+        is_acknowledged = restoring.done()
         leader.kill()
         await asyncio.gather(restoring, return_exceptions=True)
         await cluster.leader(without=(leader,))
         leader.process.start()
         await until(lambda: leader.node is not None)
-        await one_state(cluster, new=True if acknowledged else None)
+        await assert_converged(cluster, new=True if is_acknowledged else None)
 
     simulate(scenario, count=3, clean=False)
 
 
 def test_unreplicated_restore_is_reverted():
     async def scenario(cluster):
-        leader, saved = await about_to_restore(cluster)
-        others = [member for member in cluster.alive() if member is not leader]
-        for member in others:
+        leader, restore_args = await about_to_restore(cluster)
+        followers = [member for member in cluster.alive() if member is not leader]
+        for member in followers:
             member.kill()
-        restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*saved)))
+        restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*restore_args)))
         await until(lambda: leader.disk.restored is not None and leader.machine.items == NEW)
         assert not leader.node.settled
         assert not leader.node.lease_valid
         leader.kill()
         await asyncio.gather(restoring, return_exceptions=True)
-        for member in others:
+        for member in followers:
             member.process.start()
         await cluster.leader()
         leader.process.start()
         await until(lambda: leader.node is not None)
         assert leader.machine.items == NEW
         assert not leader.node.settled
-        await one_state(cluster, new=False)
+        await assert_converged(cluster, new=False)
         assert ("event", "raft_restore_undone") in [line[:2] for line in leader.log.lines]
 
     simulate(scenario, count=3, clean=False)
@@ -431,28 +431,28 @@ def test_unreplicated_restore_is_reverted():
 
 def test_restore_replicated_to_one_follower_survives_leader_crash():
     async def scenario(cluster):
-        leader, saved = await about_to_restore(cluster)
-        slow, quick = [member for member in cluster.alive() if member is not leader]
+        leader, restore_args = await about_to_restore(cluster)
+        slow, fast = [member for member in cluster.alive() if member is not leader]
         slow.kill()
-        await leader.do(lambda node: node.restore(*saved))
+        await leader.do(lambda node: node.restore(*restore_args))
         assert leader.disk.restored is None
         leader.kill()
         slow.process.start()
         await until(lambda: slow.node is not None)
-        assert (await cluster.leader()) is quick
+        assert (await cluster.leader()) is fast
         leader.process.start()
         await until(lambda: leader.node is not None)
-        await one_state(cluster, new=True)
+        await assert_converged(cluster, new=True)
 
     simulate(scenario, count=3, clean=False)
 
 
 def test_failed_snapshot_write_is_retried(monkeypatch):
-    create, failed = SimRaftStorage.create_snapshot, []
+    create, failed_indexes = SimRaftStorage.create_snapshot, []
 
     async def create_later(storage, meta, chunks):
-        if not failed:
-            failed.append(meta.index)
+        if not failed_indexes:
+            failed_indexes.append(meta.index)
             raise StorageError("raft snapshots: write: [Errno 24] Too many open files")
         return await create(storage, meta, chunks)
 
@@ -462,7 +462,7 @@ def test_failed_snapshot_write_is_retried(monkeypatch):
         for n in range(20):
             await cluster.write(b"%d" % n)
         await asyncio.sleep(130)
-        assert failed
+        assert failed_indexes
         assert leader.disk.snapshots
         await cluster.write(b"after")
         assert len(leader.machine.items) == 21
@@ -539,14 +539,14 @@ def test_refused_connections_trigger_fast_failover():
         await cluster.level()
         await asyncio.sleep(1)
         old.kill()
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await cluster.leader(without=[old])
-        assert asyncio.get_running_loop().time() - began < 1.5
+        assert asyncio.get_running_loop().time() - started_at < 1.5
         old.process.start()
         await cluster.write(b"a")
         await cluster.level()
 
-    slow = small(heartbeat_timeout_s=5.0, election_timeout_s=5.0, leader_lease_timeout_s=2.5)
+    slow = raft_config(heartbeat_timeout_s=5.0, election_timeout_s=5.0, leader_lease_timeout_s=2.5)
     simulate(scenario, count=3, config=slow)
 
 
@@ -564,8 +564,8 @@ async def disturb(cluster, rng, rounds):
             await asyncio.sleep(rng.uniform(0.1, 3))
             member.process.resume()
         elif kind == "cut":
-            others = [f"10.0.0.{n}" for n in (1, 2, 3) if n != member.number]
-            world.network.partition([[f"10.0.0.{member.number}"], others])
+            other_hosts = [f"10.0.0.{n}" for n in (1, 2, 3) if n != member.number]
+            world.network.partition([[f"10.0.0.{member.number}"], other_hosts])
             await asyncio.sleep(rng.uniform(0.1, 3))
             world.network.heal()
         else:
@@ -608,7 +608,7 @@ def test_acknowledged_writes_survive_kills_pauses_and_partitions(seed):
         assert [item for item in items if item in set(acknowledged)] == acknowledged
         assert len(set(items)) == len(items)
 
-    simulate(scenario, seed=seed, clean=False, count=3, config=small(trailing_logs=20))
+    simulate(scenario, seed=seed, clean=False, count=3, config=raft_config(trailing_logs=20))
 
 
 def test_rejected_snapshot_install_returns_fsm_error():

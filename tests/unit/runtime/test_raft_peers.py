@@ -20,7 +20,7 @@ from pyconsul_agent.structs.raft import (
 from pyconsul_agent.wire.raft import encode_reply
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder
-from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, Writer, peers_of
+from tests.unit.runtime.raft_peers_support import LEADER, Dying, Events, Writer, make_peers
 
 
 class Alive(Dying):
@@ -37,7 +37,7 @@ class Silent(Dying):
 def test_dial_accepted_by_dying_host_does_not_hide_failure():
     async def scene(world):
         host, events = Dying(accepted=2), Events()
-        peers = peers_of(host, events)
+        peers = make_peers(host, events)
         peers.on_connected("n1")
         peers.on_disconnected(LEADER)
         await asyncio.sleep(1)
@@ -51,7 +51,7 @@ def test_dial_accepted_by_dying_host_does_not_hide_failure():
 def test_open_connection_counts_as_liveness():
     async def scene(world):
         host, events = Alive(accepted=0), Events()
-        peers = peers_of(host, events)
+        peers = make_peers(host, events)
         peers.on_connected("n1")
         peers.on_disconnected(LEADER)
         await asyncio.sleep(4 * PROBE_WATCH_S)
@@ -65,7 +65,7 @@ def test_open_connection_counts_as_liveness():
 def test_requests_to_removed_server_are_reported_lost():
     async def scene(world):
         events = Events()
-        peers = peers_of(Silent(accepted=0), events)
+        peers = make_peers(Silent(accepted=0), events)
         for sequence in (1, 2):
             peers.send(Request(sequence, LEADER, AppendEntriesRequest(), heartbeat=True))
         await asyncio.sleep(0.1)
@@ -87,7 +87,7 @@ def test_dial_error_is_kept_until_success():
             return asyncio.StreamReader(), Writer()
 
     async def scene(world):
-        peers = peers_of(Rising(accepted=0), Events())
+        peers = make_peers(Rising(accepted=0), Events())
         with pytest.raises(DialRefused):
             await peers.connect(LEADER)
         assert peers.dial_errors == {"n1": "DialRefused: refused"}
@@ -100,7 +100,7 @@ def test_dial_error_is_kept_until_success():
 
 def test_removing_server_clears_dial_error():
     async def scene(world):
-        peers = peers_of(Dying(accepted=0), Events())
+        peers = make_peers(Dying(accepted=0), Events())
         with pytest.raises(DialRefused):
             await peers.connect(LEADER)
         peers.retain({"n2"})
@@ -130,7 +130,7 @@ def test_responses_match_requests_in_order():
 
     async def scene(world):
         host, events = Answering(), Events()
-        peers = peers_of(host, events)
+        peers = make_peers(host, events)
         for sequence in (1, 2, 3):
             peers.send(Request(sequence, LEADER, AppendEntriesRequest()))
         await asyncio.sleep(0.1)
@@ -176,7 +176,7 @@ def test_vote_counts_only_for_responding_server(id_, seen, counts):
 
     async def scene(world):
         events = Events()
-        peers = peers_of(Answering(id_), events, lives_at=lambda server_id, host, port: seen)
+        peers = make_peers(Answering(id_), events, lives_at=lambda server_id, host, port: seen)
         peers.send(Request(1, LEADER, RequestVoteRequest(protocol_version=3, term=5, candidate=b"10.0.0.2:8300")))
         await asyncio.sleep(0.01)
         ((_, reply),) = events.replies
@@ -203,7 +203,7 @@ def test_failed_lane_reports_lost_requests_and_restarts():
 
     async def scene(world):
         host, events = Failing(accepted=0), Events()
-        peers = peers_of(host, events)
+        peers = make_peers(host, events)
         peers.tasks._log = Log()
         peers.send(Request(1, LEADER, AppendEntriesRequest()))
         await asyncio.sleep(0.1)

@@ -14,11 +14,11 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import Configuration, Server
-from tests.support.addresses import own
+from tests.support.addresses import worker_ip
 from tests.support.loops import run_async
 from tests.support.raft_cluster import ListMachine, Recorder, resolve, until
 
-HOST = own("127.0.2.71")
+HOST = worker_ip("127.0.2.71")
 """Here no other program takes the port of a node while that is down."""
 PATIENT = RaftConfig(trailing_logs=5, heartbeat_timeout_s=5.0, leader_lease_timeout_s=5.0)
 """A busy machine must not end a leadership."""

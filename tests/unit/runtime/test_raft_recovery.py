@@ -27,10 +27,10 @@ from pyconsul_agent.wire.msgpack import encode
 from tests.support.loops import run_async, run_sim
 from tests.support.raft_cluster import ListMachine, Recorder
 
-ONE = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
+SINGLE_SERVER = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
@@ -51,7 +51,7 @@ def test_peers_file_stays_until_recovery_finishes(tmp_path):
     assert raft_recovery.requested_configuration(files, directory) is None
     (tmp_path / "peers.json").write_bytes(peers_json({"id": "a", "address": "10.0.0.1:8300", "non_voter": False}))
     for _ in range(2):
-        assert raft_recovery.requested_configuration(files, directory) == ONE
+        assert raft_recovery.requested_configuration(files, directory) == SINGLE_SERVER
     raft_recovery.remove_peers_file(files, directory)
     assert raft_recovery.requested_configuration(files, directory) is None
 
@@ -83,10 +83,10 @@ def test_invalid_peers_file_is_rejected(data):
 
 def test_recovery_compacts_log_into_snapshot_with_new_configuration():
     disk = RaftDisk(hard_state=HardState(4))
-    old = replace(ONE, servers=(Server(id="z", address="10.0.0.9:8300"),))
+    old = replace(SINGLE_SERVER, servers=(Server(id="z", address="10.0.0.9:8300"),))
 
     def storage():
-        return SimRaftStorage(disk, blocking=at_once)
+        return SimRaftStorage(disk, blocking=run_inline)
 
     async def scenario():
         machine = ListMachine()
@@ -100,12 +100,12 @@ def test_recovery_compacts_log_into_snapshot_with_new_configuration():
         ]
         await storage().commit(entries=log)
         for _ in range(2):  # as after a crash before the request was removed
-            await raft_recovery.recover(storage(), ListMachine(), ONE, blocking=at_once, log=Recorder())
+            await raft_recovery.recover(storage(), ListMachine(), SINGLE_SERVER, blocking=run_inline, log=Recorder())
             machine = ListMachine()
             machine.restore((await storage().open_snapshot("")).chunks())()
             assert machine.items == [b"\x07a", b"\x07b"]
         state = await storage().load()
-        assert (state.snapshot.index, state.snapshot.term, state.snapshot.configuration) == (7, 3, ONE)
+        assert (state.snapshot.index, state.snapshot.term, state.snapshot.configuration) == (7, 3, SINGLE_SERVER)
         assert (state.snapshot.configuration_index, state.last_index, state.hard_state) == (1, 0, HardState(4))
 
     asyncio.run(scenario())
@@ -113,9 +113,9 @@ def test_recovery_compacts_log_into_snapshot_with_new_configuration():
 
 def test_server_without_state_is_refused():
     async def scenario():
-        storage = SimRaftStorage(RaftDisk(), blocking=at_once)
+        storage = SimRaftStorage(RaftDisk(), blocking=run_inline)
         with pytest.raises(RaftError, match="refused to recover cluster with no initial state"):
-            await raft_recovery.recover(storage, ListMachine(), ONE, blocking=at_once, log=Recorder())
+            await raft_recovery.recover(storage, ListMachine(), SINGLE_SERVER, blocking=run_inline, log=Recorder())
 
     asyncio.run(scenario())
 
@@ -155,7 +155,7 @@ def test_server_start_recovers_a_real_data_directory_and_removes_the_request(tmp
 
         after = storage()
         state = await after.load()
-        assert (state.snapshot.index, state.snapshot.term, state.snapshot.configuration) == (2, 3, ONE)
+        assert (state.snapshot.index, state.snapshot.term, state.snapshot.configuration) == (2, 3, SINGLE_SERVER)
         assert (state.last_index, state.hard_state.term) == (0, 3)
         machine, source = StateMachine(Store(), env.clock.monotonic, warn=log.warn), await after.open_snapshot("")
         machine.restore(source.chunks())()
@@ -175,7 +175,7 @@ def test_startup_reports_nothing_to_recover(tmp_path):
         env.files.write_atomic(f"{directory}/peers.info", b"")
         env.files.write_atomic(f"{directory}/peers.json", peers_json("10.0.0.1:8300"))
         with pytest.raises(RaftError, match=r"^recovery failed: refused to recover cluster with no initial state"):
-            await recover_if_asked(env, directory, lambda: SimRaftStorage(RaftDisk(), blocking=at_once), Recorder())
+            await recover_if_asked(env, directory, lambda: SimRaftStorage(RaftDisk(), blocking=run_inline), Recorder())
         assert env.files.exists(f"{directory}/peers.json")
         await env.blocking.close()
 
@@ -228,12 +228,12 @@ def test_former_leader_adopts_best_survivor_state(never_committed):
         former = await cluster.ready()
 
         def voters():
-            return [one for one in former.raft.configuration()[0].servers if one.suffrage == Suffrage.VOTER]
+            return [server for server in former.raft.configuration()[0].servers if server.suffrage == Suffrage.VOTER]
 
         await cluster.until("five voters", lambda: len(voters()) == 5, 60)
         cluster.isolate(former)
-        lost = [put(former, b"never") for _ in range(never_committed)]
-        await asyncio.gather(*lost, return_exceptions=True)
+        lost_writes = [put(former, b"never") for _ in range(never_committed)]
+        await asyncio.gather(*lost_writes, return_exceptions=True)
         await former.stop()
         await cluster.until("another leader", lambda: cluster.leader, 30)
         world.network.heal()  # earlier, what it had sent could still arrive and be committed

@@ -131,8 +131,8 @@ async def recover(storage):
     async def on_this_thread(job):
         return job()
 
-    alone = Configuration(servers=(Server(id="a", address="a:1"),))
-    await recovery.recover(storage, Counter(), alone, blocking=on_this_thread, log=Recorder())
+    single_server = Configuration(servers=(Server(id="a", address="a:1"),))
+    await recovery.recover(storage, Counter(), single_server, blocking=on_this_thread, log=Recorder())
 
 
 @pytest.mark.parametrize("is_set_aside", [False, True])
@@ -142,8 +142,8 @@ def test_recovery_keeps_the_good_prefix_of_a_damaged_log(tmp_path, damage, is_se
     DAMAGES[damage](tmp_path)
     if is_set_aside:
         use(tmp_path, rebuild)
-    found, last = use(tmp_path, recoverable_data.inspect_stopped_server), GOOD_PREFIXES[damage]
-    assert (found.best.index, found.best.reached, found.is_complete) == (last, 40, False)
+    inspection, last = use(tmp_path, recoverable_data.inspect_stopped_server), GOOD_PREFIXES[damage]
+    assert (inspection.best.index, inspection.best.reached, inspection.is_complete) == (last, 40, False)
     if not last:
         with pytest.raises(RaftError, match="no initial state"):
             use(tmp_path, recover)
@@ -212,10 +212,10 @@ def test_setting_damaged_log_aside_completes_after_crash_at_any_sync(tmp_path, m
         if next(allowed, None) is None:
             raise Killed
 
-    with monkeypatch.context() as patched:
-        patched.setattr(set_aside, "fsync", sync_or_die)
-        patched.setattr(set_aside, "sync_directory", sync_or_die)
-        patched.setattr("pyconsul_agent.runtime.raft.storage.sync_directory", sync_or_die)
+    with monkeypatch.context() as patch:
+        patch.setattr(set_aside, "fsync", sync_or_die)
+        patch.setattr(set_aside, "sync_directory", sync_or_die)
+        patch.setattr("pyconsul_agent.runtime.raft.storage.sync_directory", sync_or_die)
         with pytest.raises(Killed):
             use(tmp_path, rebuild)
     assert use(tmp_path, rebuild) == AFTER_LOSS

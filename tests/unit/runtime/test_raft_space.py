@@ -19,7 +19,7 @@ async def on_this_thread(work):
     return work()
 
 
-def storage_in(path):
+def make_storage(path):
     return SqliteRaftStorage(str(path), blocking=on_this_thread, wall_ns=lambda: 10**18, log=Recorder())
 
 
@@ -35,7 +35,7 @@ async def fill(storage):
 
 @pytest.mark.heavy
 async def test_truncation_needs_no_extra_space_and_the_file_shrinks(tmp_path):
-    storage = storage_in(tmp_path)
+    storage = make_storage(tmp_path)
     await storage.load()
     try:
         await fill(storage)
@@ -52,9 +52,9 @@ async def test_truncation_needs_no_extra_space_and_the_file_shrinks(tmp_path):
 @pytest.mark.heavy
 async def test_mostly_empty_file_of_an_earlier_release_is_rebuilt_at_startup(tmp_path, monkeypatch):
     monkeypatch.setattr(log_space, "REBUILT_FREE_BYTES_MIN", 16 * MIB)
-    with closing(sqlite3.connect(tmp_path / "log.sqlite")) as earlier:
-        earlier.execute("PRAGMA journal_mode = WAL")
-    storage = storage_in(tmp_path)
+    with closing(sqlite3.connect(tmp_path / "log.sqlite")) as legacy_db:
+        legacy_db.execute("PRAGMA journal_mode = WAL")
+    storage = make_storage(tmp_path)
     await storage.load()
     await fill(storage)
     await storage.commit(compact_to=COUNT - 1)
@@ -62,7 +62,7 @@ async def test_mostly_empty_file_of_an_earlier_release_is_rebuilt_at_startup(tmp
     await storage.close()
     assert size_of_log(tmp_path) > COUNT * MIB
 
-    storage = storage_in(tmp_path)
+    storage = make_storage(tmp_path)
     state = await storage.load()
     await storage.close()
     assert (state.first_index, state.last_index) == (COUNT, COUNT)

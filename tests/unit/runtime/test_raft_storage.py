@@ -36,11 +36,11 @@ async def on_this_thread(work):
     return work()
 
 
-def entry(index, term=1, data=b"x", **more):
-    return LogEntry(index=index, term=term, data=data, appended_at=GoTime(5, 6, 0), **more)
+def entry(index, term=1, data=b"x", **fields):
+    return LogEntry(index=index, term=term, data=data, appended_at=GoTime(5, 6, 0), **fields)
 
 
-def entries(low, high, term=1):
+def make_entries(low, high, term=1):
     return [entry(index, term) for index in range(low, high + 1)]
 
 
@@ -82,16 +82,16 @@ def test_consul_directory_without_pyconsul_log_is_rejected_untouched(tmp_path, n
         finally:
             await storage.close()
 
-    theirs = tmp_path / "raft" / name
-    theirs.parent.mkdir()
-    theirs.touch()
+    consul_file = tmp_path / "raft" / name
+    consul_file.parent.mkdir()
+    consul_file.touch()
     with pytest.raises(StorageError, match=f"{name} is a Consul raft log"):
         run(load())
-    assert list(theirs.parent.iterdir()) == [theirs]
-    theirs.unlink()
-    ours = run(load())
-    theirs.touch()
-    assert run(load()) == ours
+    assert list(consul_file.parent.iterdir()) == [consul_file]
+    consul_file.unlink()
+    own_state = run(load())
+    consul_file.touch()
+    assert run(load()) == own_state
 
 
 def test_empty_storage_is_the_initial_state(opened):
@@ -105,19 +105,19 @@ def test_empty_storage_is_the_initial_state(opened):
 
 
 def test_committed_transactions_survive_reopen(opened):
-    hard = HardState(7, 6, b"10.0.0.1:8300")
+    hard_state = HardState(7, 6, b"10.0.0.1:8300")
     first = entry(1, data=msgpack.encode(CONFIGURATION), type=EntryType.CONFIGURATION)
-    odd = [first, entry(2, data=None), entry(3, data=b"", extensions=b"e"), entry(4, 2)]
+    varied_entries = [first, entry(2, data=None), entry(3, data=b"", extensions=b"e"), entry(4, 2)]
 
     async def scenario():
         async with opened() as (storage, _):
-            await storage.commit(hard_state=HardState(6), entries=odd[:2])
-            await storage.commit(hard_state=hard, entries=odd[2:])
+            await storage.commit(hard_state=HardState(6), entries=varied_entries[:2])
+            await storage.commit(hard_state=hard_state, entries=varied_entries[2:])
         async with opened() as (storage, state):
             assert state == InitialState(
-                hard_state=hard, first_index=1, last_index=4, last_term=2, configurations=((1, CONFIGURATION),)
+                hard_state=hard_state, first_index=1, last_index=4, last_term=2, configurations=((1, CONFIGURATION),)
             )
-            assert storage.reader.entries(1, 4, 1 << 20) == odd
+            assert storage.reader.entries(1, 4, 1 << 20) == varied_entries
             assert [storage.reader.term(index) for index in range(6)] == [None, 1, 1, 1, 2, None]
 
     run(scenario())
@@ -127,8 +127,8 @@ def test_commit_truncates_then_appends_then_compacts(opened):
     async def scenario():
         async with opened() as (storage, _):
             await storage.create_snapshot(replace(META, term=1), lambda: [b"state"])
-            await storage.commit(entries=entries(1, 9))
-            await storage.commit(truncate_from=6, entries=entries(6, 8, term=2), compact_to=2)
+            await storage.commit(entries=make_entries(1, 9))
+            await storage.commit(truncate_from=6, entries=make_entries(6, 8, term=2), compact_to=2)
         async with opened() as (storage, state):
             assert (state.first_index, state.last_index, state.last_term) == (3, 8, 2)
             assert [e.term for e in storage.reader.entries(3, 8, 999)] == [1, 1, 1, 2, 2, 2]
@@ -150,7 +150,7 @@ def test_reader_honors_byte_limit_but_returns_at_least_one_entry(opened):
 def test_failed_transaction_leaves_nothing(opened):
     async def scenario():
         async with opened() as (storage, _):
-            await storage.commit(entries=entries(1, 3))
+            await storage.commit(entries=make_entries(1, 3))
             with pytest.raises(StorageError):
                 await storage.commit(hard_state=HardState(9), entries=[entry(4), entry(3)])
         async with opened() as (_, state):
@@ -177,9 +177,9 @@ def test_batch_of_any_size_is_stored_completely(opened, count):
 def test_failed_entry_batch_is_atomic(opened, count):
     async def scenario():
         async with opened() as (storage, _):
-            await storage.commit(entries=entries(1, 3))
+            await storage.commit(entries=make_entries(1, 3))
             with pytest.raises(StorageError):
-                await storage.commit(entries=[*entries(4, count + 2), entry(1)])
+                await storage.commit(entries=[*make_entries(4, count + 2), entry(1)])
         async with opened() as (_, state):
             assert state.last_index == 3
 
@@ -191,11 +191,11 @@ def test_single_statement_commit_leaves_no_open_transaction(tmp_path):
         storage = sqlite_storage(tmp_path)()
         await storage.load()
         try:
-            await storage.commit(entries=entries(1, 3))
+            await storage.commit(entries=make_entries(1, 3))
             with sqlite3.connect(tmp_path / "raft" / "log.sqlite") as other:
-                seen = other.execute("SELECT count(*) FROM log").fetchone()
+                count_row = other.execute("SELECT count(*) FROM log").fetchone()
             other.close()
-            return storage._connection().in_transaction, seen
+            return storage._connection().in_transaction, count_row
         finally:
             await storage.close()
 
@@ -262,7 +262,9 @@ def test_received_snapshot_is_invisible_until_published(opened):
     run(scenario())
 
 
-@pytest.mark.parametrize(("stored", "left"), [(entries(1, 4), 0), (entries(1, 9), 0), (entries(1, 9, 2), 9)])
+@pytest.mark.parametrize(
+    ("stored", "left"), [(make_entries(1, 4), 0), (make_entries(1, 9), 0), (make_entries(1, 9, 2), 9)]
+)
 def test_log_superseded_by_snapshot_is_dropped_at_start(opened, stored, left):
     async def scenario():
         async with opened() as (storage, _):
@@ -277,7 +279,7 @@ def test_log_superseded_by_snapshot_is_dropped_at_start(opened, stored, left):
 def test_compacted_log_without_snapshot_is_rejected(opened):
     async def scenario():
         async with opened() as (storage, _):
-            await storage.commit(entries=entries(7, 9))
+            await storage.commit(entries=make_entries(7, 9))
         with pytest.raises(StorageError):
             async with opened():
                 pass
@@ -292,24 +294,24 @@ def snapshot_dirs(tmp_path):
     return sorted(os.listdir(tmp_path / "raft" / "snapshots"))
 
 
-async def filled(tmp_path):
+async def fill_storage(tmp_path):
     storage = sqlite_storage(tmp_path)()
     await storage.load()
-    await storage.commit(hard_state=HardState(3), entries=entries(1, 50, term=2))
+    await storage.commit(hard_state=HardState(3), entries=make_entries(1, 50, term=2))
     await storage.create_snapshot(META, lambda: [b"older"])
     await storage.create_snapshot(replace(META, index=6), lambda: [b"newer"])
     await storage.close()
 
 
 def test_files_are_private(tmp_path):
-    run(filled(tmp_path))
+    run(fill_storage(tmp_path))
     for path in [tmp_path / "raft", *(tmp_path / "raft").rglob("*")]:
         assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
 
 
 def test_damaged_snapshot_is_skipped_for_the_older_one(tmp_path):
     async def scenario():
-        await filled(tmp_path)
+        await fill_storage(tmp_path)
         newest = snapshot_dirs(tmp_path)[-1]
         (tmp_path / "raft" / "snapshots" / newest / "state.bin").write_bytes(b"newes")
         os.mkdir(tmp_path / "raft" / "snapshots" / "9-9-9.tmp")
@@ -340,7 +342,7 @@ def test_consul_snapshot_directory_with_crc64_loads(tmp_path):
 
 def test_corrupt_entry_is_detected(tmp_path):
     async def scenario():
-        await filled(tmp_path)
+        await fill_storage(tmp_path)
         storage = sqlite_storage(tmp_path)()
         await storage.load()
         connection = sqlite3.connect(tmp_path / "raft" / "log.sqlite")
@@ -359,7 +361,7 @@ def test_corrupt_entry_is_detected(tmp_path):
 @pytest.mark.parametrize("damage", ["garbage", "cut", "hole", "newer format"])
 def test_damaged_log_is_refused_with_one_clear_line(tmp_path, damage):
     async def scenario():
-        await filled(tmp_path)
+        await fill_storage(tmp_path)
         path = tmp_path / "raft" / "log.sqlite"
         if damage == "garbage":
             path.write_bytes(b"hello, this is no database" * 1000)
@@ -422,34 +424,34 @@ def test_acknowledged_transactions_survive_kill_9(tmp_path, what):
             [sys.executable, "-c", WRITER, str(tmp_path / "raft"), what], stdout=subprocess.PIPE, cwd=root
         ) as child:
             for _ in range(lines):
-                acknowledged = int(child.stdout.readline())
+                acked_index = int(child.stdout.readline())
             child.send_signal(signal.SIGKILL)
             rest = [int(line) for line in child.stdout.read().decode().split("\n")[:-1]]
-        acknowledged = max([acknowledged, *rest])
+        acked_index = max([acked_index, *rest])
 
-        async def check(acknowledged=acknowledged):
+        async def check(acked_index=acked_index):
             storage = sqlite_storage(tmp_path)()
             state = await storage.load()
-            assert state.last_index >= acknowledged
+            assert state.last_index >= acked_index
             assert state.last_index % 8 == 0, "half a transaction"
             assert state.hard_state.term == (state.last_term if what == "terms" else 0)
             assert len(storage.reader.entries(1, state.last_index, 1 << 30)) == state.last_index
             await storage.close()
             return state.last_index
 
-        assert acknowledged > last
+        assert acked_index > last
         last = run(check())
 
 
 # --- a restored snapshot that may be taken back ---------------------------------------------------------------
 
 
-async def restored(storage, index=8):
+async def restore_snapshot(storage, index=8):
     """A restored snapshot at `index` on top of entries 1..5 and, behind it, one entry."""
     sink = storage.receive_snapshot(replace(META, index=index, term=3))
     await sink.write(b"new state")
     await sink.finish()
-    await storage.commit(hard_state=HardState(3, 3, b"me"), entries=entries(1, 5))
+    await storage.commit(hard_state=HardState(3, 3, b"me"), entries=make_entries(1, 5))
     await storage.commit(restored=sink.meta)
     await sink.publish()
     await storage.commit(entries=[entry(index + 1, 3)])
@@ -459,7 +461,7 @@ async def restored(storage, index=8):
 def test_restore_marker_survives_restart(opened):
     async def main():
         async with opened() as (storage, _):
-            meta = await restored(storage)
+            meta = await restore_snapshot(storage)
         async with opened() as (storage, state):
             assert state.unproven and state.snapshot.index == 8 and state.snapshot.id == meta.id
             assert (state.first_index, state.last_index, state.last_term) == (9, 9, 3)
@@ -476,11 +478,11 @@ def test_reverted_restore_keeps_previous_log_and_snapshot(opened):
     async def main():
         async with opened() as (storage, _):
             await storage.create_snapshot(replace(META, index=2, term=1), lambda: [b"old state"])
-            await restored(storage)
+            await restore_snapshot(storage)
             state = await storage.revert()
             expected = (False, 2, 1, 5, HardState(3, 3, b"me"))
-            found = (state.unproven, state.snapshot.index, state.first_index, state.last_index, state.hard_state)
-            assert found == expected
+            actual = (state.unproven, state.snapshot.index, state.first_index, state.last_index, state.hard_state)
+            assert actual == expected
             await storage.commit(entries=[entry(6, 4)])
         async with opened() as (storage, state):
             assert (state.unproven, state.snapshot.index, state.last_index) == (False, 2, 6)
@@ -496,7 +498,7 @@ def test_revert_preserves_incoming_snapshot(opened):
 
     async def main():
         async with opened() as (storage, _):
-            await restored(storage)
+            await restore_snapshot(storage)
             sink = storage.receive_snapshot(replace(META, index=7, term=4))
             await sink.write(b"the leader's")
             await storage.revert()
@@ -511,7 +513,7 @@ def test_revert_preserves_incoming_snapshot(opened):
 def test_unpublished_restore_is_discarded(opened):
     async def main():
         async with opened() as (storage, _):
-            await storage.commit(entries=entries(1, 5))
+            await storage.commit(entries=make_entries(1, 5))
             sink = storage.receive_snapshot(replace(META, index=6))
             await sink.write(b"new")
             await sink.finish()
@@ -525,7 +527,7 @@ def test_unpublished_restore_is_discarded(opened):
 def test_leader_snapshot_clears_unproven_restore(opened):
     async def main():
         async with opened() as (storage, _):
-            await restored(storage)
+            await restore_snapshot(storage)
             sink = storage.receive_snapshot(replace(META, index=20, term=4))
             await sink.write(b"the leader's")
             await sink.finish()
@@ -551,7 +553,7 @@ def test_older_schema_gains_restore_table(tmp_path):
         connection.close()
         storage = make()
         await storage.load()
-        await restored(storage)
+        await restore_snapshot(storage)
         await storage.close()
 
     run(main())
@@ -576,9 +578,9 @@ def test_damaged_snapshot_not_covered_by_log_gives_one_line_error(tmp_path, olde
         await storage.close()
         damage(tmp_path, newest.id)
         words = f"snapshot {newest.id} is damaged and the log does not cover it"
-        with pytest.raises(StorageError, match=words) as told:
+        with pytest.raises(StorageError, match=words) as exc_info:
             await make().load()
-        assert "\n" not in str(told.value)
+        assert "\n" not in str(exc_info.value)
         (tmp_path / "raft" / "snapshots" / newest.id).rename(tmp_path / "aside")  # the operator's choice
         storage = make()
         assert ((await storage.load()).snapshot is not None) is older
@@ -593,7 +595,7 @@ def test_damaged_snapshot_covered_by_log_is_skipped(tmp_path):
     async def main():
         storage = make()
         await storage.load()
-        await storage.commit(entries=entries(1, 12))
+        await storage.commit(entries=make_entries(1, 12))
         await storage.create_snapshot(replace(META, index=2, term=1), lambda: [b"older"])
         newest = await storage.create_snapshot(replace(META, index=9, term=1), lambda: [b"newest"])
         await storage.close()
@@ -612,7 +614,7 @@ def test_damaged_restored_snapshot_is_not_treated_as_unpublished(tmp_path):
     async def main():
         storage = make()
         await storage.load()
-        meta = await restored(storage)
+        meta = await restore_snapshot(storage)
         await storage.close()
         damage(tmp_path, meta.id)
         with pytest.raises(StorageError, match="is damaged and the log does not cover it"):
@@ -622,9 +624,9 @@ def test_damaged_restored_snapshot_is_not_treated_as_unpublished(tmp_path):
 
 
 def test_new_raft_directory_is_synced_in_parent(tmp_path, monkeypatch):
-    synced = []
+    synced_paths = []
     original = raft_storage.sync_directory
-    monkeypatch.setattr(raft_storage, "sync_directory", lambda path: (synced.append(path), original(path)))
+    monkeypatch.setattr(raft_storage, "sync_directory", lambda path: (synced_paths.append(path), original(path)))
 
     async def main():
         storage = sqlite_storage(tmp_path)()
@@ -632,8 +634,8 @@ def test_new_raft_directory_is_synced_in_parent(tmp_path, monkeypatch):
         await storage.close()
 
     run(main())
-    assert synced[0] == str(tmp_path)
-    assert str(tmp_path / "raft") in synced
+    assert synced_paths[0] == str(tmp_path)
+    assert str(tmp_path / "raft") in synced_paths
 
 
 def test_every_log_commit_is_synced(tmp_path):
@@ -663,12 +665,12 @@ async def written_in_batches(tmp_path):
     """A log of six transactions, the first term in each; its last indexes. The files were not closed."""
     storage = sqlite_storage(tmp_path)()
     await storage.load()
-    lasts = [0]
+    last_indexes = [0]
     for term in range(1, 7):
-        low = lasts[-1] + 1
-        await storage.commit(hard_state=HardState(term), entries=entries(low, low + 2 * term, term))
-        lasts.append(low + 2 * term)
-    return storage, lasts
+        low = last_indexes[-1] + 1
+        await storage.commit(hard_state=HardState(term), entries=make_entries(low, low + 2 * term, term))
+        last_indexes.append(low + 2 * term)
+    return storage, last_indexes
 
 
 @pytest.mark.parametrize("kind", ["torn", "zero"])
@@ -679,9 +681,9 @@ def test_t_torn_tail_is_discarded_and_t_zero_tail_is_discarded(tmp_path, kind):
     """
 
     async def scenario():
-        storage, lasts = await written_in_batches(tmp_path)
+        storage, last_indexes = await written_in_batches(tmp_path)
         wal = (tmp_path / "raft" / "log.sqlite-wal").read_bytes()
-        found = []
+        surviving_counts = []
         for number, keep in enumerate(range(0, len(wal), max(1, len(wal) // 37))):
             image = crash_image(tmp_path, f"image{number}")
             rest = b"" if kind == "torn" else bytes(len(wal) - keep)
@@ -691,19 +693,21 @@ def test_t_torn_tail_is_discarded_and_t_zero_tail_is_discarded(tmp_path, kind):
             try:
                 state = await other.load()
             except StorageError:
-                assert not found  # the very file is not there yet
+                assert not surviving_counts  # the very file is not there yet
                 continue
-            assert state.last_index in lasts
-            transactions = lasts.index(state.last_index)
+            assert state.last_index in last_indexes
+            transactions = last_indexes.index(state.last_index)
             assert state.hard_state == HardState(transactions) and state.last_term == transactions
-            have = other.reader.entries(1, state.last_index, 1 << 20) if state.last_index else []
-            assert [entry.index for entry in have] == list(range(1, state.last_index + 1))
+            stored_entries = other.reader.entries(1, state.last_index, 1 << 20) if state.last_index else []
+            assert [entry.index for entry in stored_entries] == list(range(1, state.last_index + 1))
             low = state.last_index + 1
-            await other.commit(hard_state=HardState(9), entries=entries(low, low + 1, 9))  # it can go on from there
+            await other.commit(
+                hard_state=HardState(9), entries=make_entries(low, low + 1, 9)
+            )  # it can go on from there
             await other.close()
-            found.append(transactions)
+            surviving_counts.append(transactions)
         await storage.close()
-        assert found == sorted(found) and len(set(found)) > 3
+        assert surviving_counts == sorted(surviving_counts) and len(set(surviving_counts)) > 3
 
     run(scenario())
 
@@ -714,14 +718,14 @@ def test_t_fsync_failure_is_fatal(tmp_path):
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()
-        await storage.commit(entries=entries(1, 3))
+        await storage.commit(entries=make_entries(1, 3))
         connection = storage._connection()
         connection.execute("PRAGMA query_only = 1")  # as if the medium refused this one
         with pytest.raises(StorageError):
-            await storage.commit(entries=entries(4, 6))
+            await storage.commit(entries=make_entries(4, 6))
         connection.execute("PRAGMA query_only = 0")
         with pytest.raises(StorageError):
-            await storage.commit(entries=entries(4, 6))
+            await storage.commit(entries=make_entries(4, 6))
         await storage.close()
         storage = sqlite_storage(tmp_path)()
         assert (await storage.load()).last_index == 3
@@ -737,7 +741,7 @@ def test_nothing_is_stored_after_a_restore_that_could_not_be_reverted(tmp_path, 
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()
-        await restored(storage)
+        await restore_snapshot(storage)
         monkeypatch.setattr(storage._snapshots, "remove", fails)
         with pytest.raises(StorageError, match="revert: OSError: input/output error"):
             await storage.revert()
@@ -750,20 +754,20 @@ def test_nothing_is_stored_after_a_restore_that_could_not_be_reverted(tmp_path, 
 
 def test_t_lost_snapshot_falls_back_to_previous(tmp_path, monkeypatch):
     """A snapshot is durable under its name before anybody relies on it; should it vanish, there is the one before."""
-    told = []
+    calls = []
     rename, sync = os.rename, raft_snapshots.sync_directory
-    monkeypatch.setattr(os, "rename", lambda old, new: (told.append("rename"), rename(old, new)))
-    synced = lambda path: (told.append(os.path.basename(path)), sync(path))  # noqa: E731
-    monkeypatch.setattr(raft_snapshots, "sync_directory", synced)
+    monkeypatch.setattr(os, "rename", lambda old, new: (calls.append("rename"), rename(old, new)))
+    recording_sync = lambda path: (calls.append(os.path.basename(path)), sync(path))  # noqa: E731
+    monkeypatch.setattr(raft_snapshots, "sync_directory", recording_sync)
 
     async def scenario():
         storage = sqlite_storage(tmp_path)()
         await storage.load()
-        await storage.commit(entries=entries(1, 9, 2))
+        await storage.commit(entries=make_entries(1, 9, 2))
         await storage.create_snapshot(replace(META, index=3), lambda: [b"older"])
-        told.clear()
+        calls.clear()
         newest = await storage.create_snapshot(replace(META, index=6), lambda: [b"newer"])
-        assert told.index("rename") < len(told) - 1 - told[::-1].index("snapshots"), told
+        assert calls.index("rename") < len(calls) - 1 - calls[::-1].index("snapshots"), calls
         await storage.close()
         shutil.rmtree(tmp_path / "raft" / "snapshots" / newest.id)
         storage = sqlite_storage(tmp_path)()
@@ -787,21 +791,21 @@ def test_format_1_checksums_are_stable(data, extensions, crc):
 async def test_cancellation_finishes_running_commit_and_skips_queued_one(tmp_path):
     worker, loop = RealWorker("log", queue_max=4), asyncio.get_running_loop()
     storage = SqliteRaftStorage(str(tmp_path), blocking=worker, wall_ns=lambda: 0, log=Recorder())
-    begun, go_on, done = asyncio.Event(), threading.Event(), []
+    started, go_on, done = asyncio.Event(), threading.Event(), []
 
     def work():
-        loop.call_soon_threadsafe(begun.set)
+        loop.call_soon_threadsafe(started.set)
         done.append(go_on.wait(60))
 
     commit = asyncio.ensure_future(storage._run_exclusively(work))
-    waiting = asyncio.ensure_future(worker(work))
-    await begun.wait()
+    queued_job = asyncio.ensure_future(worker(work))
+    await started.wait()
     commit.cancel()
-    waiting.cancel()
+    queued_job.cancel()
     for _ in range(5):
         await asyncio.sleep(0)
     ended_early = commit.done()
     go_on.set()
-    await asyncio.wait({commit, waiting})
+    await asyncio.wait({commit, queued_job})
     await worker.close()
     assert (ended_early, commit.cancelled(), done) == (False, True, [True])

@@ -71,10 +71,10 @@ async def test_connections_are_limited_to_100_per_client(world):
 
 
 def test_raft_and_snapshot_handlers_get_their_connections():
-    seen = []
+    received = []
 
     async def handler(reader, writer, peer):
-        seen.append((await reader.readexactly(3), peer[0]))
+        received.append((await reader.readexactly(3), peer[0]))
 
     async def main():
         async with World(raft_accept=handler, snapshot=handler) as world:
@@ -85,7 +85,7 @@ def test_raft_and_snapshot_handlers_get_their_connections():
                 writer.close()
 
     run(main())
-    assert seen == [(b"abc", "127.0.0.2"), (b"def", "127.0.0.2")]
+    assert received == [(b"abc", "127.0.0.2"), (b"def", "127.0.0.2")]
 
 
 @pytest.mark.parametrize("first", [1, 5, 8])
@@ -287,14 +287,14 @@ def test_closing_the_pool_while_it_dials_fails_the_calls(turns):
 
 @in_world()
 async def test_dial_failure_after_cancellation_is_not_unhandled(world):
-    reported = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    contexts = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: contexts.append(context))
     call = asyncio.create_task(world.pool.call(SERVER._replace(port=9), STATUS_PING, Empty()))
     await asyncio.sleep(0)
     call.cancel()
     await asyncio.sleep(1)
     assert call.cancelled()
-    assert reported == []
+    assert contexts == []
 
 
 @in_world(RPCLimits(streams_per_session_max=4))
@@ -325,15 +325,15 @@ async def test_stalled_reader_loses_its_stream(world):
     request = netrpc.encode_request(1, "Test.Echo", body)
     writer.write(b"\x04" + HEADER.pack(0, 1, 1, 1, 0))
     for start in range(0, len(request), 100_000):
-        piece = request[start : start + 100_000]
-        writer.write(HEADER.pack(0, 0, 0, 1, len(piece)) + piece)
+        chunk = request[start : start + 100_000]
+        writer.write(HEADER.pack(0, 0, 0, 1, len(chunk)) + chunk)
         await asyncio.sleep(0.1)
     data, frames = b"", []
 
     async def keep_reading():
         nonlocal data
-        while piece := await reader.read(65536):
-            data += piece
+        while chunk := await reader.read(65536):
+            data += chunk
             while len(data) >= 12:
                 _, kind, flags, stream, length = HEADER.unpack_from(data)
                 size = 12 + (length if kind == 0 else 0)

@@ -19,9 +19,9 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.memory_net import run
-from tests.unit.runtime.rpc_tls_support import AT, OK, VERIFIED, leader_of, tls, world
+from tests.unit.runtime.rpc_tls_support import OK, SERVER_ADDRESS, VERIFYING_TLS, make_agent_tls, query_leader, world
 
-NOTHING = AgentTLS()
+NO_TLS = AgentTLS()
 
 
 # --- mixed settings -------------------------------------------------------------------------------------------------
@@ -32,18 +32,18 @@ OTHER_CA = "rpc error getting client: failed to get conn: x509: certificate sign
 OTHER_NAME = "rpc error getting client: failed to get conn: x509: certificate is not valid for server.dc1.consul"
 
 SERVERS = {
-    "no TLS": NOTHING,
-    "certificates, nothing verified": tls("server"),
-    "verify_incoming": tls("server", verify_incoming=True, verify_outgoing=True),
-    "verify_incoming, not a server's certificate": tls("client", verify_incoming=True, verify_outgoing=True),
+    "no TLS": NO_TLS,
+    "certificates, nothing verified": make_agent_tls("server"),
+    "verify_incoming": make_agent_tls("server", verify_incoming=True, verify_outgoing=True),
+    "verify_incoming, not a server's certificate": make_agent_tls("client", verify_incoming=True, verify_outgoing=True),
 }
 CLIENTS = {
-    "nothing": NOTHING,
-    "certificates, no verify_outgoing": tls("client"),
-    "verify_outgoing, CA only": tls(verify_outgoing=True),
-    "verify_outgoing": tls("client", verify_outgoing=True),
-    "verify_server_hostname": tls("client", verify_outgoing=True, verify_server_hostname=True),
-    "another CA": tls("stranger", ca="other-ca", verify_outgoing=True),
+    "nothing": NO_TLS,
+    "certificates, no verify_outgoing": make_agent_tls("client"),
+    "verify_outgoing, CA only": make_agent_tls(verify_outgoing=True),
+    "verify_outgoing": make_agent_tls("client", verify_outgoing=True),
+    "verify_server_hostname": make_agent_tls("client", verify_outgoing=True, verify_server_hostname=True),
+    "another CA": make_agent_tls("stranger", ca="other-ca", verify_outgoing=True),
 }
 ANSWERS = {
     "no TLS": (OK, OK, NO_CERTIFICATE, NO_CERTIFICATE, NO_CERTIFICATE, NO_CERTIFICATE),
@@ -57,8 +57,8 @@ ANSWERS = {
 @pytest.mark.parametrize("server", SERVERS)
 def test_tls_setting_combinations_connect_or_report_reason(server, client):
     async def main():
-        async with world(SERVERS[server]) as there:
-            return await leader_of(there, CLIENTS[client])
+        async with world(SERVERS[server]) as harness:
+            return await query_leader(harness, CLIENTS[client])
 
     answer, expected = run(main()), ANSWERS[server][list(CLIENTS).index(client)]
     assert answer.startswith(expected) if expected == CUT else answer == expected
@@ -78,8 +78,8 @@ def test_tls_setting_combinations_connect_or_report_reason(server, client):
 )
 def test_client_reports_invalid_server_certificate(certificate, text):
     async def main():
-        async with world(tls(certificate)) as there:
-            return await leader_of(there, CLIENTS["verify_server_hostname"])
+        async with world(make_agent_tls(certificate)) as harness:
+            return await query_leader(harness, CLIENTS["verify_server_hostname"])
 
     assert run(main()).endswith(text)
 
@@ -96,9 +96,9 @@ def test_client_reports_invalid_server_certificate(certificate, text):
 )
 def test_server_logs_invalid_client_certificate(certificate, text):
     async def main():
-        async with world(VERIFIED) as there:
-            answer = await leader_of(there, tls(certificate, verify_outgoing=True))
-            return answer, [line for line in there.log.lines if line[0] == "error"]
+        async with world(VERIFYING_TLS) as harness:
+            answer = await query_leader(harness, make_agent_tls(certificate, verify_outgoing=True))
+            return answer, [line for line in harness.log.lines if line[0] == "error"]
 
     answer, lines = run(main())
     assert answer.startswith(CUT)
@@ -109,34 +109,34 @@ def test_server_logs_invalid_client_certificate(certificate, text):
 
 def test_remote_servers_are_verified_by_their_datacenter_name():
     async def main():
-        async with world(tls("dc2")) as there:
+        async with world(make_agent_tls("dc2")) as harness:
             client = CLIENTS["verify_server_hostname"]
-            elsewhere = ServerAddress("srv1", "127.0.0.1", 8300, "dc2")
-            return await leader_of(there, client), await leader_of(there, client, elsewhere)
+            remote = ServerAddress("srv1", "127.0.0.1", 8300, "dc2")
+            return await query_leader(harness, client), await query_leader(harness, client, remote)
 
-    here, elsewhere = run(main())
-    assert here.endswith("x509: certificate is not valid for server.dc1.consul")
-    assert elsewhere == OK
+    local, remote = run(main())
+    assert local.endswith("x509: certificate is not valid for server.dc1.consul")
+    assert remote == OK
 
 
 # --- first bytes ----------------------------------------------------------------------------------------------------
 
 
-def calling(certificate="", *, alpn=()):
+def unverified_context(certificate="", *, alpn=()):
     """A context of somebody who checks nothing."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if certificate:
-        made = tls(certificate, verify_outgoing=True).now.rpc_calls
-        assert made is not None
-        made.check_hostname, made.verify_mode = False, ssl.CERT_NONE
-        context = made
+        client_context = make_agent_tls(certificate, verify_outgoing=True).now.rpc_calls
+        assert client_context is not None
+        client_context.check_hostname, client_context.verify_mode = False, ssl.CERT_NONE
+        context = client_context
     if alpn:
         context.set_alpn_protocols(alpn)
     return context
 
 
-async def said(world, outer, context, inner, method="Status.Ping"):
+async def call_raw(world, outer, context, inner, method="Status.Ping"):
     """What comes back for one call, after these bytes before and inside TLS; nothing when it was cut."""
     reader, writer = await world.dial()
     writer.write(outer)
@@ -152,7 +152,7 @@ async def said(world, outer, context, inner, method="Status.Ping"):
 
 
 PONG = netrpc.encode_response(netrpc.RequestHeader(1, "Status.Ping"), b"\x80")
-CLIENT = calling("client")
+CLIENT = unverified_context("client")
 
 
 @pytest.mark.parametrize(
@@ -164,10 +164,10 @@ CLIENT = calling("client")
         (b"\x03", CLIENT, b"\x03", b"", "TLS connection attempting to establish inner TLS connection"),
         (b"\x03", CLIENT, b"\x07", b"", "TLS connection attempting to establish inner TLS connection"),
         (b"\x03", CLIENT, b"\x42", b"", "unrecognized RPC byte"),
-        (b"", calling("client", alpn=["consul/rpc-single"]), b"", PONG, None),
+        (b"", unverified_context("client", alpn=["consul/rpc-single"]), b"", PONG, None),
         (b"", CLIENT, b"", b"", "TLS connection did not negotiate an ALPN protocol"),
-        (b"", calling("client", alpn=["h2"]), b"", b"", "TLS connection did not negotiate an ALPN protocol"),
-        (b"", calling(alpn=["consul/rpc-single"]), b"", b"", "failed to read byte"),
+        (b"", unverified_context("client", alpn=["h2"]), b"", b"", "TLS connection did not negotiate an ALPN protocol"),
+        (b"", unverified_context(alpn=["consul/rpc-single"]), b"", b"", "failed to read byte"),
     ],
     ids=[
         "0", "4", "3 0", "3 3", "3 7", "3 x", "native", "native without ALPN", "native, other ALPN",
@@ -176,8 +176,8 @@ CLIENT = calling("client")
 )  # fmt: skip
 def test_protocol_bytes_are_enforced_with_full_verification(outer, context, inner, answer, logged):
     async def main():
-        async with world(VERIFIED) as there:
-            return await said(there, outer, context, inner), there.log.messages("error")
+        async with world(VERIFYING_TLS) as harness:
+            return await call_raw(harness, outer, context, inner), harness.log.messages("error")
 
     assert run(main()) == (answer, [logged] if logged else [])
 
@@ -193,9 +193,9 @@ def test_protocol_bytes_are_enforced_with_full_verification(outer, context, inne
 )
 def test_client_without_certificate_can_only_request_one(method, text):
     async def main():
-        async with world(VERIFIED) as there:
-            answer = await said(there, b"\x07", calling(), b"", method)
-            assert there.service.peers == []
+        async with world(VERIFYING_TLS) as harness:
+            answer = await call_raw(harness, b"\x07", unverified_context(), b"", method)
+            assert harness.service.peers == []
             return answer
 
     assert text in run(main())
@@ -216,24 +216,28 @@ def test_client_without_certificate_can_only_request_one(method, text):
 )
 def test_raft_requires_local_server_certificate(certificate, verified, served):
     """CVE-2021-37219: a client's certificate made a leader."""
-    heard = []
+    received = []
 
     async def raft(reader, writer, peer):
-        heard.append(await reader.readexactly(3))
+        received.append(await reader.readexactly(3))
 
     async def main():
-        mine = tls("server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=verified)
-        async with world(mine, raft_accept=raft) as there:
+        server_tls = make_agent_tls(
+            "server", verify_incoming=True, verify_outgoing=True, verify_server_hostname=verified
+        )
+        async with world(server_tls, raft_accept=raft) as harness:
             with contextlib.suppress(DialError, ConnectionError):
-                dialer = ServerDialer(there.net, tls=tls(certificate, verify_outgoing=True), datacenter="dc1")
-                reader, writer = await dialer.open(FirstByte.RAFT, AT.host, AT.port)
+                dialer = ServerDialer(
+                    harness.net, tls=make_agent_tls(certificate, verify_outgoing=True), datacenter="dc1"
+                )
+                reader, writer = await dialer.open(FirstByte.RAFT, SERVER_ADDRESS.host, SERVER_ADDRESS.port)
                 writer.write(b"abc")
                 assert await reader.read() == b""
                 writer.close()
-            return there.log.messages("error")
+            return harness.log.messages("error")
 
     errors = run(main())
-    assert heard == ([b"abc"] if served else [])
+    assert received == ([b"abc"] if served else [])
     refusal = (
         "AuthorizeServerConn failed certificate validation for certificate with a SAN.DNSName of server.dc1.consul"
     )
@@ -246,10 +250,10 @@ def test_all_rpc_port_protocols_use_tls():
         await writer.drain()
 
     async def main():
-        async with world(VERIFIED, raft_accept=echo, snapshot=echo, grpc=echo) as there:
-            dialer = ServerDialer(there.net, tls=VERIFIED, datacenter="dc1")
+        async with world(VERIFYING_TLS, raft_accept=echo, snapshot=echo, grpc=echo) as harness:
+            dialer = ServerDialer(harness.net, tls=VERIFYING_TLS, datacenter="dc1")
             for protocol in (FirstByte.RAFT, FirstByte.SNAPSHOT, FirstByte.GRPC):
-                reader, writer = await dialer.open(protocol, AT.host, AT.port)
+                reader, writer = await dialer.open(protocol, SERVER_ADDRESS.host, SERVER_ADDRESS.port)
                 writer.write(b"x" * 300_000)
                 writer.write_eof()
                 assert await reader.read() == b"x" * 300_000
@@ -264,30 +268,34 @@ def test_all_rpc_port_protocols_use_tls():
 @pytest.mark.parametrize("begun", [b"", b"\x03", b"\x03\x16\x03\x01", b"\x07", b"\x16"], ids=bytes.hex)
 def test_incomplete_handshake_times_out(begun):
     async def main():
-        async with world(VERIFIED, limits=RPCLimits(handshake_timeout_s=5.0)) as there:
-            reader, writer = await there.dial()
+        async with world(VERIFYING_TLS, limits=RPCLimits(handshake_timeout_s=5.0)) as harness:
+            reader, writer = await harness.dial()
             writer.write(begun)
-            start = there.clock.monotonic()
+            start = harness.clock.monotonic()
             with contextlib.suppress(ConnectionError):
                 assert await reader.read() == b""
-            took = there.clock.monotonic() - start
+            elapsed_s = harness.clock.monotonic() - start
             writer.close()
-            return took, await leader_of(there, VERIFIED), [pairs.get("error") for _, _, pairs in there.log.lines]
+            return (
+                elapsed_s,
+                await query_leader(harness, VERIFYING_TLS),
+                [pairs.get("error") for _, _, pairs in harness.log.lines],
+            )
 
-    took, answer, errors = run(main())
-    assert 4.9 < took < 5.1
+    elapsed_s, answer, errors = run(main())
+    assert 4.9 < elapsed_s < 5.1
     assert answer == OK
     assert begun == b"" or errors[0] == "TLS handshake timed out"
 
 
 def test_non_tls_bytes_are_logged_with_sender():
     async def main():
-        async with world(VERIFIED) as there:
-            reader, writer = await there.dial()
+        async with world(VERIFYING_TLS) as harness:
+            reader, writer = await harness.dial()
             writer.write(b"\x03GET / HTTP/1.1\r\n\r\n")
             await reader.read()
             writer.close()
-            return there.log.lines[-1]
+            return harness.log.lines[-1]
 
     level, message, pairs = run(main())
     assert (level, message) == ("error", "failed to read byte")
@@ -297,10 +305,10 @@ def test_non_tls_bytes_are_logged_with_sender():
 
 def test_unresponsive_server_handshake_times_out():
     async def main():
-        async with world(NOTHING) as there:
-            await there.server.close()
-            there.network["127.0.0.1", 8300] = asyncio.Protocol
-            return await leader_of(there, VERIFIED)
+        async with world(NO_TLS) as harness:
+            await harness.server.close()
+            harness.network["127.0.0.1", 8300] = asyncio.Protocol
+            return await query_leader(harness, VERIFYING_TLS)
 
     assert run(main()).endswith("dial tcp 127.0.0.1:8300: i/o timeout")
 
@@ -309,26 +317,26 @@ def test_hosts_failing_verify_incoming_are_logged_hourly():
     """So that the last step of switching TLS on is safe to take."""
 
     async def main():
-        async with world(tls("server")) as there:
+        async with world(make_agent_tls("server")) as harness:
             for _ in range(3):
-                assert await leader_of(there, NOTHING) == OK
-            assert await leader_of(there, tls("client", verify_outgoing=True)) == OK
-            early = there.log.messages("info")
+                assert await query_leader(harness, NO_TLS) == OK
+            assert await query_leader(harness, make_agent_tls("client", verify_outgoing=True)) == OK
+            first_messages = harness.log.messages("info")
             await asyncio.sleep(3600)
-            assert await leader_of(there, NOTHING) == OK
-            return early, there.log.messages("info")
+            assert await query_leader(harness, NO_TLS) == OK
+            return first_messages, harness.log.messages("info")
 
-    early, late = run(main())
-    assert early == ["connection without TLS; verify_incoming would refuse it"]
-    assert len(late) == 2
+    first_messages, later_messages = run(main())
+    assert first_messages == ["connection without TLS; verify_incoming would refuse it"]
+    assert len(later_messages) == 2
 
 
 def test_handshake_failure_logs_are_rate_limited():
     async def main():
-        async with world(VERIFIED) as there:
+        async with world(VERIFYING_TLS) as harness:
             for _ in range(150):
-                assert (await leader_of(there, NOTHING)).startswith(CUT)
-            return [pairs.get("count") for level, _, pairs in there.log.lines if level == "error"]
+                assert (await query_leader(harness, NO_TLS)).startswith(CUT)
+            return [pairs.get("count") for level, _, pairs in harness.log.lines if level == "error"]
 
     assert run(main()) == [None] * 10 + [100]
 
@@ -338,15 +346,15 @@ def test_handshake_failure_logs_are_rate_limited():
 
 def test_new_contexts_apply_only_to_new_connections():
     async def main():
-        mine, theirs = tls("server"), tls("client", verify_outgoing=True)
-        async with world(mine) as there:
-            pool = RPCPool(ServerDialer(there.net, tls=theirs, datacenter="dc1"), there.clock, there.log)
-            assert await pool.call(AT, STATUS_PING, Empty()) == Empty()
-            mine.now = tls("stranger", ca="other-ca", verify_incoming=True).now
-            assert await pool.call(AT, STATUS_PING, Empty()) == Empty()
-            assert (await leader_of(there, theirs)) == OTHER_CA
-            theirs.now = tls("stranger", ca="other-ca", verify_outgoing=True).now
-            assert (await leader_of(there, theirs)) == OK
+        server_tls, client_tls = make_agent_tls("server"), make_agent_tls("client", verify_outgoing=True)
+        async with world(server_tls) as harness:
+            pool = RPCPool(ServerDialer(harness.net, tls=client_tls, datacenter="dc1"), harness.clock, harness.log)
+            assert await pool.call(SERVER_ADDRESS, STATUS_PING, Empty()) == Empty()
+            server_tls.now = make_agent_tls("stranger", ca="other-ca", verify_incoming=True).now
+            assert await pool.call(SERVER_ADDRESS, STATUS_PING, Empty()) == Empty()
+            assert (await query_leader(harness, client_tls)) == OTHER_CA
+            client_tls.now = make_agent_tls("stranger", ca="other-ca", verify_outgoing=True).now
+            assert (await query_leader(harness, client_tls)) == OK
             await pool.close()
 
     run(main())

@@ -20,7 +20,7 @@ class DirectProposer:
         return None
 
 
-class Leading:
+class FakeLeadership:
     is_leader = True
     leader_address = "127.0.0.1:8300"
     last_contact_s = 0.0

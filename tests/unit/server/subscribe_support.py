@@ -30,8 +30,10 @@ SERVER = ServerAddress("s1", "127.0.0.1", 8300, "dc1")
 HEALTH, CONNECT = Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT
 
 
-def register(name, number=1, node="n1", port=80, status=None, **more):
-    service = NodeService(id=f"{name}{number}", service=name, port=port, weights=Weights(passing=1, warning=1), **more)
+def register(name, number=1, node="n1", port=80, status=None, **fields):
+    service = NodeService(
+        id=f"{name}{number}", service=name, port=port, weights=Weights(passing=1, warning=1), **fields
+    )
     check = status and HealthCheck(node=node, check_id=f"c-{name}{number}", status=status, service_id=service.id)
     request = RegisterRequest(datacenter="dc1", node=node, address="10.0.0.1", service=service, check=check or None)
     return lambda txn: registration.register(txn, request)
@@ -47,11 +49,11 @@ class World:
         self.log = Recorder()
         self.store = Store()
         self.net = MemoryNet("127.0.0.2", self.network)
-        near = MemoryNet("127.0.0.1", self.network)
+        local_net = MemoryNet("127.0.0.1", self.network)
         self.directory = ServerDirectory("dc1", "s1")
         self.settled = True
         self.streaming = Streaming(
-            ServerDialer(near),
+            ServerDialer(local_net),
             Clock(),
             self.log,
             self.store,
@@ -60,7 +62,7 @@ class World:
             datacenter="dc1",
             is_settled=lambda: self.settled,
         )
-        self.server = RPCServer(near, Clock(), self.log, None, grpc=self.streaming.serve)
+        self.server = RPCServer(local_net, Clock(), self.log, None, grpc=self.streaming.serve)
         self.pool = GRPCPool(ServerDialer(self.net), Clock(), self.log)
         self.index = 10
 
@@ -69,9 +71,9 @@ class World:
             self.index += 1
             commit(self.store, [(self.index, command)])
 
-    def subscribe(self, key="web", topic=HEALTH, **more):
-        request = SubscribeRequest(topic=topic, key=key, **more)
-        return aclosing(events(self.pool.call(SERVER, PATH, REQUEST.encode(request))))
+    def subscribe(self, key="web", topic=HEALTH, **fields):
+        request = SubscribeRequest(topic=topic, key=key, **fields)
+        return aclosing(decode_events(self.pool.call(SERVER, PATH, REQUEST.encode(request))))
 
     @asynccontextmanager
     async def raw(self, **settings):
@@ -86,7 +88,7 @@ class World:
             writer.close()
 
 
-async def events(messages):
+async def decode_events(messages):
     async with aclosing(messages):
         async for message in messages:
             yield EVENT.decode(message)
@@ -110,11 +112,11 @@ class RawClient:
 
     def call(self, body=None, path=PATH, end=True, **headers):
         number = self.h2.get_next_available_stream_id()
-        named = {
+        request_headers = {
             ":method": "POST", ":scheme": "http", ":path": path, ":authority": "server.dc1",
             "content-type": "application/grpc", "te": "trailers",
         } | {name.replace("_", "-"): value for name, value in headers.items()}  # fmt: skip
-        self.h2.send_headers(number, list(named.items()))
+        self.h2.send_headers(number, list(request_headers.items()))
         if body is not None:
             self.h2.send_data(number, body, end_stream=end)
         self.flush()

@@ -8,7 +8,7 @@ from pyconsul_agent.server.leader.reconcile import changed_addresses
 from pyconsul_agent.structs.raft import Configuration, Server
 
 
-def configured(**places):
+def make_configuration(**places):
     return Configuration(servers=tuple(Server(id=id_, address=address) for id_, address in places.items()))
 
 
@@ -30,7 +30,7 @@ def configured(**places):
     ],
 )  # fmt: skip
 def test_address_changes_are_planned(alive, changes):
-    assert changed_addresses(configured(a="1", b="2", c="3"), alive) == changes
+    assert changed_addresses(make_configuration(a="1", b="2", c="3"), alive) == changes
 
 
 def test_addresses_stay_unique_and_match_gossip():
@@ -38,8 +38,8 @@ def test_addresses_stay_unique_and_match_gossip():
     for _ in range(500):
         names = "abcde"[: draw.randint(1, 5)]
         before = dict(zip(names, draw.sample("123456789", len(names)), strict=True))
-        seen = draw.sample(names, draw.randint(0, len(names)))
-        alive = dict(zip(seen, draw.sample("123456789", len(seen)), strict=True))
-        after = before | changed_addresses(configured(**before), alive)
+        alive_names = draw.sample(names, draw.randint(0, len(names)))
+        alive = dict(zip(alive_names, draw.sample("123456789", len(alive_names)), strict=True))
+        after = before | changed_addresses(make_configuration(**before), alive)
         assert len(set(after.values())) == len(after)
-        assert all(after[name] == place for name, place in alive.items())
+        assert all(after[name] == address for name, address in alive.items())

@@ -35,15 +35,15 @@ def voucher(machine, generation=5):
     return vouchers.issue(replace(TRUST, generation=generation), machine)
 
 
-def admit(leader, asked, *, is_ready=True):
+def admit(leader, request, *, is_ready=True):
     """Return the refusal, or else the role under which the requesting key is enrolled."""
     admission = Admission(
         leader.rows, leader.machine_list, leader.presence, MagicMock(), now=lambda: NOW, is_ready=lambda: is_ready
     )
-    reply = run(admission.admit(asked))
+    reply = run(admission.admit(request))
     if reply.refusal:
         return reply.refusal
-    (machine,) = (machine for machine in leader.rows.machines() if machine.fingerprint == asked.fingerprint)
+    (machine,) = (machine for machine in leader.rows.machines() if machine.fingerprint == request.fingerprint)
     return f"admitted as {machine.role}"
 
 
@@ -131,8 +131,8 @@ CASES = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_admission_matches_rule_table(case):
-    rows, trust, asked, expected = CASES[case]
-    assert expected in admit(Leader(*rows, **trust), asked)
+    rows, trust, request, expected = CASES[case]
+    assert expected in admit(Leader(*rows, **trust), request)
 
 
 @pytest.mark.parametrize(("is_ready", "generation"), [(False, 10), (True, 0)])

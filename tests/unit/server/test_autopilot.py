@@ -35,7 +35,7 @@ from tests.support.memory_net import Clock, Recorder, run
 
 ALIVE, FAILED, LEFT, LEAVING = MemberStatus.ALIVE, MemberStatus.FAILED, MemberStatus.LEFT, MemberStatus.LEAVING
 LEADER = LeaderPosition("a", term=3, index=1000)
-GOOD = RaftStats(last_contact="20ms", last_term=3, last_index=1000)
+HEALTHY_STATS = RaftStats(last_contact="20ms", last_term=3, last_index=1000)
 START = Moment(100.0, 1_600_000_000_123_456_789)
 
 
@@ -56,20 +56,20 @@ def info(name, status=ALIVE):
 def server_states(
     names="abc", nonvoters="", *, stats=None, known=None, before=None, now=START, config=AUTOPILOT_DEFAULTS
 ):
-    everyone = [*names, *nonvoters]
-    known = {name: info(name) for name in everyone} if known is None else known
-    fetched = dict.fromkeys(everyone, GOOD) if stats is None else stats
+    all_names = [*names, *nonvoters]
+    known = {name: info(name) for name in all_names} if known is None else known
+    fetched_stats = dict.fromkeys(all_names, HEALTHY_STATS) if stats is None else stats
     return evaluate_servers(
-        configuration(*names, nonvoters=nonvoters), known, fetched, LEADER, config, now, before or {}
+        configuration(*names, nonvoters=nonvoters), known, fetched_stats, LEADER, config, now, before or {}
     )
 
 
 def healthy(found):
-    return "".join(name for name, one in found.items() if one.healthy)
+    return "".join(name for name, state in found.items() if state.healthy)
 
 
 def with_b(stats):
-    return {"a": GOOD, "b": stats, "c": GOOD}
+    return {"a": HEALTHY_STATS, "b": stats, "c": HEALTHY_STATS}
 
 
 # --- health -----------------------------------------------------------------------------------------------------
@@ -80,14 +80,14 @@ def test_server_that_keeps_up_is_healthy():
 
 
 def test_server_that_does_not_keep_up_is_not_healthy():
-    for bad in (
+    for bad_stats in (
         RaftStats(last_contact="201ms", last_term=3, last_index=1000),
         RaftStats(last_contact="never", last_term=3, last_index=1000),
         RaftStats(last_contact="soon", last_term=3, last_index=1000),
         RaftStats(last_contact="0", last_term=2, last_index=1000),
         RaftStats(last_contact="0", last_term=3, last_index=749),
     ):
-        assert healthy(server_states(stats=with_b(bad))) == "ac", bad
+        assert healthy(server_states(stats=with_b(bad_stats))) == "ac", bad_stats
     edge = RaftStats(last_contact="200ms", last_term=3, last_index=750)
     assert healthy(server_states(stats=with_b(edge))) == "abc"
 
@@ -102,7 +102,9 @@ def test_health_requires_alive_gossip_status():
 
 def test_server_missing_one_stats_poll_is_unhealthy():
     before = server_states()
-    after = server_states(stats={"a": GOOD, "c": GOOD}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9))
+    after = server_states(
+        stats={"a": HEALTHY_STATS, "c": HEALTHY_STATS}, before=before, now=Moment(102.0, START.wall_ns + 2 * 10**9)
+    )
     assert healthy(after) == "ac"
     assert (after["b"].last_index, after["b"].no_response_reason) == (1000, "no response")
     assert failure_tolerance(after.values()) == 0
@@ -115,7 +117,7 @@ def test_stable_since_resets_on_health_change():
         stats=with_b(RaftStats(last_contact="1m2.5s", last_term=3, last_index=1000)), before=first, now=later
     )
     well = server_states(before=ill, now=latest)
-    assert [one["b"].stable_since for one in (first, ill, well)] == [START, later, latest]
+    assert [states["b"].stable_since for states in (first, ill, well)] == [START, later, latest]
     assert well["c"].stable_since == START
 
 
@@ -128,7 +130,7 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
     assert health_reply(server_states("abc")).failure_tolerance == 1
     assert health_reply(server_states("abcde")).failure_tolerance == 2
     assert health_reply(server_states("abc", "de")).failure_tolerance == 1
-    assert health_reply(server_states(stats={"a": GOOD, "b": GOOD})).failure_tolerance == 0
+    assert health_reply(server_states(stats={"a": HEALTHY_STATS, "b": HEALTHY_STATS})).failure_tolerance == 0
     assert health_reply({}).failure_tolerance == 0
 
 
@@ -136,62 +138,64 @@ def test_failure_tolerance_counts_healthy_voters_beyond_the_quorum():
 
 
 def test_new_server_is_promoted_after_stabilization():
-    found = server_states("a", "de", stats={"a": GOOD, "d": GOOD})
-    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=109.9, running_since=0.0) == []
-    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=110.0, running_since=0.0) == ["d"]
+    states = server_states("a", "de", stats={"a": HEALTHY_STATS, "d": HEALTHY_STATS})
+    assert promotable_servers(states.values(), AUTOPILOT_DEFAULTS, now=109.9, running_since=0.0) == []
+    assert promotable_servers(states.values(), AUTOPILOT_DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
 def test_new_autopilot_skips_stabilization_wait():
-    found = server_states("a", "d")
-    assert promotable_servers(found.values(), AUTOPILOT_DEFAULTS, now=100.0, running_since=95.0) == ["d"]
+    states = server_states("a", "d")
+    assert promotable_servers(states.values(), AUTOPILOT_DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
 
 # --- the dead ---------------------------------------------------------------------------------------------------
 
 
-def known(**statuses):
+def known_servers(**statuses):
     return {name: info(name, status) for name, status in statuses.items()}
 
 
 def test_failed_voter_is_removed_if_majority_remains():
-    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), AUTOPILOT_DEFAULTS) == Removals(
-        (), ("node-b",)
-    )
+    assert removable_servers(
+        configuration(*"abc"), known_servers(a=ALIVE, b=FAILED, c=ALIVE), AUTOPILOT_DEFAULTS
+    ) == Removals((), ("node-b",))
 
 
 def test_only_minority_of_voters_is_removed_at_once():
-    dead = known(a=ALIVE, b=FAILED, c=FAILED)
+    dead = known_servers(a=ALIVE, b=FAILED, c=FAILED)
     assert removable_servers(configuration(*"abc"), dead, AUTOPILOT_DEFAULTS).failed_names == ("node-b",)
-    assert removable_servers(configuration(*"ab"), known(a=ALIVE, b=FAILED), AUTOPILOT_DEFAULTS) == Removals()
-    five = known(a=ALIVE, b=ALIVE, c=FAILED, d=FAILED, e=FAILED)
+    assert removable_servers(configuration(*"ab"), known_servers(a=ALIVE, b=FAILED), AUTOPILOT_DEFAULTS) == Removals()
+    five = known_servers(a=ALIVE, b=ALIVE, c=FAILED, d=FAILED, e=FAILED)
     assert removable_servers(configuration(*"abcde"), five, AUTOPILOT_DEFAULTS).failed_names == ("node-c", "node-d")
 
 
 def test_cleanup_respects_min_quorum():
     config = AutopilotConfig(cleanup_dead_servers=True, min_quorum=3)
-    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED, c=ALIVE), config) == Removals()
-    assert removable_servers(configuration(*"abcd"), known(a=ALIVE, b=FAILED, c=ALIVE, d=ALIVE), config).failed_names
+    assert removable_servers(configuration(*"abc"), known_servers(a=ALIVE, b=FAILED, c=ALIVE), config) == Removals()
+    assert removable_servers(
+        configuration(*"abcd"), known_servers(a=ALIVE, b=FAILED, c=ALIVE, d=ALIVE), config
+    ).failed_names
 
 
 def test_stale_servers_are_removed_before_failed_ones():
-    dead = known(a=ALIVE, b=FAILED)
+    dead = known_servers(a=ALIVE, b=FAILED)
     assert removable_servers(configuration(*"abc"), dead, AUTOPILOT_DEFAULTS) == Removals(("c",), ())
 
 
 def test_dead_nonvoters_are_always_removed():
-    dead = known(a=ALIVE, d=FAILED)
+    dead = known_servers(a=ALIVE, d=FAILED)
     assert removable_servers(configuration("a", nonvoters="de"), dead, AUTOPILOT_DEFAULTS) == Removals(
         ("e",), ("node-d",)
     )
 
 
 def test_failed_member_outside_raft_is_not_removed():
-    assert removable_servers(configuration("a"), known(a=ALIVE, x=FAILED), AUTOPILOT_DEFAULTS) == Removals()
+    assert removable_servers(configuration("a"), known_servers(a=ALIVE, x=FAILED), AUTOPILOT_DEFAULTS) == Removals()
 
 
 def test_nothing_is_removed_when_cleanup_is_off():
     config = AutopilotConfig(cleanup_dead_servers=False)
-    assert removable_servers(configuration(*"abc"), known(a=ALIVE, b=FAILED), config) == Removals()
+    assert removable_servers(configuration(*"abc"), known_servers(a=ALIVE, b=FAILED), config) == Removals()
 
 
 # --- what is shown ----------------------------------------------------------------------------------------------
@@ -206,19 +210,19 @@ def test_voters_are_listed_from_the_most_to_the_least_reliable():
     ages = {"b": 50.0, "c": 20.0, "d": 70.0, "e": 60.0}
     before = {}
     for name, age in ages.items():
-        part = {"a": GOOD} if name in "de" else None
+        part = {"a": HEALTHY_STATS} if name in "de" else None
         before[name] = server_states("abcde", now=Moment(age, START.wall_ns), stats=part)[name]
-    found = server_states("abcde", before=before, stats=dict.fromkeys("abc", GOOD))
-    assert state_reply(found).voters == ("a", "c", "b", "d", "e")
+    states = server_states("abcde", before=before, stats=dict.fromkeys("abc", HEALTHY_STATS))
+    assert state_reply(states).voters == ("a", "c", "b", "d", "e")
 
 
-def shown(value):
+def as_json(value):
     return json.loads(gojson.encode(value))
 
 
 def test_health_json_uses_whole_seconds_and_serf_status_names():
     stats = {"a": RaftStats(last_contact="0", last_term=3, last_index=1000)}
-    body = shown(health_json(health_reply(server_states("a", stats=stats))))
+    body = as_json(health_json(health_reply(server_states("a", stats=stats))))
     assert body == {
         "Healthy": True, "FailureTolerance": 0,
         "Servers": [{
@@ -230,10 +234,10 @@ def test_health_json_uses_whole_seconds_and_serf_status_names():
 
 
 def test_state_shows_every_server_by_its_id():
-    body = shown(state_json(state_reply(server_states("ab", "d", stats={"a": GOOD, "b": GOOD}))))
+    body = as_json(state_json(state_reply(server_states("ab", "d", stats={"a": HEALTHY_STATS, "b": HEALTHY_STATS}))))
     assert (body["Healthy"], body["Leader"], body["Voters"]) == (False, "a", ["a", "b"])
     assert body["FailureTolerance"] == body["OptimisticFailureTolerance"] == 0
-    assert {name: (one["Status"], one["NodeType"]) for name, one in body["Servers"].items()} == {
+    assert {name: (server["Status"], server["NodeType"]) for name, server in body["Servers"].items()} == {
         "a": ("leader", "voter"), "b": ("voter", "voter"), "d": ("non-voter", "voter"),
     }  # fmt: skip
     assert body["Servers"]["a"]["StableSince"] == "2020-09-13T12:26:40.123456789Z"
@@ -254,8 +258,8 @@ class Raft:
 
 
 class Membership:
-    def __init__(self, found):
-        self.found = found
+    def __init__(self, raft_configuration):
+        self.found = raft_configuration
         self.promoted = []
         self.removed = []
 
@@ -275,7 +279,7 @@ class Pool:
             raise RPCError("rpc error: refused")
         if server.name == "node-s":
             await asyncio.sleep(100)
-        return GOOD
+        return HEALTHY_STATS
 
 
 def member(name, status=ALIVE):
@@ -299,20 +303,20 @@ def driven(membership, members, seconds, log=None):
 
     pilot = Autopilot(
         Raft(), membership, Pool(), Clock(), log or Recorder(),
-        datacenter="dc1", own_stats=lambda: GOOD, own_id="a", members=lambda: members,
+        datacenter="dc1", own_stats=lambda: HEALTHY_STATS, own_id="a", members=lambda: members,
         force_leave=force_leave, config=lambda: AUTOPILOT_DEFAULTS,
     )  # fmt: skip
-    seen = {}
+    states = {}
 
     async def main():
         task = asyncio.create_task(pilot.run())
         await asyncio.sleep(seconds)
-        seen.update(pilot.server_states)
+        states.update(pilot.server_states)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
     run(main())
-    return left, seen, pilot
+    return left, states, pilot
 
 
 def test_autopilot_removes_dead_servers_at_removal_interval():
@@ -327,19 +331,19 @@ def test_autopilot_removes_dead_servers_at_removal_interval():
 def test_first_evaluation_promotes_nonvoter_and_removes_dead_servers():
     membership = Membership(configuration(*"abc", nonvoters="dmx"))
     members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
-    left, seen, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
+    left, states, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
     assert membership.promoted == [("d", "d:8300")]
     assert left == ["node-c"]
     assert membership.removed == ["x"]
-    assert healthy(seen) == "abd"
+    assert healthy(states) == "abd"
     assert pilot.server_states == {}  # not leading any more
 
 
 def test_foreign_or_incomplete_log_blocks_promotion():
     membership = Membership(configuration("a", "b", "c", nonvoters="fw"))
-    _, seen, _ = driven(membership, [member(name) for name in "abcfw"], 15)
+    _, states, _ = driven(membership, [member(name) for name in "abcfw"], 15)
     assert membership.promoted == []
-    assert (seen["f"].healthy, seen["f"].no_response_reason) == (False, "it has the log of another cluster")
+    assert (states["f"].healthy, states["f"].no_response_reason) == (False, "it has the log of another cluster")
 
 
 @pytest.mark.parametrize(
@@ -347,20 +351,22 @@ def test_foreign_or_incomplete_log_blocks_promotion():
     [("abc", "c", ""), ("abcd", "d", "d"), ("abcde", "e", ""), ("abcde", "de", "de"), ("abcdef", "ef", "e")],
 )
 def test_enrolled_cluster_removes_dead_voters_only_if_quorum_shrinks(voters, dead, removed):
-    found = configuration(*voters, nonvoters="n")
+    raft_configuration = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
-    removals = worth_removing(removable_servers(found, servers, AUTOPILOT_DEFAULTS), found, servers)
+    removals = worth_removing(
+        removable_servers(raft_configuration, servers, AUTOPILOT_DEFAULTS), raft_configuration, servers
+    )
     assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))
 
 
 def test_server_failing_before_promotion_is_not_promoted(monkeypatch):
-    asked = []
+    queried_names = []
 
     async def call(self, server, method, request):
-        asked.append(server.name)
-        if asked.count("node-d") > 1 and server.name == "node-d":
+        queried_names.append(server.name)
+        if queried_names.count("node-d") > 1 and server.name == "node-d":
             raise RPCError("rpc error: refused")
-        return GOOD
+        return HEALTHY_STATS
 
     monkeypatch.setattr(Pool, "call", call)
     membership = Membership(configuration(*"abc", nonvoters="de"))
@@ -379,8 +385,8 @@ def test_dead_voter_stays_without_remaining_quorum():
 def test_failed_stats_fetch_is_reported_with_reason():
     log = Recorder()
     driven(Membership(configuration(*"ams")), [member("a"), member("m"), member("s")], 5, log)
-    told = {(pairs["server"], pairs["error"]) for level, _, pairs in log.lines if level == "warn"}
-    assert told == {("node-m", "rpc error: refused"), ("node-s", "context deadline exceeded")}
+    warnings = {(pairs["server"], pairs["error"]) for level, _, pairs in log.lines if level == "warn"}
+    assert warnings == {("node-m", "rpc error: refused"), ("node-s", "context deadline exceeded")}
 
 
 def test_cleanup_never_removes_live_voter_or_half_of_voters():
@@ -389,9 +395,9 @@ def test_cleanup_never_removes_live_voter_or_half_of_voters():
         size = draw.randint(1, 9)
         names = "abcdefghi"[:size]
         statuses = {name: draw.choice((ALIVE, FAILED, LEFT)) for name in names if draw.random() < 0.8}
-        gone = removable_servers(configuration(*names), known(**statuses), AUTOPILOT_DEFAULTS)
-        assert len(gone.stale_ids) + len(gone.failed_names) <= (size - 1) // 2
-        assert not {name for name, status in statuses.items() if status is ALIVE} & set(gone.stale_ids)
+        removals = removable_servers(configuration(*names), known_servers(**statuses), AUTOPILOT_DEFAULTS)
+        assert len(removals.stale_ids) + len(removals.failed_names) <= (size - 1) // 2
+        assert not {name for name, status in statuses.items() if status is ALIVE} & set(removals.stale_ids)
 
 
 def test_defaults_are_200ms_last_contact_and_10s_stabilization():

@@ -15,12 +15,12 @@ WEDNESDAY_NOON = 1_798_027_200
 class SmallDisk(RealFiles):
     """It has `room` bytes beyond the reserve."""
 
-    def __init__(self, room):
-        self.room = room
+    def __init__(self, capacity_bytes):
+        self.room = capacity_bytes
 
     def space(self, path):
-        used = sum(each.stat().st_size for each in os.scandir(path))
-        return RESERVE_BYTES_MAX + self.room - used, 100 * RESERVE_BYTES_MAX
+        used_bytes = sum(entry.stat().st_size for entry in os.scandir(path))
+        return RESERVE_BYTES_MAX + self.room - used_bytes, 100 * RESERVE_BYTES_MAX
 
 
 @pytest.mark.parametrize(
@@ -43,13 +43,13 @@ def test_pruning_honors_retention_and_free_space(tmp_path, times, room, kept):
     assert folder.times(500) == kept
 
 
-def after_saving(times, kept=()):
+def after_saving(times, retained=()):
     """Return the backups that are left when one is saved at each of these times."""
-    kept = set(kept)
+    retained = set(retained)
     for time in times:
-        kept.add(time)
-        kept -= set(DEFAULT.expired(kept, time))
-    return sorted(kept)
+        retained.add(time)
+        retained -= set(DEFAULT.expired(retained, time))
+    return sorted(retained)
 
 
 @pytest.fixture(scope="module")
@@ -67,9 +67,9 @@ def test_default_keeps_24_hourly_7_daily_and_4_weekly(two_months):
 
 @pytest.mark.parametrize("error_s", [-3650 * DAY_S, -3 * DAY_S, 30 * DAY_S, 3650 * DAY_S])
 def test_misdated_backup_displaces_at_most_one_per_tier(two_months, error_s):
-    kept = after_saving([WEDNESDAY_NOON + error_s + 1], two_months)
-    assert len(set(two_months) - set(kept)) <= 3
-    assert set(two_months[-23:]) <= set(kept)
+    retained = after_saving([WEDNESDAY_NOON + error_s + 1], two_months)
+    assert len(set(two_months) - set(retained)) <= 3
+    assert set(two_months[-23:]) <= set(retained)
 
 
 def test_slow_clock_does_not_delete_newer_backups(two_months):

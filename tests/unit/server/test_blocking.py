@@ -64,7 +64,7 @@ class Bench:
         return await self.blocking.run(request, query, found=lambda reply: reply.entries is not None)
 
 
-def later(delay, call, *arguments):
+def call_later(delay, call, *arguments):
     asyncio.get_running_loop().call_later(delay, call, *arguments)
 
 
@@ -77,7 +77,7 @@ def test_write_to_key_wakes_read():
     async def scenario():
         bench = Bench()
         bench.put(5)
-        later(3.0, bench.put, 6, b"k", b"new")
+        call_later(3.0, bench.put, 6, b"k", b"new")
         reply = await bench.get(min_query_index=5)
         return reply.index, asyncio.get_running_loop().time(), len(bench.store.watchers)
 
@@ -95,7 +95,7 @@ def test_writer_resumes_before_woken_query_runs():
             bench.put(6, b"k", b"new")
             applied.set()
 
-        later(1.0, apply)
+        call_later(1.0, apply)
         await applied.wait()
         return bench.runs, (await watcher).index
 
@@ -107,8 +107,8 @@ def test_unrelated_write_does_not_rerun_query():
         bench = Bench()
         bench.put(5)
         runs = []
-        later(1.0, bench.put, 6, b"other")
-        later(9.0, lambda: runs.append(bench.runs))
+        call_later(1.0, bench.put, 6, b"other")
+        call_later(9.0, lambda: runs.append(bench.runs))
         reply = await bench.get(min_query_index=5, max_query_time=duration(10.0))
         return reply.index, runs, bench.runs
 
@@ -126,15 +126,15 @@ def test_wait_jitter_is_at_most_one_sixteenth():
 @pytest.mark.parametrize(("asked", "least", "most"), [(0.0, 300.0, 318.75), (900.0, 600.0, 637.5), (1.0, 1.0, 1.0625)])
 def test_wait_time_is_capped(asked, least, most):
     draw = random.Random(3)
-    waits = [wait_s(QueryOptions(max_query_time=duration(asked)), draw) for _ in range(50)]
-    assert least <= min(waits) < max(waits) <= most
+    wait_times = [wait_s(QueryOptions(max_query_time=duration(asked)), draw) for _ in range(50)]
+    assert least <= min(wait_times) < max(wait_times) <= most
 
 
 def test_restore_wakes_all_reads():
     async def scenario():
         bench = Bench()
         bench.put(5)
-        later(2.0, bench.store.restore, Store())
+        call_later(2.0, bench.store.restore, Store())
         reply = await bench.get(min_query_index=5)
         return reply.index, asyncio.get_running_loop().time()
 
@@ -148,11 +148,11 @@ def test_restore_wakes_all_reads():
 )
 def test_read_after_restore_does_not_block_on_reverted_index(had_state, index, soon):
     async def scenario():
-        bench, saved, loop = Bench(applied=lambda: 12), Bench(), asyncio.get_running_loop()
-        saved.put(5)
+        bench, snapshot_bench, loop = Bench(applied=lambda: 12), Bench(), asyncio.get_running_loop()
+        snapshot_bench.put(5)
         if had_state:
             bench.put(9)
-        bench.store.restore(saved.store)
+        bench.store.restore(snapshot_bench.store)
         assert (await bench.get(min_query_index=index)).index == 5
         first = loop.time()
         await asyncio.sleep(AFTER_RESTORE_S)
@@ -167,10 +167,10 @@ def test_cancelled_read_removes_watch():
         bench = Bench()
         task = asyncio.create_task(bench.get(min_query_index=5))
         await asyncio.sleep(1.0)
-        waiting = len(bench.store.watchers)
+        watcher_count = len(bench.store.watchers)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        return waiting, len(bench.store.watchers)
+        return watcher_count, len(bench.store.watchers)
 
     assert run(scenario()) == (1, 0)
 
@@ -278,19 +278,19 @@ def test_expired_session_is_destroyed_through_raft():
 
 
 def test_configured_wait_times_override_defaults():
-    waits, draw = QueryTimeLimits(default_s=20.0, max_s=40.0), random.Random(1)
-    for asked, least in ((0, 20), (10, 10), (39, 39), (600, 40)):
-        got = wait_s(QueryOptions(max_query_time=duration(asked)), draw, waits)
-        assert least <= got <= least * 17 / 16
+    limits, draw = QueryTimeLimits(default_s=20.0, max_s=40.0), random.Random(1)
+    for requested_s, minimum_s in ((0, 20), (10, 10), (39, 39), (600, 40)):
+        actual_s = wait_s(QueryOptions(max_query_time=duration(requested_s)), draw, limits)
+        assert minimum_s <= actual_s <= minimum_s * 17 / 16
 
 
 def test_blocking_read_without_a_wait_ends_after_the_configured_default():
     async def scenario():
         bench = Bench(waits=QueryTimeLimits(default_s=5.0))
         bench.put(3)
-        began = asyncio.get_running_loop().time()
+        started_at = asyncio.get_running_loop().time()
         await bench.get(min_query_index=9)
-        assert 5.0 <= asyncio.get_running_loop().time() - began <= 5.4
+        assert 5.0 <= asyncio.get_running_loop().time() - started_at <= 5.4
 
     run(scenario())
 
@@ -306,9 +306,9 @@ def test_write_right_after_query_wakes_it():
                 loop.call_soon(bench.put, 6, b"k", b"new")
             return IndexedDirEntries(index=index, entries=(row,))
 
-        began = loop.time()
+        started_at = loop.time()
         reply = await bench.blocking.run(KeyRequest(key=b"k", min_query_index=5, max_query_time=duration(10.0)), query)
-        assert reply.index == 6 and loop.time() - began < 1.0
+        assert reply.index == 6 and loop.time() - started_at < 1.0
 
     run(scenario())
 
@@ -319,20 +319,20 @@ class Reply(IndexedDirEntries, weakref=True):
 
 def test_waiting_read_does_not_retain_result():
     async def scenario():
-        bench, seen = Bench(), []
+        bench, reply_refs = Bench(), []
         bench.put(5)
 
         def query(watch):
             index, row = kv.get(bench.store, watch, b"k")
             reply = Reply(index=index, entries=(row,))
-            seen.append(weakref.ref(reply))
+            reply_refs.append(weakref.ref(reply))
             return reply
 
-        asked = KeyRequest(key=b"k", min_query_index=5, max_query_time=duration(10.0))
-        task = asyncio.create_task(bench.blocking.run(asked, query))
+        request = KeyRequest(key=b"k", min_query_index=5, max_query_time=duration(10.0))
+        task = asyncio.create_task(bench.blocking.run(request, query))
         await asyncio.sleep(1.0)
-        kept = [each() for each in seen]
-        return kept, (await task).entries
+        referents = [ref() for ref in reply_refs]
+        return referents, (await task).entries
 
-    kept, entries = run(scenario())
-    assert kept == [None] and entries[0].value == b"v", "read again when its time is over"
+    referents, entries = run(scenario())
+    assert referents == [None] and entries[0].value == b"v", "read again when its time is over"

@@ -19,7 +19,7 @@ GOLDEN = Path(__file__).resolve().parents[3] / "conformance" / "golden" / "http"
 NAME = "config/discovery-chain"
 
 
-def steps():
+def recorded_steps():
     scenario = json.loads((GOLDEN / "scenarios" / f"{NAME}.json").read_text())["steps"]
     transcript = json.loads((GOLDEN / "transcripts" / f"{NAME}.json").read_text())["steps"]
     return list(zip([step for step in scenario if "do" in step], transcript, strict=True))
@@ -43,69 +43,69 @@ def write(store, index, method, path, body):
     return ""
 
 
-def compiled(store, path, body, chain):
-    given, _ = mapstructure.decode(DiscoveryChainRequest, body or {})
+def compile_chain(store, path, body, chain):
+    overrides, _ = mapstructure.decode(DiscoveryChainRequest, body or {})
     name, _, query = path.removeprefix("/v1/discovery-chain/").partition("?")
-    asked = CompileRequest(
+    compile_request = CompileRequest(
         service=name,
         datacenter="dc2" if "compile-dc=dc2" in query else "dc1",
         trust_domain=trust_domain(chain),
-        mesh_gateway=given.override_mesh_gateway.mode,
-        protocol=given.override_protocol,
-        connect_timeout=given.override_connect_timeout,
+        mesh_gateway=overrides.override_mesh_gateway.mode,
+        protocol=overrides.override_protocol,
+        connect_timeout=overrides.override_connect_timeout,
     )
-    return json.loads(gojson.encode(config_entry.discovery_chain(store, WatchSet(), asked)[1]))
+    return json.loads(gojson.encode(config_entry.discovery_chain(store, WatchSet(), compile_request)[1]))
 
 
 def test_chains_compile_and_changes_are_refused_as_recorded():
-    store, compared, refused = Store(), 0, 0
-    for index, (step, recorded) in enumerate(steps(), 10):
+    store, compared_count, rejected_count = Store(), 0, 0
+    for index, (step, recording) in enumerate(recorded_steps(), 10):
         method, path = step["do"].split(" ", 1)
         if path.startswith("/v1/config") and method in ("PUT", "DELETE"):
             text = write(store, index, method, path, step.get("json"))
-            if recorded["status"] == 200:
+            if recording["status"] == 200:
                 assert text == "", step
             elif "circular" in text:
                 assert text.startswith("detected circular resolver redirect: [loop")
             else:
-                assert text == recorded["body"]["text"]
-                refused += 1
-        elif "discovery-chain" in path and isinstance((recorded["body"] or {}).get("json"), dict):
-            chain = recorded["body"]["json"]["Chain"]
-            assert compiled(store, path, step.get("json"), chain) == chain
-            compared += 1
-    assert (compared, refused) == (9, 9)
+                assert text == recording["body"]["text"]
+                rejected_count += 1
+        elif "discovery-chain" in path and isinstance((recording["body"] or {}).get("json"), dict):
+            chain = recording["body"]["json"]["Chain"]
+            assert compile_chain(store, path, step.get("json"), chain) == chain
+            compared_count += 1
+    assert (compared_count, rejected_count) == (9, 9)
 
 
 def test_stored_entry_matches_recording():
-    store, shown = Store(), 0
-    for index, (step, recorded) in enumerate(steps(), 10):
+    store, compared_count = Store(), 0
+    for index, (step, recording) in enumerate(recorded_steps(), 10):
         method, path = step["do"].split(" ", 1)
         if method == "PUT" and path == "/v1/config":
             write(store, index, method, path, step["json"])
-        elif method == "GET" and path.startswith("/v1/config/") and recorded["status"] == 200:
+        elif method == "GET" and path.startswith("/v1/config/") and recording["status"] == 200:
             _, entry = config_entry.get(store, WatchSet(), *path.removeprefix("/v1/config/").split("/"))
-            ours, theirs = json.loads(gojson.encode(entry)), recorded["body"]["json"]
+            ours, theirs = json.loads(gojson.encode(entry)), recording["body"]["json"]
             for row in (ours, theirs):
                 row.pop("CreateIndex"), row.pop("ModifyIndex")
             assert ours == theirs
             assert list(ours) == list(theirs)
-            shown += 1
-    assert shown == 4
+            compared_count += 1
+    assert compared_count == 4
 
 
-def splitters(count):
+def splitter_chain(count):
     entries = [{"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}]
     entries += [
-        {"Kind": "service-splitter", "Name": f"s{at}", "Splits": [{"Weight": 100, "Service": f"s{at + 1}"}]}
-        for at in reversed(range(count))
+        {"Kind": "service-splitter", "Name": f"s{level}", "Splits": [{"Weight": 100, "Service": f"s{level + 1}"}]}
+        for level in reversed(range(count))
     ]
     return entries
 
 
 def test_deep_splitter_chain_is_rejected_before_stack_overflow():
     store, texts = Store(), set()
-    for index, body in enumerate(splitters(150), 1):
+    for index, body in enumerate(splitter_chain(150), 1):
         texts.add(write(store, index, "PUT", "", body))
     assert len(texts) == 2
     assert all("too many splitters in a row" in text for text in texts if text)
@@ -114,13 +114,13 @@ def test_deep_splitter_chain_is_rejected_before_stack_overflow():
 @pytest.mark.heavy
 def test_exponential_splits_are_rejected():
     store = Store()
-    assert write(store, 1, "PUT", "", splitters(0)[0]) == ""
+    assert write(store, 1, "PUT", "", splitter_chain(0)[0]) == ""
     texts = []
-    for at in reversed(range(30)):
-        halves = [{"Weight": 50, "Service": f"s{at + 1}"}, {"Weight": 50, "Service": f"t{at + 1}"}]
+    for level in reversed(range(30)):
+        halves = [{"Weight": 50, "Service": f"s{level + 1}"}, {"Weight": 50, "Service": f"t{level + 1}"}]
         for name in ("s", "t"):
-            body = {"Kind": "service-splitter", "Name": f"{name}{at}", "Splits": halves}
-            texts.append(write(store, 100 - at, "PUT", "", body))
+            body = {"Kind": "service-splitter", "Name": f"{name}{level}", "Splits": halves}
+            texts.append(write(store, 100 - level, "PUT", "", body))
     assert any("has too many splits" in text for text in texts)
 
 

@@ -112,10 +112,10 @@ def test_unverified_leader_does_not_block_reads():
         server = Server(lease=False)
         server.leadership.error = LeadershipLost()
         loop = asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         with pytest.raises(Exception, match="No cluster leader"):
             await server.dispatcher.call(KVS_GET, replace(KEY, min_query_index=5))
-        return loop.time() - began, len(server.store.watchers)
+        return loop.time() - started_at, len(server.store.watchers)
 
-    waited, watchers = run(main())
-    assert waited < 8 and not watchers
+    elapsed_s, watchers = run(main())
+    assert elapsed_s < 8 and not watchers

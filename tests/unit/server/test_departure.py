@@ -63,13 +63,13 @@ def leave(consensus, log=None, pools=lambda steps: (Pool(steps, "wan"), Pool(ste
 
     async def main(world):
         loop = asyncio.get_running_loop()
-        me = {"node_id": "id-1", "address": "10.0.0.1:8300"}
+        identity = {"node_id": "id-1", "address": "10.0.0.1:8300"}
         departure = GracefulLeave(
-            consensus, SimpleNamespace(monotonic=loop.time), log or Recorder(), **me, drain_s=DRAIN_S
+            consensus, SimpleNamespace(monotonic=loop.time), log or Recorder(), **identity, drain_s=DRAIN_S
         )
-        began = loop.time()
+        started_at = loop.time()
         await departure.run(pools(steps), lambda: steps.append("left"))
-        return round(loop.time() - began, 1)
+        return round(loop.time() - started_at, 1)
 
     return steps, run_sim(1, main)
 

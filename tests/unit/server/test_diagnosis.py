@@ -15,38 +15,38 @@ from tests.support.memory_net import Clock, Recorder, run
 ALIVE, FAILED = MemberStatus.ALIVE, MemberStatus.FAILED
 
 
-def info(name, status=ALIVE, **more):
+def info(name, status=ALIVE, **fields):
     return ServerInfo(
-        name=name, id=f"id-{name}", address=f"10.0.0.{name}", port=8300, datacenter="dc1", status=status, **more
+        name=name, id=f"id-{name}", address=f"10.0.0.{name}", port=8300, datacenter="dc1", status=status, **fields
     )
 
 
-def known(*infos):
-    return {one.id: one for one in infos}
+def known_servers(*infos):
+    return {server.id: server for server in infos}
 
 
-def raft_of(*names, nonvoters=()):
+def make_configuration(*names, nonvoters=()):
     rows = [Server(id=f"id-{name}", address=f"10.0.0.{name}:8300") for name in names]
     rows += [Server(id=f"id-{n}", address=f"10.0.0.{n}:8300", suffrage=Suffrage.NONVOTER) for n in nonvoters]
     return Configuration(servers=tuple(rows))
 
 
-def facts(configuration=Configuration(), found=(), **more):  # noqa: B008 -- frozen
-    values = {"own_id": "id-1", "leader": "", "role": "Candidate", "term": 5, "last_index": 9} | more
-    return DiagnosisInputs(configuration=configuration, known=known(*found), **values)
+def make_inputs(configuration=Configuration(), found=(), **overrides):  # noqa: B008 -- frozen
+    values = {"own_id": "id-1", "leader": "", "role": "Candidate", "term": 5, "last_index": 9} | overrides
+    return DiagnosisInputs(configuration=configuration, known=known_servers(*found), **values)
 
 
-def reason(*arguments, **more):
-    return diagnose(facts(*arguments, **more), 12.0).reason
+def reason(*arguments, **overrides):
+    return diagnose(make_inputs(*arguments, **overrides), 12.0).reason
 
 
 def test_no_diagnosis_with_leader():
-    found = diagnose(facts(raft_of("1"), [info("1")], leader="10.0.0.1:8300", role="Leader"), 99.0)
-    assert (found.leader, found.reason, found.leaderless_s) == ("10.0.0.1:8300", "", 0.0)
+    diagnosis = diagnose(make_inputs(make_configuration("1"), [info("1")], leader="10.0.0.1:8300", role="Leader"), 99.0)
+    assert (diagnosis.leader, diagnosis.reason, diagnosis.leaderless_s) == ("10.0.0.1:8300", "", 0.0)
 
 
 def test_recovery_reports_awaited_survivor_despite_majority():
-    text = reason(raft_of("1", "2", "3"), [info("1"), info("2")], recovering=True)
+    text = reason(make_configuration("1", "2", "3"), [info("1"), info("2")], recovering=True)
     assert text.startswith("the recovery is waiting for every surviving server")
     assert "missing: 10.0.0.3:8300 (unknown)." in text
 
@@ -80,16 +80,16 @@ def test_diagnosis_explains_missing_bootstrap_setting():
 def test_unseen_servers_are_listed_from_saved_state():
     """All left, and the last one, which has everything, is not back."""
     names = {"id-3": "server3"}
-    assert reason(raft_of("3"), [info("1")], remembered=names) == (
+    assert reason(make_configuration("3"), [info("1")], remembered=names) == (
         "this server is not a voter; the voters are server3; missing: server3 (unknown)"
     )
-    text = reason(raft_of("1", "3"), [info("1")], remembered=names, dial_errors={"id-3": "i/o timeout"})
+    text = reason(make_configuration("1", "3"), [info("1")], remembered=names, dial_errors={"id-3": "i/o timeout"})
     assert text.endswith("missing: server3 (i/o timeout)")
 
 
 def test_lost_quorum_names_the_missing_voters_and_why():
-    found = [info("1"), info("2", FAILED)]
-    text = reason(raft_of("1", "2", "3"), found, dial_errors={"id-3": "DialRefused: connection refused"})
+    servers = [info("1"), info("2", FAILED)]
+    text = reason(make_configuration("1", "2", "3"), servers, dial_errors={"id-3": "DialRefused: connection refused"})
     assert text == (
         "no quorum: 2 of 3 voters are needed, 1 can be reached; missing: 2 (failed), "
         "10.0.0.3:8300 (DialRefused: connection refused)"
@@ -97,43 +97,44 @@ def test_lost_quorum_names_the_missing_voters_and_why():
 
 
 def test_voters_unknown_to_gossip_count_as_missing():
-    assert reason(raft_of("1", "2", "3", "4"), [info("1"), info("2")]) == (
+    assert reason(make_configuration("1", "2", "3", "4"), [info("1"), info("2")]) == (
         "no quorum: 3 of 4 voters are needed, 2 can be reached; missing: 10.0.0.3:8300 (unknown), "
         "10.0.0.4:8300 (unknown)"
     )
 
 
 def test_diagnosis_expects_election_with_two_of_three_voters_reachable():
-    found = [info("1"), info("2"), info("3", FAILED)]
+    servers = [info("1"), info("2"), info("3", FAILED)]
     assert (
-        reason(raft_of("1", "2", "3"), found)
+        reason(make_configuration("1", "2", "3"), servers)
         == "no cause is known yet: an election starts soon if a quorum of voters can be reached"
     )
 
 
 def test_rejected_votes_are_reported_with_terms():
-    found = [info("1"), info("2"), info("3")]
+    servers = [info("1"), info("2"), info("3")]
     refusals = {"id-2": VoteRejection(5, 5), "id-3": VoteRejection(5, 8)}
-    text = reason(raft_of("1", "2", "3"), found, refusals=refusals)
+    text = reason(make_configuration("1", "2", "3"), servers, refusals=refusals)
     assert text.startswith("votes refused: 2 (refused in term 5: it already has a leader, has voted for another")
     assert text.endswith("3 (refused: the voter is in term 8, but the request was for term 5)")
 
 
 def test_diagnosis_on_nonvoter_lists_voters():
-    text = reason(raft_of("2", "3", nonvoters=("1",)), [info("1"), info("2"), info("3")])
+    text = reason(make_configuration("2", "3", nonvoters=("1",)), [info("1"), info("2"), info("3")])
     assert text == "this server is not a voter; the voters are 2, 3"
 
 
 def test_every_server_that_raft_or_gossip_knows_has_a_row():
-    found = diagnose(
-        facts(raft_of("1", "2"), [info("1"), info("9", expect=3)], dial_errors={"id-2": "refused"}), 3.0004
+    diagnosis = diagnose(
+        make_inputs(make_configuration("1", "2"), [info("1"), info("9", expect=3)], dial_errors={"id-2": "refused"}),
+        3.0004,
     )
-    assert found.servers == (
+    assert diagnosis.servers == (
         DiagnosedServer(name="1", id="id-1", address="10.0.0.1:8300", voter=True, gossip="alive"),
         DiagnosedServer(id="id-2", address="10.0.0.2:8300", voter=True, dial="refused"),
         DiagnosedServer(name="9", id="id-9", address="10.0.0.9:8300", gossip="alive", expect=3),
     )
-    assert (found.quorum, found.bootstrapped, found.leaderless_s) == (2, True, 3.0)
+    assert (diagnosis.quorum, diagnosis.bootstrapped, diagnosis.leaderless_s) == (2, True, 3.0)
 
 
 # --- telling it -------------------------------------------------------------------------------------------------
@@ -143,7 +144,7 @@ class World:
     leader = ""
 
     def facts(self):
-        return facts(raft_of("1"), [info("1")], leader=self.leader)
+        return make_inputs(make_configuration("1"), [info("1")], leader=self.leader)
 
 
 @pytest.mark.parametrize(("seconds", "lines"), [(9.9, 0), (10.5, 1), (35.0, 3)])

@@ -38,8 +38,8 @@ PEER = ("127.0.0.2", 40000)
 
 
 class Leadership:
-    def __init__(self, *, leads=False, address="", contact=None, lease=True):
-        self.is_leader = leads
+    def __init__(self, *, is_leader=False, address="", contact=None, lease=True):
+        self.is_leader = is_leader
         self.leader_address = address
         self.last_contact_s = contact
         self.lease = lease
@@ -56,11 +56,11 @@ class Leadership:
             raise self.verify_error
 
 
-def leading(**options):
-    return Leadership(leads=True, address="10.0.0.1:8300", contact=0.0, **options)
+def as_leader(**options):
+    return Leadership(is_leader=True, address="10.0.0.1:8300", contact=0.0, **options)
 
 
-def following(address="10.0.0.2:8300", contact=0.025):
+def as_follower(address="10.0.0.2:8300", contact=0.025):
     return Leadership(address=address, contact=contact)
 
 
@@ -122,7 +122,7 @@ class Server:
 
         return Endpoint(method, answer)
 
-    async def timed(self, call):
+    async def time_call(self, call):
         """(reply or error, seconds)"""
         loop = asyncio.get_running_loop()
         started = loop.time()
@@ -138,28 +138,28 @@ ENTRIES = msgpack.encode(IndexedDirEntries(index=7, known_leader=True))
 
 
 def call(server, method, request):
-    return run(server.timed(server.dispatcher.call(method, request)))
+    return run(server.time_call(server.dispatcher.call(method, request)))
 
 
 def serve(server, name, body):
-    return run(server.timed(server.dispatcher.serve(name, body, PEER)))
+    return run(server.time_call(server.dispatcher.serve(name, body, PEER)))
 
 
 def test_leader_handles_request_locally():
-    server = Server(leading())
-    reply, waited = call(server, KVS_GET, GET)
+    server = Server(as_leader())
+    reply, elapsed_s = call(server, KVS_GET, GET)
     assert reply == IndexedDirEntries(index=42, known_leader=True)
-    assert waited == 0
+    assert elapsed_s == 0
     assert server.leadership.verified == 0
     assert server.runs == [("KVS.Get", GET)]
 
 
 def test_datacenter_defaults_to_local():
-    assert call(Server(leading()), KVS_GET, replace(GET, datacenter=""))[0].index == 42
+    assert call(Server(as_leader()), KVS_GET, replace(GET, datacenter=""))[0].index == 42
 
 
 def test_follower_forwards_raw_bytes_to_leader():
-    server = Server(following(), ENTRIES)
+    server = Server(as_follower(), ENTRIES)
     body = msgpack.encode({"Datacenter": "dc1", "Key": "a", "FromTheFuture": 1})
     assert serve(server, "KVS.Get", body)[0] == ENTRIES
     assert server.forwards.sent == [("leader", "KVS.Get", body)]
@@ -167,29 +167,29 @@ def test_follower_forwards_raw_bytes_to_leader():
 
 
 def test_follower_passes_a_local_call_to_the_leader_and_decodes_its_reply():
-    server = Server(following(), ENTRIES)
+    server = Server(as_follower(), ENTRIES)
     assert call(server, KVS_GET, GET)[0] == IndexedDirEntries(index=7, known_leader=True)
     assert server.forwards.sent == [("leader", "KVS.Get", msgpack.encode(GET))]
 
 
 def test_malformed_leader_reply_is_error():
-    assert "codec.decoder: " in str(call(Server(following(), b"\x01"), KVS_GET, GET)[0])
+    assert "codec.decoder: " in str(call(Server(as_follower(), b"\x01"), KVS_GET, GET)[0])
 
 
 def test_stale_read_for_other_datacenter_is_forwarded_not_served_locally():
-    server = Server(leading(), ENTRIES)
+    server = Server(as_leader(), ENTRIES)
     call(server, KVS_GET, replace(GET, datacenter="dc2", allow_stale=True))
     assert server.forwards.sent[0][:2] == ("dc2", "KVS.Get")
     assert server.runs == []
 
 
 def test_unknown_datacenter_is_error():
-    error, _ = call(Server(leading(), NoPathToDatacenter()), STATUS_LEADER, DCSpecificRequest(datacenter="dc9"))
+    error, _ = call(Server(as_leader(), NoPathToDatacenter()), STATUS_LEADER, DCSpecificRequest(datacenter="dc9"))
     assert str(error) == "No path to datacenter"
 
 
 def test_datacenter_methods_are_not_passed_to_the_leader():
-    server = Server(following())
+    server = Server(as_follower())
     assert call(server, STATUS_LEADER, DCSpecificRequest(datacenter="dc1"))[0] == "10.0.0.1:8300"
 
 
@@ -201,24 +201,24 @@ def test_local_methods_need_no_leader():
 
 
 def test_follower_serves_stale_reads_with_last_contact():
-    reply, waited = call(Server(following(contact=0.025)), KVS_GET, replace(GET, allow_stale=True))
+    reply, elapsed_s = call(Server(as_follower(contact=0.025)), KVS_GET, replace(GET, allow_stale=True))
     assert reply == IndexedDirEntries(index=42, known_leader=True, last_contact=duration(0.025))
-    assert waited == 0
+    assert elapsed_s == 0
 
 
 def test_stale_reads_work_without_leader():
-    reply, _ = call(Server(following(address="", contact=9.0)), KVS_GET, replace(GET, allow_stale=True))
+    reply, _ = call(Server(as_follower(address="", contact=9.0)), KVS_GET, replace(GET, allow_stale=True))
     assert (reply.known_leader, reply.last_contact) == (False, duration(9.0))
 
 
 def test_stale_read_fails_before_first_leader_contact():
-    error, waited = call(Server(Leadership(), NoLeader()), KVS_GET, replace(GET, allow_stale=True))
+    error, elapsed_s = call(Server(Leadership(), NoLeader()), KVS_GET, replace(GET, allow_stale=True))
     assert str(error) == "No cluster leader"
-    assert waited >= 7
+    assert elapsed_s >= 7
 
 
 def test_stale_flag_does_not_apply_to_writes():
-    server = Server(following(), b"\xc3")
+    server = Server(as_follower(), b"\xc3")
     call(server, KVS_APPLY, PUT)
     assert server.forwards.sent[0][0] == "leader"
 
@@ -228,16 +228,16 @@ def test_stale_flag_does_not_apply_to_writes():
 
 @pytest.mark.parametrize(("method", "request_"), [(KVS_GET, GET), (KVS_APPLY, PUT)], ids=["read", "write"])
 def test_leaderless_call_fails_after_hold_timeout(method, request_):
-    error, waited = call(Server(Leadership(), NoLeader()), method, request_)
+    error, elapsed_s = call(Server(Leadership(), NoLeader()), method, request_)
     assert str(error) == "No cluster leader"
-    assert 7.0 <= waited <= 7.0 + 7.0 / 16 + 0.01
+    assert 7.0 <= elapsed_s <= 7.0 + 7.0 / 16 + 0.01
 
 
 def test_leaderless_call_succeeds_as_soon_as_leader_is_elected():
     server = Server(Leadership(), NoLeader(), NoLeader(), ENTRIES)
-    reply, waited = call(server, KVS_GET, GET)
+    reply, elapsed_s = call(server, KVS_GET, GET)
     assert reply.index == 7
-    assert 0 < waited < 1
+    assert 0 < elapsed_s < 1
 
 
 def test_becoming_leader_ends_the_wait():
@@ -246,11 +246,11 @@ def test_becoming_leader_ends_the_wait():
 
     async def main():
         asyncio.get_running_loop().call_later(2.0, lambda: setattr(leadership, "is_leader", True))
-        return await server.timed(server.dispatcher.call(KVS_GET, GET))
+        return await server.time_call(server.dispatcher.call(KVS_GET, GET))
 
-    reply, waited = run(main())
+    reply, elapsed_s = run(main())
     assert reply.known_leader
-    assert 2.0 <= waited < 2.5
+    assert 2.0 <= elapsed_s < 2.5
 
 
 def test_leader_notification_ends_wait_immediately():
@@ -263,15 +263,15 @@ def test_leader_notification_ends_wait_immediately():
 
     async def main():
         asyncio.get_running_loop().call_later(2.0, elected)
-        return await asyncio.gather(*(server.timed(server.dispatcher.call(KVS_GET, GET)) for _ in range(20)))
+        return await asyncio.gather(*(server.time_call(server.dispatcher.call(KVS_GET, GET)) for _ in range(20)))
 
-    for reply, waited in run(main()):
+    for reply, elapsed_s in run(main()):
         assert reply.known_leader
-        assert 2.0 <= waited < 2.001
+        assert 2.0 <= elapsed_s < 2.001
 
 
 def test_leader_change_during_forwarding_is_not_missed():
-    leadership = following()
+    leadership = as_follower()
     server = Server(leadership)
 
     async def to_leader(name, body):
@@ -280,12 +280,12 @@ def test_leader_change_during_forwarding_is_not_missed():
         raise NoLeader
 
     server.forwards.to_leader = to_leader
-    reply, waited = call(server, KVS_GET, GET)
-    assert (reply.index, waited) == (42, 0)
+    reply, elapsed_s = call(server, KVS_GET, GET)
+    assert (reply.index, elapsed_s) == (42, 0)
 
 
 def test_blocking_query_moves_to_new_leader():
-    leadership = following()
+    leadership = as_follower()
     server = Server(leadership)
 
     async def silent(name, body):
@@ -299,36 +299,36 @@ def test_blocking_query_moves_to_new_leader():
         loop, server.forwards.to_leader = asyncio.get_running_loop(), silent
         loop.call_later(10, server.wait.set_leader, "")
         loop.call_later(20, elected)
-        return await server.timed(server.dispatcher.call(KVS_GET, replace(GET, min_query_index=41)))
+        return await server.time_call(server.dispatcher.call(KVS_GET, replace(GET, min_query_index=41)))
 
-    reply, waited = run(main())
-    assert (reply.index, round(waited), server.wait.forwarded) == (42, 20, {})
+    reply, elapsed_s = run(main())
+    assert (reply.index, round(elapsed_s), server.wait.forwarded) == (42, 20, {})
 
 
 def test_call_fails_after_hold_timeout_if_leader_is_unknown_to_gossip():
-    error, waited = call(Server(following(), LeaderNotTracked()), KVS_GET, GET)
+    error, elapsed_s = call(Server(as_follower(), LeaderNotTracked()), KVS_GET, GET)
     assert str(error) == "Raft leader not found in server lookup mapping"
-    assert waited >= 7
+    assert elapsed_s >= 7
 
 
 def test_leaving_server_does_not_hold_calls():
-    error, waited = call(Server(leading(), is_leaving=lambda: True), KVS_APPLY, PUT)
+    error, elapsed_s = call(Server(as_leader(), is_leaving=lambda: True), KVS_APPLY, PUT)
     assert str(error) == "No cluster leader"
-    assert waited == 0
+    assert elapsed_s == 0
 
 
 def test_leaving_server_still_answers_stale_reads():
-    server = Server(following(), is_leaving=lambda: True)
+    server = Server(as_follower(), is_leaving=lambda: True)
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
 
 
 def test_leave_aborts_wait_for_leader():
-    leaving = []
-    server = Server(Leadership(), NoLeader(), is_leaving=lambda: bool(leaving))
+    leave_flag = []
+    server = Server(Leadership(), NoLeader(), is_leaving=lambda: bool(leave_flag))
 
     async def main():
-        asyncio.get_running_loop().call_later(1.0, leaving.append, True)
-        return await server.timed(server.dispatcher.call(KVS_GET, GET))
+        asyncio.get_running_loop().call_later(1.0, leave_flag.append, True)
+        return await server.time_call(server.dispatcher.call(KVS_GET, GET))
 
     assert run(main())[1] < 1.5
 
@@ -344,8 +344,8 @@ def test_leave_aborts_wait_for_leader():
     ],
 )
 def test_only_safe_forwarding_failures_are_retried(text, method, request_, tries):
-    good = ENTRIES if method is KVS_GET else b"\xc3"
-    server = Server(following(), RPCError(text), good)
+    success_reply = ENTRIES if method is KVS_GET else b"\xc3"
+    server = Server(as_follower(), RPCError(text), success_reply)
     outcome, _ = call(server, method, request_)
     assert len(server.forwards.sent) == tries
     assert isinstance(outcome, RPCError) is (tries == 1)
@@ -357,13 +357,13 @@ def test_only_safe_forwarding_failures_are_retried(text, method, request_, tries
 
 
 def test_default_read_without_lease_is_confirmed_by_a_quorum():
-    server = Server(leading(lease=False))
+    server = Server(as_leader(lease=False))
     assert call(server, KVS_GET, GET)[0].index == 42
     assert server.leadership.verified == 1
 
 
 def test_lease_is_checked_after_the_answer_was_computed():
-    leadership = leading()
+    leadership = as_leader()
     server = Server(leadership)
     server.on_run = lambda: setattr(leadership, "lease", False)
     call(server, KVS_GET, GET)
@@ -372,7 +372,7 @@ def test_lease_is_checked_after_the_answer_was_computed():
 
 @pytest.mark.parametrize("error", [LeadershipLost(), NotLeader()])
 def test_read_is_forwarded_to_new_leader_if_verification_fails(error):
-    leadership = leading(lease=False)
+    leadership = as_leader(lease=False)
     leadership.verify_error = error
     server = Server(leadership, ENTRIES)
     server.on_run = lambda: leadership.__dict__.update(is_leader=True)
@@ -380,7 +380,7 @@ def test_read_is_forwarded_to_new_leader_if_verification_fails(error):
     async def main():
         loop = asyncio.get_running_loop()
         loop.call_later(0.001, lambda: leadership.__dict__.update(is_leader=False, leader_address="10.0.0.2:8300"))
-        return await server.timed(server.dispatcher.call(KVS_GET, GET))
+        return await server.time_call(server.dispatcher.call(KVS_GET, GET))
 
     reply, _ = run(main())
     assert reply.index == 7
@@ -388,34 +388,34 @@ def test_read_is_forwarded_to_new_leader_if_verification_fails(error):
 
 
 def test_deposed_leader_without_successor_returns_no_leader_error():
-    leadership = leading(lease=False)
+    leadership = as_leader(lease=False)
     leadership.verify_error = LeadershipLost()
-    error, waited = call(Server(leadership), KVS_GET, GET)
+    error, elapsed_s = call(Server(leadership), KVS_GET, GET)
     assert str(error) == "No cluster leader"
-    assert waited >= 7
+    assert elapsed_s >= 7
 
 
 def test_stale_read_at_a_leader_without_lease_is_answered():
-    server = Server(leading(lease=False))
+    server = Server(as_leader(lease=False))
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
     assert server.leadership.verified == 0
 
 
 def test_write_skips_leader_verification():
-    server = Server(leading(lease=False))
+    server = Server(as_leader(lease=False))
     assert call(server, KVS_APPLY, PUT)[0] is True
     assert server.leadership.verified == 0
 
 
 def test_consistent_read_is_verified_before_it_runs():
-    server = Server(leading())
+    server = Server(as_leader())
     server.on_run = lambda: server.runs.append(server.leadership.verified)
     call(server, KVS_GET, replace(GET, require_consistent=True))
     assert server.runs[-1] == 1
 
 
 def test_consistent_read_that_cannot_be_verified_fails():
-    server = Server(leading())
+    server = Server(as_leader())
     server.leadership.verify_error = LeadershipLost()
     error, _ = call(server, KVS_GET, replace(GET, require_consistent=True))
     assert str(error) == "leadership lost while committing log"
@@ -423,31 +423,31 @@ def test_consistent_read_that_cannot_be_verified_fails():
 
 
 def test_consistent_read_waits_for_the_start_up_barrier():
-    error, waited = call(
-        Server(leading(), consistent_ready=lambda: False), KVS_GET, replace(GET, require_consistent=True)
+    error, elapsed_s = call(
+        Server(as_leader(), consistent_ready=lambda: False), KVS_GET, replace(GET, require_consistent=True)
     )
     assert str(error) == "Not ready to serve consistent reads"
-    assert waited >= 7
+    assert elapsed_s >= 7
 
 
 def test_default_read_waits_for_the_start_up_barrier_of_a_new_leader():
     ready = []
-    server = Server(leading(), consistent_ready=lambda: bool(ready))
+    server = Server(as_leader(), consistent_ready=lambda: bool(ready))
 
     async def main():
         asyncio.get_running_loop().call_later(1.0, ready.append, True)
-        return await server.timed(server.dispatcher.call(KVS_GET, GET))
+        return await server.time_call(server.dispatcher.call(KVS_GET, GET))
 
-    reply, waited = run(main())
+    reply, elapsed_s = run(main())
     assert reply.index == 42
-    assert 1.0 <= waited < 1.5
+    assert 1.0 <= elapsed_s < 1.5
     assert len(server.runs) == 1
 
 
 def test_read_is_rerun_after_reelection_barrier():
     # It blocked while this server was deposed and elected again: the lease is good, the state may be old.
     ready = [True]
-    server = Server(leading(), consistent_ready=lambda: bool(ready))
+    server = Server(as_leader(), consistent_ready=lambda: bool(ready))
 
     def depose():
         if len(server.runs) == 1:
@@ -460,7 +460,7 @@ def test_read_is_rerun_after_reelection_barrier():
 
 
 def test_read_is_forwarded_if_leader_is_deposed_mid_query():
-    leadership = leading()
+    leadership = as_leader()
     server = Server(leadership, ENTRIES)
 
     def depose():
@@ -473,33 +473,33 @@ def test_read_is_forwarded_if_leader_is_deposed_mid_query():
 
 
 def test_stale_read_does_not_wait_for_the_start_up_barrier():
-    server = Server(leading(), consistent_ready=lambda: False)
+    server = Server(as_leader(), consistent_ready=lambda: False)
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[1] == 0
 
 
 def test_server_health_forces_consistent_read():
-    server = Server(leading())
+    server = Server(as_leader())
     call(server, OPERATOR_SERVER_HEALTH, DCSpecificRequest(allow_stale=True))
     assert server.leadership.verified == 1
-    server = Server(following(), msgpack.encode(AutopilotHealthReply()))
+    server = Server(as_follower(), msgpack.encode(AutopilotHealthReply()))
     serve(server, "Operator.ServerHealth", msgpack.encode(DCSpecificRequest(allow_stale=True)))
-    sent = msgpack.decode(DCSpecificRequest, server.forwards.sent[0][2])
-    assert (sent.allow_stale, sent.require_consistent) == (False, True)
+    forwarded = msgpack.decode(DCSpecificRequest, server.forwards.sent[0][2])
+    assert (forwarded.allow_stale, forwarded.require_consistent) == (False, True)
 
 
 # --- replies and texts ----------------------------------------------------------------------------------------
 
 
 def test_session_renew_omits_leader_metadata():
-    reply, _ = call(Server(leading()), SESSION_RENEW, SessionSpecificRequest())
+    reply, _ = call(Server(as_leader()), SESSION_RENEW, SessionSpecificRequest())
     assert (reply.index, reply.known_leader) == (1, False)
 
 
 def test_served_call_returns_msgpack_encoded_reply():
-    reply, _ = serve(Server(leading()), "KVS.Get", msgpack.encode(GET))
+    reply, _ = serve(Server(as_leader()), "KVS.Get", msgpack.encode(GET))
     assert msgpack.decode(IndexedDirEntries, reply) == IndexedDirEntries(index=42, known_leader=True)
-    assert serve(Server(leading()), "Status.Ping", b"\x80")[0] == b"\x80"
-    assert serve(Server(leading()), "KVS.Apply", msgpack.encode(PUT))[0] == b"\xc3"
+    assert serve(Server(as_leader()), "Status.Ping", b"\x80")[0] == b"\x80"
+    assert serve(Server(as_leader()), "KVS.Apply", msgpack.encode(PUT))[0] == b"\xc3"
 
 
 @pytest.mark.parametrize(
@@ -513,7 +513,7 @@ def test_served_call_returns_msgpack_encoded_reply():
     ],
 )
 def test_malformed_calls_are_rejected(name, body, text):
-    error, _ = serve(Server(leading()), name, body)
+    error, _ = serve(Server(as_leader()), name, body)
     assert str(error).startswith(text)
 
 
@@ -554,7 +554,7 @@ class Lookup:
 
 def test_forwarder_routes_to_leader_and_remote_datacenter():
     pool, lookup = Pool(), Lookup()
-    forwarder = Forwarder(pool, following(), lookup)
+    forwarder = Forwarder(pool, as_follower(), lookup)
     run(forwarder.to_leader("KVS.Get", b"body"))
     run(forwarder.to_datacenter("dc2", "KVS.Get", b"body"))
     assert pool.calls == [(LEADER, "KVS.Get", b"body"), (REMOTE, "KVS.Get", b"body")]
@@ -566,7 +566,7 @@ def test_forwarder_routes_to_leader_and_remote_datacenter():
 )
 def test_forwarder_fails_without_leader(address, text):
     with pytest.raises(RPCError) as caught:
-        run(Forwarder(Pool(), following(address=address), Lookup()).to_leader("KVS.Get", b""))
+        run(Forwarder(Pool(), as_follower(address=address), Lookup()).to_leader("KVS.Get", b""))
     assert str(caught.value) == text
 
 
@@ -576,14 +576,14 @@ def test_forwarder_fails_without_leader(address, text):
 )
 def test_forwarder_fails_without_route(datacenter, text):
     with pytest.raises(RPCError) as caught:
-        run(Forwarder(Pool(), following(), Lookup()).to_datacenter(datacenter, "KVS.Get", b""))
+        run(Forwarder(Pool(), as_follower(), Lookup()).to_datacenter(datacenter, "KVS.Get", b""))
     assert str(caught.value) == text
 
 
 def test_forwarder_reports_the_failed_server_of_another_datacenter():
     lookup = Lookup()
     with pytest.raises(RPCError):
-        run(Forwarder(Pool(RPCError("x")), following(), lookup).to_datacenter("dc2", "KVS.Get", b""))
+        run(Forwarder(Pool(RPCError("x")), as_follower(), lookup).to_datacenter("dc2", "KVS.Get", b""))
     assert lookup.failures == [REMOTE]
 
 
@@ -591,8 +591,8 @@ def test_fast_reads_need_a_ready_leader_with_a_lease_that_is_not_leaving():
     def answers_reads(leadership, **options):
         return Server(leadership, **options).dispatcher.can_serve_reads(stale=False)
 
-    assert answers_reads(leading())
-    assert not answers_reads(leading(lease=False))
-    assert not answers_reads(following())
-    assert not answers_reads(leading(), consistent_ready=lambda: False)
-    assert not answers_reads(leading(), is_leaving=lambda: True)
+    assert answers_reads(as_leader())
+    assert not answers_reads(as_leader(lease=False))
+    assert not answers_reads(as_follower())
+    assert not answers_reads(as_leader(), consistent_ready=lambda: False)
+    assert not answers_reads(as_leader(), is_leaving=lambda: True)

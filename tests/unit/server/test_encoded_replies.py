@@ -16,8 +16,8 @@ from pyconsul_agent.wire import msgpack
 async def test_repeated_query_gets_its_own_index_last_contact_and_rows(row_count):
     replies, request = EncodedReplies(), KeyRequest(key=b"app/")
     rows = tuple(DirEntry(key=b"app/%d" % number, value=b"old") for number in range(row_count))
-    changed = (DirEntry(key=b"app/0", value=b"new"), *rows[1:])
-    for index, entries in ((5, rows), (6, rows), (300, rows), (70_000, changed), (7, changed)):
+    changed_rows = (DirEntry(key=b"app/0", value=b"new"), *rows[1:])
+    for index, entries in ((5, rows), (6, rows), (300, rows), (70_000, changed_rows), (7, changed_rows)):
         reply = IndexedDirEntries(index=index, last_contact=Duration(index * 1000), entries=entries)
         assert await run_paced(replies.encode(KVS_LIST, request, reply)) == msgpack.encode(reply)
     replies.clear()

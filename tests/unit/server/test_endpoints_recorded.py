@@ -53,7 +53,7 @@ from pyconsul_agent.structs.requests import (
     SessionRequest,
 )
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
-from tests.unit.server.endpoints_recorded_support import DirectProposer, Leading
+from tests.unit.server.endpoints_recorded_support import DirectProposer, FakeLeadership
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "rpc"
 SERVICES = (
@@ -96,11 +96,11 @@ class Bench:
         self.store = Store()
         self.machine = StateMachine(self.store, lambda: self.now)
         self.proposer = DirectProposer(self.machine)
-        leading = Leading()
+        leadership = FakeLeadership()
         blocking = BlockingQueries(
-            self.store, Consistency(leading, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
+            self.store, Consistency(leadership, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
-        near = DistanceSorter(self.store, "dc1")
+        sorter = DistanceSorter(self.store, "dc1")
 
         def clock():
             return self.now
@@ -110,17 +110,17 @@ class Bench:
 
         self.events = []
         self.services = [
-            Status(leading, OneServer(), lambda: (4, 2)),
-            Catalog(self.store, self.proposer, blocking, near, lambda: ["dc1"]),
-            Health(self.store, blocking, near),
+            Status(leadership, OneServer(), lambda: (4, 2)),
+            Catalog(self.store, self.proposer, blocking, sorter, lambda: ["dc1"]),
+            Health(self.store, blocking, sorter),
             KeyValues(self.store, self.proposer, blocking, clock, ready=leads),
             Sessions(self.store, self.proposer, blocking, SessionTimers(), now=clock, uuid=lambda: self.next_id),
             Txn(self.store, self.proposer, blocking, clock, ready=leads),
             Coordinates(self.store, self.proposer, blocking, list, SilentLog()),
             Internal(self.store, blocking, lambda name, payload: self.events.append((name, payload))),
             AutopilotOperator(self.store, self.proposer, blocking, server_states),
-            RaftOperator(leading, OneServer(), OneMember()),
-            ConfigEntries(self.store, self.proposer, blocking, prove=leading.verify, connect_enabled=lambda: False),
+            RaftOperator(leadership, OneServer(), OneMember()),
+            ConfigEntries(self.store, self.proposer, blocking, prove=leadership.verify, connect_enabled=lambda: False),
             DiscoveryChains(self.store, blocking, datacenter="dc1", ca=lambda: None),
             ConnectCA(self.store, blocking, ca=lambda: None),
             FederationStates(self.store, self.proposer, blocking),
@@ -193,20 +193,20 @@ async def populate(bench):
     await bench.proposer.apply(CommandType.REGISTER, encode(client))
 
 
-MASKED = {b"Index", b"CreateIndex", b"ModifyIndex", b"LastContact"}
+MASKED_KEYS = {b"Index", b"CreateIndex", b"ModifyIndex", b"LastContact"}
 
 
-def masked(value):
+def mask_indexes(value):
     if isinstance(value, dict):
-        return {key: 0 if key in MASKED else masked(item) for key, item in value.items()}
+        return {key: 0 if key in MASKED_KEYS else mask_indexes(item) for key, item in value.items()}
     if isinstance(value, list):
-        return [masked(item) for item in value]
-    if isinstance(value, bytes) and any(name in value for name in MASKED):
-        return [masked(item) for item in msgpack.Unpacker(io.BytesIO(value), raw=True, strict_map_key=False)]
+        return [mask_indexes(item) for item in value]
+    if isinstance(value, bytes) and any(name in value for name in MASKED_KEYS):
+        return [mask_indexes(item) for item in msgpack.Unpacker(io.BytesIO(value), raw=True, strict_map_key=False)]
     return value
 
 
-def recorded(last=FIRST_CLUSTER_ENDS):
+def recorded_pairs(last=FIRST_CLUSTER_ENDS):
     pairs = [pair for name in SERVICES for pair in json.loads((VECTORS / f"pairs-{name}.json").read_text())]
     return [pair for pair in sorted(pairs, key=lambda pair: pair["id"]) if pair["id"] <= last]
 
@@ -219,27 +219,27 @@ SKIPPED = {
 }
 
 
-def reply_of(pairs, id, name):
+def recorded_reply(pairs, id, name):
     point = METHODS[name]
     return decode(point.reply, bytes.fromhex(next(pair for pair in pairs if pair["id"] == id)["response"]["body_hex"]))
 
 
 def missing_writes(pairs):
     """Writes that the recording left out, by the place in it, taken from what later replies show."""
-    services = reply_of(pairs, "p031", "Catalog.NodeServiceList").node_services.services
-    check = reply_of(pairs, "p037", "Health.ServiceChecks").health_checks[0]
+    services = recorded_reply(pairs, "p031", "Catalog.NodeServiceList").node_services.services
+    check = recorded_reply(pairs, "p037", "Health.ServiceChecks").health_checks[0]
     redis = RegisterRequest(datacenter="dc1", node="ext1", address="10.1.0.1", service=services[0], check=check)
-    second = reply_of(pairs, "p085", "Session.List").sessions[1]
-    owner = reply_of(pairs, "p085", "Session.List").sessions[0].id
-    web = reply_of(pairs, "p124", "Health.ServiceNodes").nodes[0]
+    second = recorded_reply(pairs, "p085", "Session.List").sessions[1]
+    owner = recorded_reply(pairs, "p085", "Session.List").sessions[0].id
+    web = recorded_reply(pairs, "p124", "Health.ServiceNodes").nodes[0]
     warning = RegisterRequest(node="cli1", skip_node_update=True, check=web.checks[0])
-    extra = reply_of(pairs, "p136", "Internal.ServiceDump").nodes[2]
+    extra = recorded_reply(pairs, "p136", "Internal.ServiceDump").nodes[2]
     by_txn = RegisterRequest(
         id=extra.node.id, node="tn", address=extra.node.address, datacenter="dc1", node_meta=extra.node.meta,
         tagged_addresses=extra.node.tagged_addresses, service=extra.service, checks=extra.checks,
     )  # fmt: skip
-    dc1 = reply_of(pairs, "p146", "FederationState.List").states[0]
-    autopilot = AutopilotSetConfigRequest(config=reply_of(pairs, "p138", "Operator.AutopilotGetConfiguration"))
+    dc1 = recorded_reply(pairs, "p146", "FederationState.List").states[0]
+    autopilot = AutopilotSetConfigRequest(config=recorded_reply(pairs, "p138", "Operator.AutopilotGetConfiguration"))
     return {
         "p002": (9, autopilot),
         "p012": (0, redis),
@@ -251,26 +251,26 @@ def missing_writes(pairs):
         "p123": (0, warning),
         "p183": (1, DeregisterRequest(node="ext1")),
         "p146": (30, FederationStateRequest(op="upsert", state=dc1)),
-        "p152": (22, ConfigEntryRequest(op="upsert", entry=reply_of(pairs, "p152", "ConfigEntry.Get").entry)),
+        "p152": (22, ConfigEntryRequest(op="upsert", entry=recorded_reply(pairs, "p152", "ConfigEntry.Get").entry)),
         "p133": (1, DeregisterRequest(node="cli1", check_id="nodechk")),
     }
 
 
-def learn_indexes(ours, theirs, known):
+def learn_indexes(ours, theirs, index_map):
     if isinstance(ours, dict) and isinstance(theirs, dict):
         if b"ModifyIndex" in theirs:
-            known[theirs[b"ModifyIndex"]] = ours[b"ModifyIndex"]
+            index_map[theirs[b"ModifyIndex"]] = ours[b"ModifyIndex"]
         for key, value in theirs.items():
-            learn_indexes(ours.get(key), value, known)
+            learn_indexes(ours.get(key), value, index_map)
     elif isinstance(ours, list) and isinstance(theirs, list):
-        for one, other in zip(ours, theirs, strict=False):
-            learn_indexes(one, other, known)
+        for element, other in zip(ours, theirs, strict=False):
+            learn_indexes(element, other, index_map)
 
 
-def translated(body, known):
+def translate_indexes(body, index_map):
     entry = body.get(b"DirEnt")
-    if isinstance(entry, dict) and entry[b"ModifyIndex"] in known:
-        entry[b"ModifyIndex"] = known[entry[b"ModifyIndex"]]
+    if isinstance(entry, dict) and entry[b"ModifyIndex"] in index_map:
+        entry[b"ModifyIndex"] = index_map[entry[b"ModifyIndex"]]
     return pack(body)
 
 
@@ -279,7 +279,7 @@ def next_session_id(reply):
 
 
 async def replay():
-    bench, differences, same, known, pairs = Bench(), [], [], {}, recorded()
+    bench, differences, matching_ids, index_map, pairs = Bench(), [], [], {}, recorded_pairs()
     await populate(bench)
     missing = sorted(missing_writes(pairs).items())
     for pair in pairs:
@@ -292,20 +292,22 @@ async def replay():
         if name not in bench.endpoints or pair["id"] in SKIPPED or blocking:
             continue
         wanted_error = pair["response"]["header"]["Error"]
-        wanted = unpack(bytes.fromhex(pair["response"]["body_hex"]))
+        expected = unpack(bytes.fromhex(pair["response"]["body_hex"]))
         if name == "Session.Apply":
-            bench.next_id = next_session_id(b"" if wanted_error else wanted)
-        error, ours = await bench.call(name, translated(body, known) if isinstance(body, dict) else pack(body))
-        if error != wanted_error or (not error and masked(ours) != masked(wanted)):
-            differences.append((pair["id"], name, error or ours, wanted_error or wanted))
+            bench.next_id = next_session_id(b"" if wanted_error else expected)
+        error, actual = await bench.call(
+            name, translate_indexes(body, index_map) if isinstance(body, dict) else pack(body)
+        )
+        if error != wanted_error or (not error and mask_indexes(actual) != mask_indexes(expected)):
+            differences.append((pair["id"], name, error or actual, wanted_error or expected))
         else:
-            same.append(pair["id"])
+            matching_ids.append(pair["id"])
         if not error:
-            learn_indexes(ours, wanted, known)
-    return same, differences
+            learn_indexes(actual, expected, index_map)
+    return matching_ids, differences
 
 
 def test_replies_match_consul_recording():
-    same, differences = asyncio.run(replay())
+    matching_ids, differences = asyncio.run(replay())
     assert differences == []
-    assert len(same) >= 130
+    assert len(matching_ids) >= 130

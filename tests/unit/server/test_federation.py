@@ -88,8 +88,8 @@ class World:
 
         async def main():
             loop = asyncio.get_running_loop()
-            for at, step in steps:
-                loop.call_at(at, step)
+            for when_s, step in steps:
+                loop.call_at(when_s, step)
             task = loop.create_task(duty())
             await asyncio.sleep(seconds)
             task.cancel()
@@ -125,15 +125,15 @@ def test_mesh_gateway_changes_are_published():
 
     steps = [(10, lambda: world.register(port=443)), (20, lambda: world.register(port=8443)), (30, gone)]
     world.live(world.duties.publish_state, 100, *steps)
-    told = [[row.service.port for row in request.state.mesh_gateways or ()] for request in world.written]
-    assert told == [[], [443], [8443], []]
+    published_ports = [[row.service.port for row in request.state.mesh_gateways or ()] for request in world.written]
+    assert published_ports == [[], [443], [8443], []]
     assert world.written_at == pytest.approx([0, 10, 20, 30], abs=0.1)
 
 
 def test_unrelated_writes_do_not_wake_sync(monkeypatch):
     world, looks = World(), []
     dump = federation.health.service_dump
-    monkeypatch.setattr(federation.health, "service_dump", lambda *more: looks.append(1) or dump(*more))
+    monkeypatch.setattr(federation.health, "service_dump", lambda *args: looks.append(1) or dump(*args))
 
     def other():
         world.index += 1
@@ -141,7 +141,9 @@ def test_unrelated_writes_do_not_wake_sync(monkeypatch):
             service = NodeService(id="web", service="web")
             registration.register(txn, RegisterRequest(node="m", address="10.0.0.8", service=service))
 
-    world.live(world.duties.publish_state, 100, (20, lambda: looks.clear()), *((at, other) for at in range(30, 60)))
+    world.live(
+        world.duties.publish_state, 100, (20, lambda: looks.clear()), *((when_s, other) for when_s in range(30, 60))
+    )
     assert looks == []
 
 
@@ -168,19 +170,19 @@ def test_secondary_publishes_to_primary_and_survives_errors():
     world.remote = unreachable
     world.live(world.duties.publish_state, 1000)
     assert {request.datacenter for _, _, request in world.asked} == {"dc1"}
-    assert [round(at) for at, _, _ in world.asked] == [0, 2, 6, 14, 30, 62, 126, 254, 510, 766]
+    assert [round(timestamp) for timestamp, _, _ in world.asked] == [0, 2, 6, 14, 30, 62, 126, 254, 510, 766]
     assert len(world.log.messages("error")) == 10
 
 
 def test_secondary_replicates_primary_states():
     world = World(own="dc2", primary="dc1")
     row = FederationState(datacenter="dc1", updated_at=GoTime(1, 0), modify_index=6, create_index=6)
-    there = [IndexedFederationStates(index=6, states=(row,))]
-    there.append(IndexedFederationStates(index=9, states=(replace(row, datacenter="dc2", modify_index=9),)))
+    primary_replies = [IndexedFederationStates(index=6, states=(row,))]
+    primary_replies.append(IndexedFederationStates(index=9, states=(replace(row, datacenter="dc2", modify_index=9),)))
 
     async def remote(method, request):
-        if there and request.min_query_index < there[0].index:
-            return there.pop(0)
+        if primary_replies and request.min_query_index < primary_replies[0].index:
+            return primary_replies.pop(0)
         await asyncio.sleep(300)
         return IndexedFederationStates(index=9, states=(replace(row, datacenter="dc2", modify_index=9),))
 

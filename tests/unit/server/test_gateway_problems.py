@@ -28,14 +28,14 @@ def detect(*entries, day=0):
 
 
 def test_unbound_route_is_attributed_to_rejected_gateway():
-    refused = Condition(type="Accepted", status="False", message="gateway references invalid certificates")
+    not_accepted = Condition(type="Accepted", status="False", message="gateway references invalid certificates")
     no_conflict = Condition(type="Conflicted", status="False", message="listener has no route conflicts")
     unbound = Condition(type="Bound", status="False", reason="FailedToBind", resource=ResourceReference(name="edge"))
     gateway, route = detect(
-        APIGatewayConfigEntry(name="edge", status=Status(conditions=(refused, no_conflict))),
+        APIGatewayConfigEntry(name="edge", status=Status(conditions=(not_accepted, no_conflict))),
         HTTPRouteConfigEntry(name="shop", status=Status(conditions=(unbound,))),
     )
-    assert (gateway.problem.severity, gateway.problem.details) == ("critical", (refused.message,))
+    assert (gateway.problem.severity, gateway.problem.details) == ("critical", (not_accepted.message,))
     assert route.cause in gateway.explains
 
 
@@ -45,4 +45,4 @@ def test_certificate_in_use_is_reported_before_it_expires(monkeypatch, day, seve
     tls = APIGatewayTLSConfiguration(certificates=(ResourceReference(kind="inline-certificate", name="shop"),))
     gateway = APIGatewayConfigEntry(name="edge", listeners=(APIGatewayListener(tls=tls),))
     certificates = [InlineCertificateConfigEntry(name=name) for name in ("shop", "unused")]
-    assert [found.problem.severity for found in detect(gateway, *certificates, day=day)] == severities
+    assert [detection.problem.severity for detection in detect(gateway, *certificates, day=day)] == severities

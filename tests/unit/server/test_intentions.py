@@ -17,8 +17,8 @@ from pyconsul_agent.structs.raft import EntryType, LogEntry
 from tests.support.memory_net import Recorder, run
 
 
-def row(number, source, destination, **more):
-    fields = {"action": "allow", "created_at": GoTime(number, 0), "updated_at": GoTime(number, 1), **more}
+def row(number, source, destination, **overrides):
+    fields = {"action": "allow", "created_at": GoTime(number, 0), "updated_at": GoTime(number, 1), **overrides}
     return Intention(
         id=f"{number:08d}-1111-2222-3333-444444444444", source_ns="default", source_name=source,
         destination_ns="default", destination_name=destination, source_type="consul", **fields,
@@ -35,8 +35,8 @@ class World:
         self.machine = StateMachine(self.store, lambda: 0.0, warn=print)
         self.features = {"si": 1}
         with self.store.begin(5) as txn:
-            for each in rows:
-                intention.put_legacy_row(txn, each)
+            for legacy_row in rows:
+                intention.put_legacy_row(txn, legacy_row)
 
     def servers(self):
         return [ServerInfo(name="s", id="", address="", port=1, datacenter="dc1", features=self.features)]
@@ -60,7 +60,9 @@ class World:
 
     def shown(self):
         rows = intention.list_all(self.store, WatchSet())[1]
-        return [(each.id[:8], each.source_name, each.destination_name, each.created_at, each.meta) for each in rows]
+        return [
+            (entry.id[:8], entry.source_name, entry.destination_name, entry.created_at, entry.meta) for entry in rows
+        ]
 
 
 ROWS = (row(1, "a", "web", meta={"k": "v"}), row(2, "*", "web"), row(3, "a", "db", action="deny"), row(4, "*", "*"))

@@ -83,9 +83,9 @@ class Server:
             self.machine.apply(replace(entry, extensions=single_chunk_extensions(actor)) if actor else entry)
             self.index = index
 
-    async def read(self, after=0, rights=MANAGE_ALL, **more):
+    async def read(self, after=0, rights=MANAGE_ALL, **overrides):
         """None if changes are gone."""
-        request = ChangesRequest(**{"limit": 10_000, **more})
+        request = ChangesRequest(**{"limit": 10_000, **overrides})
         page, reader = (
             Page(request, Selection(request, rights, self.journal.values, 0, lists=False)),
             Reader(self.journal),
@@ -96,16 +96,16 @@ class Server:
             return None
         return page.changes
 
-    async def indexes(self, after=0, **more):
-        found = await self.read(after, **more)
-        return None if found is None else [change.index for change in found]
+    async def indexes(self, after=0, **overrides):
+        changes = await self.read(after, **overrides)
+        return None if changes is None else [change.index for change in changes]
 
 
-def written(rows, size, through):
-    return blocks.encode(block for block, _ in blocks.encode_write(rows, size, through))
+def encode_rows(rows, size, through_index):
+    return blocks.encode(block for block, _ in blocks.encode_write(rows, size, through_index))
 
 
-def simulated(scenario, seed=1):
+def run_with_disk(scenario, seed=1):
     with World(seed) as world:
         disk = SimDisk(world.draw("disk"))
         world.run(scenario(disk))
@@ -135,7 +135,7 @@ def test_replay_after_power_loss_has_no_duplicates_or_gaps(seed, monkeypatch):
         assert await server.indexes(newest=True, key=b"k3") == [3]
         await server.journal.stop()
 
-    simulated(scenario, seed)
+    run_with_disk(scenario, seed)
 
 
 def test_replay_beyond_memory_limit_loses_nothing(monkeypatch):
@@ -150,7 +150,7 @@ def test_replay_beyond_memory_limit_loses_nothing(monkeypatch):
         assert await server.indexes() == list(range(1, 203))
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 @pytest.mark.parametrize(("last_index", "snapshot", "since"), [(5, 0, 0), (20, 15, 15)])
@@ -165,7 +165,7 @@ def test_journal_resets_on_gap_to_log(last_index, snapshot, since):
         assert server.journal.since == since
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 def test_full_disk_bounds_memory_and_reports_gap(monkeypatch):
@@ -188,7 +188,7 @@ def test_full_disk_bounds_memory_and_reports_gap(monkeypatch):
         assert await server.indexes(since) == list(range(since + 1, 204)) != []
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 def test_journal_bug_does_not_fail_commit(monkeypatch):
@@ -204,7 +204,7 @@ def test_journal_bug_does_not_fail_commit(monkeypatch):
         assert (await server.indexes(2), await server.indexes(3)) == (None, [4])
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 def test_missing_segment_drops_earlier_segments():
@@ -223,18 +223,18 @@ def test_missing_segment_drops_earlier_segments():
         assert await server.indexes(server.journal.since) == list(range(33, 65))
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 def test_entry_without_timestamp_uses_server_time():
     async def scenario(disk):
         server = await Server(SimFiles(disk)).start()
-        for at in (GoTime(1_700_000_000, 5), GoTime(), GoTime(2**40)):
-            server.write(at=at)
+        for timestamp in (GoTime(1_700_000_000, 5), GoTime(), GoTime(2**40)):
+            server.write(at=timestamp)
         assert [change.time_ns for change in await server.read()] == [1_700_000_000 * 10**9 + 5, NOW_NS, NOW_NS]
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)
 
 
 async def test_only_the_owner_can_read_the_files(tmp_path):
@@ -247,7 +247,7 @@ async def test_only_the_owner_can_read_the_files(tmp_path):
 
 
 def test_large_delete_transaction_records_bounded_net_effect():
-    store, found = Store(), []
+    store, derived_rows = Store(), []
     for number in range(3000):
         kv.set_value(store, 1, b"t/%04d" % number, b"v" * 100)
     kv.set_value(store, 1, b"a", b"v")
@@ -255,7 +255,7 @@ def test_large_delete_transaction_records_bounded_net_effect():
     class Recorder:
         def committed(self, index, replaced, cleared):
             assert cleared
-            found.extend(CommitRowBuilder(index, 0, (b"",), 100_000, "", store.tables).derive(replaced, cleared))
+            derived_rows.extend(CommitRowBuilder(index, 0, (b"",), 100_000, "", store.tables).derive(replaced, cleared))
 
     store.recorder = Recorder()
     with store.begin(2) as txn:
@@ -264,38 +264,44 @@ def test_large_delete_transaction_records_bounded_net_effect():
         kv.delete_tree(txn, b"t/")
         kv.put(txn, DirEntry(key=b"t/0007", value=b"again"))
         kv.delete(txn, b"a")
-    assert found[0][3:] == (b"t/0007", 0, "", b"again", (1, 0, b"v" * 100), "", "")
-    stored = [row for block in blocks.decode(written(found, 10**6, 2)) for row in block.rows()]
-    assert {row[2] for row in stored[1:]} == {KEYS_DELETED}
-    assert [key for row in stored[1:] for key in row[3]] == [b"a", *(b"t/%04d" % n for n in range(3000) if n != 7)]
-    deletions = [as_keys_deleted(row) for row in stored[1:]]
-    versions = [version for row in deletions for at in range(len(row.keys)) if (version := deleted_version(row, at))]
+    assert derived_rows[0][3:] == (b"t/0007", 0, "", b"again", (1, 0, b"v" * 100), "", "")
+    stored_rows = [row for block in blocks.decode(encode_rows(derived_rows, 10**6, 2)) for row in block.rows()]
+    assert {row[2] for row in stored_rows[1:]} == {KEYS_DELETED}
+    assert [key for row in stored_rows[1:] for key in row[3]] == [b"a", *(b"t/%04d" % n for n in range(3000) if n != 7)]
+    deletions = [as_keys_deleted(row) for row in stored_rows[1:]]
+    versions = [
+        version for row in deletions for position in range(len(row.keys)) if (version := deleted_version(row, position))
+    ]
     assert versions[2] == (1, 0, b"v" * 100) and 500 < len(versions) < 1000
 
 
 def test_torn_write_is_discarded():
     row = (1, 0, KEYS_DELETED, [b"k"] * 6000, (), "")
-    first, second = written([], 0, 0), written([row, row], 10**6, 1)
+    first, second = encode_rows([], 0, 0), encode_rows([row, row], 10**6, 1)
     assert {len(blocks.decode(first + second[:end])) for end in range(0, len(second), 97)} == {1}
     assert len(blocks.decode(first + second + bytes(100))) == 3
 
 
 async def test_format_1_journal_loads_completely(tmp_path):
     with tarfile.open(Path(__file__).parents[3] / "conformance/released/0.2.0/g.tar.gz") as archive:
-        files = {Path(each.name).name: archive.extractfile(each).read() for each in archive if "history/" in each.name}
+        files = {
+            Path(member.name).name: archive.extractfile(member).read()
+            for member in archive
+            if "history/" in member.name
+        }
     (tmp_path / "history").mkdir()
     for name, data in files.items():
         (tmp_path / "history" / name).write_bytes(data)
     (segment,) = (name for name in files if name.endswith(".v1"))
     rows = [row for block in blocks.decode(files[segment]) for row in msgpack.unpackb(block.packed)]
-    wanted = [row[0] for row in rows for _ in (row[3] if row[2] == KEYS_DELETED else [1])]
+    expected_indexes = [row[0] for row in rows for _ in (row[3] if row[2] == KEYS_DELETED else [1])]
     values = [row[6] for row in rows if row[2] == KEY_SET and row[6] is not None]
     for _ in range(2):  # without its index, and then with it beside a segment of today
         server = await Server(RealFiles(), f"{tmp_path}/history", max_age_s=10**9).start()
-        found = await server.read(server.journal.since, values=True)
-        assert [change.index for change in found] == wanted and server.journal.since == int(segment[:20])
-        assert [change.value for change in found if change.has_value] == values != []
-        assert {change.actor for change in found} == {""}
+        changes = await server.read(server.journal.since, values=True)
+        assert [change.index for change in changes] == expected_indexes and server.journal.since == int(segment[:20])
+        assert [change.value for change in changes if change.has_value] == values != []
+        assert {change.actor for change in changes} == {""}
         await server.journal.stop()
     assert (tmp_path / "history" / segment).read_bytes() == files[segment]
     assert (tmp_path / "history" / f"{segment}.index").exists()
@@ -303,7 +309,7 @@ async def test_format_1_journal_loads_completely(tmp_path):
 
 async def test_pre_upgrade_values_are_not_rebuilt_from_log(tmp_path):
     (tmp_path / "prefixes").write_bytes(b"\n")  # all keys, since nobody knows when
-    (tmp_path / f"{0:020d}-{NOW_NS}.v1").write_bytes(written([], 0, 2))
+    (tmp_path / f"{0:020d}-{NOW_NS}.v1").write_bytes(encode_rows([], 0, 2))
     await (await Server(RealFiles(), str(tmp_path)).start()).journal.stop()
     for path in tmp_path.glob("*.v*"):
         path.unlink()
@@ -313,9 +319,12 @@ async def test_pre_upgrade_values_are_not_rebuilt_from_log(tmp_path):
     await server.journal.stop()
 
 
-def rights_of(*rules):
-    named = {kind: tuple(Rule(name, level, "") for each, name, level in rules if each == kind) for kind, _, _ in rules}
-    return Authorizer(Rules(named, {}), default_allow=False)
+def make_authorizer(*rules):
+    rules_by_kind = {
+        kind: tuple(Rule(name, level, "") for rule_kind, name, level in rules if rule_kind == kind)
+        for kind, _, _ in rules
+    }
+    return Authorizer(Rules(rules_by_kind, {}), default_allow=False)
 
 
 @pytest.mark.heavy_variants
@@ -331,8 +340,8 @@ def rights_of(*rules):
 )
 def test_narrow_read_decodes_few_rows_even_after_index_loss(rules, asked, indexes, monkeypatch):
     monkeypatch.setattr(module, "SEGMENT_BYTES", 20_000)
-    unpacked, rows_of = [], blocks.Block.rows
-    monkeypatch.setattr(blocks.Block, "rows", lambda block: unpacked.append(block) or rows_of(block))
+    decoded_blocks, rows_of = [], blocks.Block.rows
+    monkeypatch.setattr(blocks.Block, "rows", lambda block: decoded_blocks.append(block) or rows_of(block))
 
     async def scenario(disk):
         files = SimFiles(disk)
@@ -346,11 +355,11 @@ def test_narrow_read_decodes_few_rows_even_after_index_loss(rules, asked, indexe
                 if name.endswith(".index"):
                     spoil(f"/history/{name}")
             server = await Server(files).start(snapshot=6000)
-            assert await server.indexes(rights=rights_of(*rules), **asked) == indexes
+            assert await server.indexes(rights=make_authorizer(*rules), **asked) == indexes
             await asyncio.sleep(300)
-            unpacked.clear()
-            assert await server.indexes(newest=True, rights=rights_of(*rules), **asked) == indexes
-            assert len(unpacked) <= 4  # of 200
+            decoded_blocks.clear()
+            assert await server.indexes(newest=True, rights=make_authorizer(*rules), **asked) == indexes
+            assert len(decoded_blocks) <= 4  # of 200
         await server.journal.stop()
 
-    simulated(scenario)
+    run_with_disk(scenario)

@@ -87,11 +87,11 @@ def test_leader_tasks_survive_any_failure(barriers, errors):
 
 
 def test_failed_leader_task_restarts():
-    began = []
+    start_times = []
 
     async def duty():
-        began.append(asyncio.get_running_loop().time())
-        if len(began) == 1:
+        start_times.append(asyncio.get_running_loop().time())
+        if len(start_times) == 1:
             raise KeyError("row")
         await asyncio.sleep(3600)
 
@@ -105,7 +105,7 @@ def test_failed_leader_task_restarts():
         await loop.stop()
 
     run(main())
-    assert len(began) == 2
+    assert len(start_times) == 2
 
 
 def test_deferred_tasks_start_after_reconcile_and_restart_on_restore():
@@ -138,14 +138,14 @@ def test_deferred_tasks_start_after_reconcile_and_restart_on_restore():
         await asyncio.sleep(100.0)
         await loop.reassert()
         await asyncio.sleep(1.0)
-        began = list(order)
+        start_order = list(order)
         await loop.stop()
-        return began
+        return start_order
 
-    began = run(main())
-    assert began[:4] == ["early", "reconciled", "late", "reconciled"]
-    assert sorted(began[4:6]) == ["early ended", "late ended"]
-    assert began[6:] == ["early", "late"]
+    start_order = run(main())
+    assert start_order[:4] == ["early", "reconciled", "late", "reconciled"]
+    assert sorted(start_order[4:6]) == ["early ended", "late ended"]
+    assert start_order[6:] == ["early", "late"]
 
 
 LEADER = Server(id="id-1", address="10.0.0.1:8300")
@@ -180,13 +180,13 @@ class Autopilot:
         pass
 
 
-ME = replace(member("me", MemberStatus.ALIVE, "id-1"), address="10.0.0.1")
+LOCAL_MEMBER = replace(member("me", MemberStatus.ALIVE, "id-1"), address="10.0.0.1")
 
 
 def reconciler(membership, autopilot=None, others=()):
     return leader_reconcile.Reconciler(
         Store, Proposer(), membership, autopilot, Recorder(),
-        datacenter="dc1", own_name="me", members=lambda: [ME, *others],
+        datacenter="dc1", own_name="me", members=lambda: [LOCAL_MEMBER, *others],
     )  # fmt: skip
 
 
@@ -222,19 +222,19 @@ def test_renamed_server_is_removed_when_its_new_name_left():
     assert membership.changes == [("remove", "id-2")]
 
 
-TWIN = replace(member("copy", MemberStatus.ALIVE), address="10.0.0.9")
-KNOWN = member("server2", MemberStatus.ALIVE)
+DUPLICATE_MEMBER = replace(member("copy", MemberStatus.ALIVE), address="10.0.0.9")
+KNOWN_MEMBER = member("server2", MemberStatus.ALIVE)
 
 
-@pytest.mark.parametrize("members", [(KNOWN, TWIN), (TWIN, KNOWN)])
+@pytest.mark.parametrize("members", [(KNOWN_MEMBER, DUPLICATE_MEMBER), (DUPLICATE_MEMBER, KNOWN_MEMBER)])
 def test_duplicate_server_id_is_not_added_or_replicated_to(members):
     """A copied data directory: what one of the two stores the other has not promised."""
     membership = Membership(LEADER, Server(id="id-2", address="10.0.0.2:8300"))
     run(reconciler(membership).reconcile_all(members))
     assert membership.changes == []
     directory = ServerDirectory("dc1", "me")
-    for each in members:
-        directory.lan_event(MemberEventKind.JOIN, each)
+    for joining_member in members:
+        directory.lan_event(MemberEventKind.JOIN, joining_member)
     assert directory.dial_address(membership.servers[1]) == ("10.0.0.2", 8300)
 
 
@@ -250,9 +250,9 @@ def test_renamed_and_moved_server_is_added_once_old_one_is_gone(kind, status, ch
     duty = reconciler(membership, Autopilot())
 
     async def main():
-        await duty.reconcile_all([KNOWN, TWIN])
-        await duty.reconcile_event(kind, replace(KNOWN, status=status))
-        await duty.reconcile_event(MemberEventKind.UPDATE, TWIN)
+        await duty.reconcile_all([KNOWN_MEMBER, DUPLICATE_MEMBER])
+        await duty.reconcile_event(kind, replace(KNOWN_MEMBER, status=status))
+        await duty.reconcile_event(MemberEventKind.UPDATE, DUPLICATE_MEMBER)
 
     run(main())
     assert membership.changes == changes
@@ -262,22 +262,25 @@ def test_left_server_needed_for_quorum_is_removed_when_replaced():
     """Of three voters one is down when another leaves: its removal would wait for the one that is down."""
     left = member("server2", MemberStatus.LEFT)
     third = replace(member("server3", MemberStatus.FAILED, "id-3"), address="10.0.0.3")
-    membership, others = Membership(LEADER, *(Server(id=f"id-{n}", address=f"10.0.0.{n}:8300") for n in (2, 3))), [left]
-    remove, membership.remove_server = membership.remove_server, refused
-    duty = reconciler(membership, others=others)
+    membership, other_members = (
+        Membership(LEADER, *(Server(id=f"id-{n}", address=f"10.0.0.{n}:8300") for n in (2, 3))),
+        [left],
+    )
+    remove, membership.remove_server = membership.remove_server, refuse_removal
+    duty = reconciler(membership, others=other_members)
 
     async def main():
-        await duty.reconcile_all([ME, left, third])
+        await duty.reconcile_all([LOCAL_MEMBER, left, third])
         await duty.reconcile_event(MemberEventKind.LEAVE, left)
         membership.remove_server = remove
-        others.append(replace(third, status=MemberStatus.ALIVE))
-        await duty.reconcile_event(MemberEventKind.JOIN, others[1])
+        other_members.append(replace(third, status=MemberStatus.ALIVE))
+        await duty.reconcile_event(MemberEventKind.JOIN, other_members[1])
 
     run(main())
     assert membership.changes == [("remove", "id-2")]
 
 
-async def refused(server_id):
+async def refuse_removal(server_id):
     raise CannotBeSpared
 
 
@@ -363,12 +366,12 @@ def test_session_being_destroyed_cannot_be_renewed():
             registration.register(txn, RegisterRequest(node="n", address="10.0.0.1"))
         with store.begin(2) as txn:
             sessions.create(txn, Session(id=session_id, node="n", ttl="10s"))
-        asked = Sessions(store, proposer, None, timers, now=loop.time, uuid=str)
+        endpoint = Sessions(store, proposer, None, timers, now=loop.time, uuid=str)
         task = asyncio.create_task(SessionExpiry(store, proposer, timers, loop.time, Recorder()).run())
         answers = []
         for pause in (19.5, 20.5, 5.0):  # in time; while the end of 39.5 is written; after that had no effect
             await asyncio.sleep(pause)
-            reply = await asked.renew(SessionSpecificRequest(session_id=session_id), caller=UNRESTRICTED)
+            reply = await endpoint.renew(SessionSpecificRequest(session_id=session_id), caller=UNRESTRICTED)
             answers.append(reply.sessions is not None)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)

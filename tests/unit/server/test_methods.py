@@ -12,29 +12,29 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import METHODS, Where
 
 
-def endpoints(connect_enabled=True):
+def offered_methods(connect_enabled=True):
     """What is offered by a server whose parts do nothing."""
     core = MagicMock(store=Store())
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
-    found = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
-    found += (
+    all_endpoints = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
+    all_endpoints += (
         ProblemMonitor(
             "", core, core, core, core, member=bool, servers=list, is_leading=bool, introduce=bool
         ).endpoints()
         + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
     )
-    return {endpoint.method.name: endpoint.method for endpoint in found}
+    return {endpoint.method.name: endpoint.method for endpoint in all_endpoints}
 
 
 def test_registered_methods_match_table():
-    assert endpoints() == METHODS
+    assert offered_methods() == METHODS
 
 
 def test_intention_reads_fail_locally_without_connect():
-    without = endpoints(connect_enabled=False)
-    changed = {name for name, method in without.items() if method != METHODS[name]}
-    assert changed == {"Intention.Get", "Intention.List", "Intention.Match", "Intention.Check"}
-    assert {without[name].where for name in changed} == {Where.LOCAL}
+    without = offered_methods(connect_enabled=False)
+    changed_methods = {name for name, method in without.items() if method != METHODS[name]}
+    assert changed_methods == {"Intention.Get", "Intention.List", "Intention.Match", "Intention.Check"}
+    assert {without[name].where for name in changed_methods} == {Where.LOCAL}
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,7 @@ from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
 from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
-from tests.unit.state.fsm_snapshot_support import written
+from tests.unit.state.fsm_snapshot_support import snapshot_bytes
 from tests.unit.state.versioned_support import FEATURES, Follower
 
 CONSUL = SimpleNamespace(name="c", build=(1, 10, 11), is_ours=False)
@@ -104,13 +104,16 @@ async def test_nested_header_modifiers_are_rejected_only_with_consul_server(head
         split = {"Weight": 100, "Service": "api", headers: {verb: {"a": "b"}}}
         return decode_entry({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
 
-    mixed, alone = Leader(servers=[SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]), Leader(servers=())
-    for leader in (mixed, alone):
+    mixed_leader, pure_leader = (
+        Leader(servers=[SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]),
+        Leader(servers=()),
+    )
+    for leader in (mixed_leader, pure_leader):
         for entry in (decode_entry(HTTP), splitter("web", outer), splitter("api", outer)):
             assert await leader.write(entry)
-    assert await alone.write(splitter("api", inner))
+    assert await pure_leader.write(splitter("api", inner))
     with pytest.raises(RPCError, match='nested splitters "web" and "api" is not supported by server c'):
-        await mixed.write(splitter("api", inner))
+        await mixed_leader.write(splitter("api", inner))
 
 
 async def test_two_services_cannot_have_one_host_in_different_letter_case():
@@ -153,15 +156,15 @@ async def test_mixed_cluster_rejects_txn_delete_with_case_mismatched_check():
 )
 async def test_config_entry_case_mismatch_is_rejected_only_with_consul_server(kind, name, fields):
     resolver = decode_entry({"Kind": "service-resolver", "Name": "web"})
-    mixed, ours = Leader(), Leader(servers=())
-    for leader in (mixed, ours):
+    mixed_leader, pure_leader = Leader(), Leader(servers=())
+    for leader in (mixed_leader, pure_leader):
         leader.entry(kind, name, **fields)
     with pytest.raises(
         RPCError, match='spelling one service name as both "web" and "Web" is not supported by server c'
     ):
-        await mixed.write(resolver)
-    assert await ours.write(resolver)
-    assert (mixed.store.splits, ours.store.splits) == ({}, {mixed_servers.ENTRY_CASE_MISMATCH: 102})
+        await mixed_leader.write(resolver)
+    assert await pure_leader.write(resolver)
+    assert (mixed_leader.store.splits, pure_leader.store.splits) == ({}, {mixed_servers.ENTRY_CASE_MISMATCH: 102})
 
 
 class SlowLeader(Leader):
@@ -239,7 +242,7 @@ def test_divergent_command_is_reported_until_restore(what):
     remedy = "Save and restore a snapshot while a pyconsul server is the leader"
     assert findings(state) == (f"the Consul servers have diverged since index 103: {what}. {remedy}",)
     assert findings(state, ()) == ()
-    state.fsm.restore([written(state.fsm)])()
+    state.fsm.restore([snapshot_bytes(state.fsm)])()
     assert findings(state) == ()
 
 
@@ -256,7 +259,7 @@ def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     assert line.startswith("a server that got its state from Consul may differ since index 103: a registration")
     state.apply(*SPLITS[mixed_servers.NODE_CASE_CHANGED])  # among ours alone, this splits nothing
     assert watch.lines() == (line,)
-    state.fsm.restore([written(state.fsm)])()
+    state.fsm.restore([snapshot_bytes(state.fsm)])()
     state.apply(*SPLITS[mixed_servers.NODE_CASE_MISMATCH])
     assert watch.lines() == ()
 
@@ -281,7 +284,7 @@ def test_transaction_also_aborted_by_consul_is_not_divergence():
 def test_check_with_outdated_tags_survives_restore_and_is_reported():
     state = with_misspelled_check(Follower())
     state.register("Web", Tags=["new"])
-    restored = Follower(snapshot=written(state.fsm))
+    restored = Follower(snapshot=snapshot_bytes(state.fsm))
     assert restored.store.tables.checks.scan() == state.store.tables.checks.scan()
     [line] = findings(restored)
     assert line.startswith("check c of node n has the former name or tags of its instance")
@@ -308,9 +311,9 @@ def test_consul_server_that_drops_header_match_fields_raises_finding():
 def test_ingress_wildcard_finding_depends_on_consul_server_version():
     state = Follower()
     state.entry("ingress-gateway", "in", Listeners=[{"Port": 80, "Protocol": "http", "Services": [{"Name": "*"}]}])
-    for build, covered in (((1, 10, 11), "every service"), ((1, 16, 4), "services depending on write order")):
+    for build, coverage in (((1, 10, 11), "every service"), ((1, 16, 4), "services depending on write order")):
         lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
-        assert sum(f"the wildcard of gateway in covers {covered}" in line for line in lines) == 1
+        assert sum(f"the wildcard of gateway in covers {coverage}" in line for line in lines) == 1
 
 
 def test_terminating_wildcard_raises_finding_only_with_virtual_ips_enabled():

@@ -15,38 +15,38 @@ from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.notifications import FIRING, Incident, Problem, Receiver
-from tests.unit.config.option_table_support import configured
+from tests.unit.config.option_table_support import load_options
 
 WEB = Problem(kind="service", name="web", severity="critical", summary="Service web is failing.")
 HOSTILE = "<!channel> @here <@U1> #general [x](https://evil.example.com) www.evil.example\r\nX-Attach: y \x1b[2J"
 
 
-def messages_in(is_bad, duration_s, after_s=30):
+def simulate_messages(is_bad, duration_s, after_s=30):
     """Return the times and kinds of the messages that a leader would send."""
-    episodes, is_open, sent = Episodes(after_s), False, []
+    episodes, is_open, messages = Episodes(after_s), False, []
     for now in range(duration_s):
         episodes.update([Detection(WEB)] if is_bad(now) else [], [WEB] if is_open else [], now)
         if is_open and episodes.is_resolved(WEB.key, now):
             is_open = False
-            sent.append((now, "resolved"))
+            messages.append((now, "resolved"))
         elif list(episodes.due()):
             is_open = True
-            sent.append((now, "firing"))
-    return sent
+            messages.append((now, "firing"))
+    return messages
 
 
 def test_outage_fires_and_resolves_after_delay():
-    assert messages_in(lambda now: 10 <= now < 100, 4000) == [(40, "firing"), (130, "resolved")]
+    assert simulate_messages(lambda now: 10 <= now < 100, 4000) == [(40, "firing"), (130, "resolved")]
 
 
 @pytest.mark.parametrize(("bad_s", "good_s", "most"), [(5, 60, 0), (5, 5, 1), (40, 5, 1), (40, 40, 3), (35, 200, 7)])
 def test_flapping_check_does_not_flood(bad_s, good_s, most):
-    assert len(messages_in(lambda now: now % (bad_s + good_s) < bad_s, 86_400)) == most
+    assert len(simulate_messages(lambda now: now % (bad_s + good_s) < bad_s, 86_400)) == most
 
 
 def test_quiet_hour_resets_damping():
-    sent = messages_in(lambda now: now % 5000 < 100, 11_000)
-    assert [now % 5000 for now, _ in sent] == [30, 130] * 3
+    messages = simulate_messages(lambda now: now % 5000 < 100, 11_000)
+    assert [now % 5000 for now, _ in messages] == [30, 130] * 3
 
 
 @pytest.mark.parametrize(("elected_at", "is_due"), [(50, True), (200, False)])
@@ -97,13 +97,13 @@ def test_names_and_output_cannot_inject_mentions_links_or_headers(form):
     ],
 )
 def test_invalid_receiver_error_omits_url(block, error):
-    with pytest.raises(ConfigError, match=rf"notifications\[0\].*{error}") as raised:
-        configured({"notifications": [block]})
-    assert "s3cr3t" not in str(raised.value)
+    with pytest.raises(ConfigError, match=rf"notifications\[0\].*{error}") as exc_info:
+        load_options({"notifications": [block]})
+    assert "s3cr3t" not in str(exc_info.value)
 
 
 def test_receiver_repr_omits_url_secrets():
-    assert "s3cr3t" not in repr(configured({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
+    assert "s3cr3t" not in repr(load_options({"notifications": [{"url": "https://user:s3cr3t@example.com/s3cr3t"}]}))
 
 
 def test_staggered_instance_starts_do_not_form_outage():
@@ -127,22 +127,26 @@ def due_after_a_minute(*findings):
     return [(episode.detection.problem.kind, episode.detection.problem.name) for episode in episodes.due()]
 
 
-def warning(kind, node):
+def make_warning(kind, node):
     return Finding(kind=kind, severity="warning", node=node)
 
 
 def test_findings_of_one_network_fault_are_one_problem():
-    effects = [warning("link-broken", "s1"), warning("packet-loss", "s2"), warning("no-failure-tolerance", "")]
+    effects = [
+        make_warning("link-broken", "s1"),
+        make_warning("packet-loss", "s2"),
+        make_warning("no-failure-tolerance", ""),
+    ]
     silent = Finding(kind="server-silent", severity="critical", node="s3")
     assert due_after_a_minute(*effects) == [("finding", "link-broken")]
-    assert due_after_a_minute(silent, warning("server-missing", "s3"), *effects) == [("node", "s3")]
+    assert due_after_a_minute(silent, make_warning("server-missing", "s3"), *effects) == [("node", "s3")]
 
 
 def test_finding_of_a_silent_agent_is_not_resolved():
     disk = Problem(kind="finding", name="disk-space", node="c1")
     receiver = Receiver(label="", url="")
-    assert unconfirmed_resolutions(receiver, [disk], [], [warning("agent-silent", "c1")], Store()) == {disk.key}
-    assert unconfirmed_resolutions(receiver, [disk], [], [warning("agent-silent", "c2")], Store()) == set()
+    assert unconfirmed_resolutions(receiver, [disk], [], [make_warning("agent-silent", "c1")], Store()) == {disk.key}
+    assert unconfirmed_resolutions(receiver, [disk], [], [make_warning("agent-silent", "c2")], Store()) == set()
 
 
 def waiting_incidents():
@@ -165,9 +169,9 @@ def test_json_receiver_gets_one_incident_in_each_request():
 
 @pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
 def test_rejected_message_loses_its_turn_except_after_429(status, next_id):
-    outbox, waiting = Outbox(), waiting_incidents()
-    outbox.record_failure(outbox.ordered(waiting)[0], DeliveryError("", status=status))
-    assert outbox.ordered(waiting)[0].id == next_id
+    outbox, incidents = Outbox(), waiting_incidents()
+    outbox.record_failure(outbox.ordered(incidents)[0], DeliveryError("", status=status))
+    assert outbox.ordered(incidents)[0].id == next_id
 
 
 @pytest.mark.parametrize(

@@ -49,19 +49,19 @@ def test_updates_are_deduplicated_and_coalesced(ends):
         sender.publish(key, payload)
     assert len(sender._outgoing) == 4
     deliver(sender, receiver)
-    batches = [[(each.name, each.payload) for each in receiver.take_resources(10)] for _ in range(4)]
+    batches = [[(resource.name, resource.payload) for resource in receiver.take_resources(10)] for _ in range(4)]
     assert batches == [[("web", b"1")], [("", b"l")], [("db", b"2")], []]
 
 
 def test_nacked_update_is_resent(ends):
     sender, receiver = ends
-    for error, refused in (("disk full", {DB: "disk full"}), ("", {})):
+    for error, expected_refusals in (("disk full", {DB: "disk full"}), ("", {})):
         sender.publish(DB, b"1")
         deliver(sender, receiver)
         [resource] = receiver.take_resources(10)
         receiver.acknowledge(resource, error)
         deliver(receiver, sender)
-        assert sender.refused == refused
+        assert sender.refused == expected_refusals
         sender.tick(0.0 if error else HEARTBEAT_S)
         assert sender.next_changed() == (DB if error else None)
 

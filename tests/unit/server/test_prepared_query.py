@@ -40,7 +40,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
     RegisterRequest,
 )
-from tests.unit.server.endpoints_recorded_support import DirectProposer, Leading
+from tests.unit.server.endpoints_recorded_support import DirectProposer, FakeLeadership
 
 ID = "11111111-2222-3333-4444-555555555555"
 
@@ -71,7 +71,7 @@ def test_instances_are_filtered_by_health_tags_and_metadata(status, options, wan
     assert passes_filters(instance(status), ServiceQuery(service="web", **options)) is wanted
 
 
-def named(*, dns="", token="", **options):
+def make_query(*, dns="", token="", **options):
     service = ServiceQuery(service="web", **options)
     return PreparedQuery(name="q", token=token, service=service, dns=QueryDNSOptions(ttl=dns))
 
@@ -87,13 +87,13 @@ def template(service, *, kind="name_prefix_match", name="t-"):
     [
         (PreparedQuery(service=ServiceQuery(service="web")), "Invalid prepared query: Must be bound to a session"),
         (PreparedQuery(name="q"), "Invalid prepared query: Must provide a Service name to query"),
-        (named(dns="bad"), """Invalid prepared query: Bad DNS TTL 'bad': time: invalid duration "bad\""""),
-        (named(dns="-1s"), "Invalid prepared query: DNS TTL '-1000000000', must be >=0"),
-        (named(token="<hidden>"), "Invalid prepared query: Bad Token '<hidden>', it looks like a query definition "
+        (make_query(dns="bad"), """Invalid prepared query: Bad DNS TTL 'bad': time: invalid duration "bad\""""),
+        (make_query(dns="-1s"), "Invalid prepared query: DNS TTL '-1000000000', must be >=0"),
+        (make_query(token="<hidden>"), "Invalid prepared query: Bad Token '<hidden>', it looks like a query definition "
             "with a redacted token was submitted"),
-        (named(failover=QueryDatacenterOptions(nearest_n=-1)),
+        (make_query(failover=QueryDatacenterOptions(nearest_n=-1)),
             "Invalid prepared query: Bad NearestN '-1', must be >= 0"),
-        (named(node_meta={"a b": "c"}),
+        (make_query(node_meta={"a b": "c"}),
             "Invalid prepared query: Couldn't load metadata pair ('a b', 'c'): Key contains invalid characters"),
         (template("x", kind="y"), "raft apply failed: failed compiling template: Bad Template.Type 'y'"),
     ],
@@ -113,18 +113,18 @@ class Log:
 
 
 class Bench:
-    """The endpoint over a store of its own; other datacenters answer what `elsewhere` holds."""
+    """The endpoint over a store of its own; other datacenters answer what `remote_replies` holds."""
 
-    def __init__(self, **elsewhere):
-        self.store, self.log, self.elsewhere, self.sent = Store(), Log(), elsewhere, []
+    def __init__(self, **remote_replies):
+        self.store, self.log, self.elsewhere, self.sent = Store(), Log(), remote_replies, []
         self.proposer = DirectProposer(StateMachine(self.store, lambda: 0.0))
         blocking = BlockingQueries(
-            self.store, Consistency(Leading(), lambda: True, LeaderWait(random.Random(1))), random.Random(1)
+            self.store, Consistency(FakeLeadership(), lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         self.endpoint = PreparedQueries(
             self.store, self.proposer, blocking, DistanceSorter(self.store, "dc1"), datacenter="dc1",
             draw=random.Random(1),
-            uuid=lambda: ID, other_datacenters=lambda: list(elsewhere), remote=self.remote,
+            uuid=lambda: ID, other_datacenters=lambda: list(remote_replies), remote=self.remote,
             tokens=UnrestrictedResolver(), log=self.log,
         )  # fmt: skip
 
@@ -149,7 +149,7 @@ class Bench:
         return asyncio.run(self.endpoint.execute(PreparedQueryExecuteRequest(query_id_or_name=name, **options)))
 
 
-def nodes(reply):
+def node_names(reply):
     return [row.node.node for row in reply.nodes or ()]
 
 
@@ -157,11 +157,11 @@ def test_template_executes_by_name_prefix_but_not_id():
     bench = Bench()
     bench.register("a", "10.0.0.1")
     identity = bench.store_query(template("${name.suffix}"))
-    assert (nodes(bench.execute("t-web")), nodes(bench.execute("t-other"))) == (["a"], [])
-    explained = asyncio.run(
+    assert (node_names(bench.execute("t-web")), node_names(bench.execute("t-other"))) == (["a"], [])
+    explanation = asyncio.run(
         bench.endpoint.explain(PreparedQueryExecuteRequest(query_id_or_name="t-web"), caller=UNRESTRICTED)
     )
-    assert (explained.query.id, explained.query.service.service) == (identity, "web")
+    assert (explanation.query.id, explanation.query.service.service) == (identity, "web")
     with pytest.raises(RPCError, match="resolved up by name, not by ID"):
         bench.execute(identity)
     with pytest.raises(RPCError, match=r"^Query not found$"):
@@ -198,11 +198,11 @@ def test_source_node_sorts_first(near, source):
     bench = Bench()
     for node, address in (("a", "10.0.0.1"), ("b", "10.0.0.2"), ("c", "10.0.0.3")):
         bench.register(node, address)
-    bench.store_query(named(near=near))
+    bench.store_query(make_query(near=near))
     agent = QuerySource(datacenter="dc1", node="c")
-    first = {nodes(bench.execute("q", source=source, agent=agent))[0] for _ in range(8)}
+    first = {node_names(bench.execute("q", source=source, agent=agent))[0] for _ in range(8)}
     assert first == {"c"}
-    assert len(nodes(bench.execute("q", limit=2))) == 2
+    assert len(node_names(bench.execute("q", limit=2))) == 2
 
 
 def remote_reply(datacenter, *rows):
@@ -210,33 +210,38 @@ def remote_reply(datacenter, *rows):
 
 
 def test_failover_stops_at_first_datacenter_with_instances():
-    found = remote_reply("dc4", instance())
-    bench = Bench(dc2=remote_reply("dc2"), dc3=RPCError("down"), dc4=found, dc5=remote_reply("dc5"))
+    reply_with_instance = remote_reply("dc4", instance())
+    bench = Bench(dc2=remote_reply("dc2"), dc3=RPCError("down"), dc4=reply_with_instance, dc5=remote_reply("dc5"))
     failover = QueryDatacenterOptions(nearest_n=1, datacenters=("nowhere", "dc3", "dc2", "dc4", "dc5"))
-    bench.store_query(named(failover=failover))
+    bench.store_query(make_query(failover=failover))
     reply = bench.execute("q", limit=3, token="secret", connect=True)
-    assert (reply.datacenter, nodes(reply), reply.failovers) == ("dc4", ["a"], 3)
+    assert (reply.datacenter, node_names(reply), reply.failovers) == ("dc4", ["a"], 3)
     assert [request.datacenter for request in bench.sent] == ["dc2", "dc3", "dc4"]
-    asked = bench.sent[0]
-    assert (asked.query.name, asked.limit, asked.token, asked.connect) == ("q", 3, "secret", True)
+    remote_request = bench.sent[0]
+    assert (remote_request.query.name, remote_request.limit, remote_request.token, remote_request.connect) == (
+        "q",
+        3,
+        "secret",
+        True,
+    )
     assert bench.log.warnings == [("Failed querying for service in datacenter", "dc3")]
 
 
 def test_query_with_local_instances_does_not_fail_over():
     bench = Bench(dc2=remote_reply("dc2", instance()))
     bench.register("a", "10.0.0.1")
-    bench.store_query(named(failover=QueryDatacenterOptions(nearest_n=1)))
+    bench.store_query(make_query(failover=QueryDatacenterOptions(nearest_n=1)))
     reply = bench.execute("q")
     assert (reply.datacenter, reply.failovers, bench.sent) == ("dc1", 0, [])
 
 
 def test_remote_query_does_not_fail_over():
     bench = Bench(dc2=remote_reply("dc2", instance()))
-    request = PreparedQueryExecuteRemoteRequest(query=named(failover=QueryDatacenterOptions(nearest_n=1)), limit=1)
-    assert nodes(asyncio.run(bench.endpoint.execute_remote(request))) == []
+    request = PreparedQueryExecuteRemoteRequest(query=make_query(failover=QueryDatacenterOptions(nearest_n=1)), limit=1)
+    assert node_names(asyncio.run(bench.endpoint.execute_remote(request))) == []
     bench.register("a", "10.0.0.1")
     bench.register("b", "10.0.0.2")
-    assert len(nodes(asyncio.run(bench.endpoint.execute_remote(request)))) == 1
+    assert len(node_names(asyncio.run(bench.endpoint.execute_remote(request)))) == 1
     assert bench.sent == []
 
 
@@ -252,14 +257,18 @@ def test_datacenters_are_sorted_by_the_median_of_their_servers():
         return DatacenterMap(datacenter=datacenter, coordinates=rows)
 
     maps = [servers("far", 0.1, 9.0, 9.0), servers("near", 1.0, 1.0, 99.0)]
-    here = VivaldiCoordinate(vec=(0.0,))
-    assert nearest_datacenters(["far", "lost", "near"], here, maps) == ["near", "far", "lost"]
+    origin = VivaldiCoordinate(vec=(0.0,))
+    assert nearest_datacenters(["far", "lost", "near"], origin, maps) == ["near", "far", "lost"]
 
 
 def test_rows_are_sorted_by_distance_and_unknown_nodes_come_last():
-    at = {name: {"": VivaldiCoordinate(vec=(x,), height=0.001)} for name, x in (("far", 9.0), ("near", 1.0))}
+    coordinates = {name: {"": VivaldiCoordinate(vec=(x,), height=0.001)} for name, x in (("far", 9.0), ("near", 1.0))}
     source = {"": VivaldiCoordinate(vec=(0.0,), height=0.001)}
-    assert sort_near(["lost", "far", "near"], source, str, lambda name: at.get(name, {})) == ["near", "far", "lost"]
+    assert sort_near(["lost", "far", "near"], source, str, lambda name: coordinates.get(name, {})) == [
+        "near",
+        "far",
+        "lost",
+    ]
 
 
 def test_adjustment_is_ignored_if_distance_turns_negative():

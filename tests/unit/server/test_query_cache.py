@@ -34,20 +34,20 @@ class Tree:
         return reply if isinstance(reply, QueryMeta) else run_steps(reply)
 
 
-def store_with(value, keys=2):
+def make_store(value, keys=2):
     store = Store()
     for number in range(keys):
         kv.set_value(store, 5, b"app/%d" % number, value)
     return store
 
 
-def denying(key):
+def deny_key(key):
     return authorizer([parse_rules(f'key "{key}" {{ policy = "deny" }}')], default_allow=True)
 
 
 @pytest.fixture
 async def tree():
-    tree = Tree(store_with(b"old"))
+    tree = Tree(make_store(b"old"))
     assert tree.read() == tree.read() == tree.read()
     tree.runs = 0
     yield tree
@@ -56,18 +56,18 @@ async def tree():
 
 async def test_cached_reply_survives_unrelated_write_and_deny_rule(tree):
     kv.set_value(tree.store, 6, b"other", b"")
-    assert tree.read() == tree.read(denying("app/unused"))
+    assert tree.read() == tree.read(deny_key("app/unused"))
     assert tree.runs == 0
 
 
 async def test_filtered_reply_is_cached_only_for_its_own_permissions(tree):
-    limited = denying("app/0")
-    replies = [tree.read(rights) for rights in (limited, MANAGE_ALL) * 2]
+    limited_rights = deny_key("app/0")
+    replies = [tree.read(rights) for rights in (limited_rights, MANAGE_ALL) * 2]
     assert [(len(reply.entries), reply.results_filtered_by_acls) for reply in replies] == [(1, True), (2, False)] * 2
     assert tree.runs == 1
 
 
-READS = {
+TABLE_READS = {
     "rows": lambda table: table.rows,
     "get": lambda table: table.get(b"n1"),
     "scan": lambda table: table.scan(),
@@ -82,17 +82,17 @@ READS = {
 async def test_acl_filtered_result_is_not_served_to_privileged_caller(tree, method, rules):
     def query(store, watch):
         yield from ()
-        return QueryMeta(index=int(bool(READS[method](store.tables.nodes))))
+        return QueryMeta(index=int(bool(TABLE_READS[method](store.tables.nodes))))
 
     tree.store.tables.nodes.put(b"n1", Node(node="n1", id="ab"))
-    limited = authorizer([parse_rules(rules)], default_allow=False)
-    callers = (limited, limited, limited, MANAGE_ALL, limited)
+    limited_rights = authorizer([parse_rules(rules)], default_allow=False)
+    callers = (limited_rights, limited_rights, limited_rights, MANAGE_ALL, limited_rights)
     replies = [tree.cache.wrap(KVS_LIST, KeyRequest(), rights, query)(WatchSet()) for rights in callers]
     assert [reply.index for reply in replies] == [0, 0, 0, 1, 0]
 
 
 async def test_restore_with_equal_table_versions_discards_the_reply(tree):
-    tree.store.restore(store_with(b"new"))
+    tree.store.restore(make_store(b"new"))
     assert tree.read().entries[0].value == b"new"
 
 
@@ -107,8 +107,8 @@ async def test_reaped_tombstone_changes_the_index(tree):
 
 @pytest.mark.parametrize("keys", [LARGE_ROW_COUNT + 1, 3 * LARGE_ROW_COUNT])
 async def test_write_between_slices_is_visible_to_the_next_read(tree, keys):
-    tree.store.restore(store_with(b"old", keys))
-    rights = denying("app/unused")
+    tree.store.restore(make_store(b"old", keys))
+    rights = deny_key("app/unused")
     steps = tree.start(rights)
     next(steps)
     kv.set_value(tree.store, 6, b"app/0", b"new")

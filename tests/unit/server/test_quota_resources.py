@@ -11,7 +11,7 @@ V2 = "/sys/fs/cgroup"
 V1 = "/sys/fs/cgroup/memory"
 
 
-def files_with(texts):
+def fake_files(texts):
     def read(path):
         if path not in texts:
             raise FileNotFoundError(path)
@@ -44,7 +44,7 @@ def files_with(texts):
     ],
 )
 def test_tightest_memory_limit_is_found(texts, expected):
-    assert read_memory(files_with(texts)) == expected
+    assert read_memory(fake_files(texts)) == expected
 
 
 def test_disk_headroom_leaves_room_for_two_snapshots():
@@ -56,5 +56,5 @@ def test_deletion_restores_headroom_even_if_process_memory_is_unchanged():
     estimate, full = HeadroomEstimate(), MemoryUsage(200 * MIB, 160 * MIB)
     assert estimate.update(2**40, full, snapshot_bytes=80 * MIB, log_bytes=0).growth_bytes == 0
     assert estimate.update(2**40, full, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 10 * MIB
-    fragmented = MemoryUsage(200 * MIB, 180 * MIB)
-    assert estimate.update(2**40, fragmented, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 0
+    fragmented_usage = MemoryUsage(200 * MIB, 180 * MIB)
+    assert estimate.update(2**40, fragmented_usage, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 0

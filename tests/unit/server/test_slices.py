@@ -107,7 +107,7 @@ async def test_large_txn_read_yields_and_is_snapshot_isolated(writes):
     await asyncio.sleep(0)
     assert not call.done()
     kv.set_value(store, 3, KEYS[-1], b"new")
-    assert [(each.kv.key, each.kv.value) for each in (await call).results] == [(key, b"old") for key in KEYS]
+    assert [(result.kv.key, result.kv.value) for result in (await call).results] == [(key, b"old") for key in KEYS]
 
 
 def test_large_delete_wakes_only_affected_watchers():
@@ -125,7 +125,7 @@ def test_large_delete_wakes_only_affected_watchers():
 
 def test_large_delete_is_rolled_back_in_order():
     store = filled()
-    store.commit_key(locked := DirEntry(key=KEYS[2], session="s"))
+    store.commit_key(locked_entry := DirEntry(key=KEYS[2], session="s"))
     before = store.tables.kvs.scan()
     txn = store.begin(2)
     kv.put(txn, DirEntry(key=KEYS[0], value=b"before"))
@@ -133,7 +133,7 @@ def test_large_delete_is_rolled_back_in_order():
     kv.put(txn, DirEntry(key=KEYS[1], value=b"after"))
     txn.abort()
     assert store.tables.kvs.scan() == before
-    assert store.tables.kvs.lookup("session", b"s") == [locked]
+    assert store.tables.kvs.lookup("session", b"s") == [locked_entry]
 
 
 @pytest.mark.parametrize("count", [1, TUPLE_ROWS_MAX, 3 * TUPLE_ROWS_MAX])
@@ -188,16 +188,16 @@ def test_sliced_msgpack_matches_unsliced(reply, monkeypatch):
     ids=["rows", "nested", "map", "object"],
 )
 def test_sliced_json_matches_unsliced(shown, pretty):
-    pieces = list(gojson.encode_chunks(shown, pretty=pretty))
-    assert len(pieces) > 3
-    assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
-    assert json.loads(b"".join(pieces))
+    chunks = list(gojson.encode_chunks(shown, pretty=pretty))
+    assert len(chunks) > 3
+    assert b"".join(chunks) == gojson.encode(shown, pretty=pretty)
+    assert json.loads(b"".join(chunks))
 
 
 def test_sliced_acl_filter_matches_unsliced():
     rights = authorizer([parse_rules('key_prefix "k/001" { policy = "read" }')], default_allow=False)
-    reply, filtered = run_steps(_filter_in_slices(filter_reply, ENTRIES, rights))
-    assert (reply, filtered) == filter_reply(ENTRIES, rights)
+    reply, was_filtered = run_steps(_filter_in_slices(filter_reply, ENTRIES, rights))
+    assert (reply, was_filtered) == filter_reply(ENTRIES, rights)
     assert len(reply.entries) == 100
 
 
@@ -220,21 +220,21 @@ def test_node_deletion_raises_index_without_per_node_indexes():
 
 def test_fragmented_large_messages_are_framed_correctly():
     body = msgpack.encode(REPLIES[1])
-    data, reader, found = netrpc.encode_request(1, "A.B", body) * 2, netrpc.MessageReader(netrpc.RequestHeader), []
-    for at in range(0, len(data), 50_000):
-        reader.feed(data[at : at + 50_000])
+    data, reader, bodies = netrpc.encode_request(1, "A.B", body) * 2, netrpc.MessageReader(netrpc.RequestHeader), []
+    for offset in range(0, len(data), 50_000):
+        reader.feed(data[offset : offset + 50_000])
         while message := reader.next():
-            found.append(message[1])
+            bodies.append(message[1])
     assert len(body) > 2 * netrpc.SHORT_BYTES_MAX
-    assert (found, reader.in_message) == ([body, body], False)
+    assert (bodies, reader.in_message) == ([body, body], False)
 
 
 @pytest.mark.parametrize("pretty", [False, True])
 def test_few_large_values_are_sliced(pretty):
     rows = tuple(DirEntry(key=b'"%d\\' % number, value=b"v" * 300_000) for number in range(8))
-    pieces = list(gojson.encode_chunks(rows, pretty=pretty))
-    assert b"".join(pieces) == gojson.encode(rows, pretty=pretty)
-    assert max(map(len, pieces)) < 500_000
+    chunks = list(gojson.encode_chunks(rows, pretty=pretty))
+    assert b"".join(chunks) == gojson.encode(rows, pretty=pretty)
+    assert max(map(len, chunks)) < 500_000
     reply = IndexedDirEntries(entries=rows)
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
     assert run_steps(sliced.encode_in_steps(reply)) == msgpack.encode(reply)
@@ -243,10 +243,12 @@ def test_few_large_values_are_sliced(pretty):
 @pytest.mark.parametrize("pretty", [False, True])
 def test_rows_in_multi_field_response_are_sliced(pretty):
     results = [gojson.Ordered(KV=DirEntry(key=key)) for key in KEYS]
-    shown = gojson.Ordered(Results=results, Errors=None, Index=1, LastContact=0, KnownLeader=True, Level="", Backend=0)
-    pieces = list(gojson.encode_chunks(shown, pretty=pretty))
-    assert b"".join(pieces) == gojson.encode(shown, pretty=pretty)
-    assert max(piece.count(b'"KV"') for piece in pieces) == SLICE_ROWS
+    document = gojson.Ordered(
+        Results=results, Errors=None, Index=1, LastContact=0, KnownLeader=True, Level="", Backend=0
+    )
+    chunks = list(gojson.encode_chunks(document, pretty=pretty))
+    assert b"".join(chunks) == gojson.encode(document, pretty=pretty)
+    assert max(chunk.count(b'"KV"') for chunk in chunks) == SLICE_ROWS
 
 
 @pytest.mark.parametrize("form", [TxnResponse, TxnReadResponse])
@@ -255,12 +257,12 @@ def test_large_transaction_results_are_sliced(form):
     reply = form(results=(TxnResult(node=Node(node="n")), *rows))
     assert sum(1 for _ in sliced.encode_in_steps(reply)) >= len(rows)
     assert run_steps(sliced.decode_in_steps(form, run_steps(sliced.encode_in_steps(reply)))) == reply
-    shown = gojson.Ordered(Results=list(reply.results), Errors=None)
-    pieces = list(gojson.encode_chunks(shown))
-    assert max(map(len, pieces)) < 500_000
-    assert [list(result) for result in json.loads(b"".join(pieces))["Results"]] == [["Node"]] + [["KV"]] * len(rows)
+    document = gojson.Ordered(Results=list(reply.results), Errors=None)
+    chunks = list(gojson.encode_chunks(document))
+    assert max(map(len, chunks)) < 500_000
+    assert [list(result) for result in json.loads(b"".join(chunks))["Results"]] == [["Node"]] + [["KV"]] * len(rows)
 
 
 def test_prerendered_object_keeps_field_order():
-    shown = gojson.Rendered(Node="n", Checks=[{"Node": "n", "CheckID": "c"}] * MANY)
-    assert b"".join(gojson.encode_chunks(shown)) == gojson.encode(shown)
+    document = gojson.Rendered(Node="n", Checks=[{"Node": "n", "CheckID": "c"}] * MANY)
+    assert b"".join(gojson.encode_chunks(document)) == gojson.encode(document)

@@ -23,7 +23,7 @@ from tests.support.formats import read_archive
 from tests.support.memory_net import Recorder, run
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "rpc" / "snapshot-rpc.json"
-RECORDED = {one["name"]: one for one in json.loads(VECTORS.read_text())["conversations"]}
+CONVERSATIONS = {one["name"]: one for one in json.loads(VECTORS.read_text())["conversations"]}
 SERVER = ServerAddress("srv1", "127.0.0.1", 8300, "dc1")
 STATE = b"state" * 100_000
 META = SnapshotMeta(
@@ -33,7 +33,7 @@ META = SnapshotMeta(
 ARCHIVE = b"".join(write_archive(META, [STATE], 1))
 
 
-async def at_once(work):
+async def run_inline(work):
     return work()
 
 
@@ -125,30 +125,30 @@ async def everybody(secret):
     pass
 
 
-def snapshots(raft, servers=None, remote=None, admit=everybody):
+def make_snapshots(raft, servers=None, remote=None, admit=everybody):
     return Snapshots(
-        raft, raft, servers or Servers(), remote, datacenter="dc1", worker=at_once, wall_ns=lambda: 10**18,
+        raft, raft, servers or Servers(), remote, datacenter="dc1", worker=run_inline, wall_ns=lambda: 10**18,
         consistent=raft.consistent, reassert=raft.reassert, admit=admit, log=Recorder(),
     )  # fmt: skip
 
 
-def port(raft, **more):
-    return SnapshotPort(snapshots(raft, **more).answer, Recorder()).serve
+def port(raft, **options):
+    return SnapshotPort(make_snapshots(raft, **options).answer, Recorder()).serve
 
 
-async def pieces(data, size=50_000):
-    for at in range(0, len(data), size):
-        yield data[at : at + size]
+async def iter_chunks(data, size=50_000):
+    for offset in range(0, len(data), size):
+        yield data[offset : offset + size]
 
 
-async def whole(answer):
-    data = b"".join([piece async for piece in answer.archive])
+async def drain_archive(answer):
+    data = b"".join([chunk async for chunk in answer.archive])
     await answer.archive.aclose()
     return data
 
 
-def asked(op=SAVE, **more):
-    return SnapshotRequest(datacenter=more.pop("datacenter", "dc1"), op=op, **more)
+def make_request(op=SAVE, **fields):
+    return SnapshotRequest(datacenter=fields.pop("datacenter", "dc1"), op=op, **fields)
 
 
 def with_port(handler, test):
@@ -159,36 +159,36 @@ def with_port(handler, test):
     run(main())
 
 
-async def called(world, request, archive=b""):
-    async with contextlib.aclosing(pieces(archive)) as sent:
-        return await call(ServerDialer(world.net), world.log, SERVER, request, sent)
+async def call_server(world, request, archive=b""):
+    async with contextlib.aclosing(iter_chunks(archive)) as chunks:
+        return await call(ServerDialer(world.net), world.log, SERVER, request, chunks)
 
 
 # --- on the wire -----------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("name", RECORDED)
+@pytest.mark.parametrize("name", CONVERSATIONS)
 def test_recorded_conversation_is_answered_with_the_recorded_bytes(name):
-    recorded, raft = RECORDED[name], Raft()
+    conversation, raft = CONVERSATIONS[name], Raft()
 
     async def test(world):
         reader, writer = await world.dial()
-        stream = bytes.fromhex(recorded["request"]["stream_hex"])
-        writer.write(b"\x05" + bytes.fromhex(recorded["request"]["header_hex"]) + stream)
+        stream = bytes.fromhex(conversation["request"]["stream_hex"])
+        writer.write(b"\x05" + bytes.fromhex(conversation["request"]["header_hex"]) + stream)
         writer.write_eof()
         data, closed = await read_all(reader)
         writer.close()
         assert closed
-        head = bytes.fromhex(recorded["response"]["header_hex"])
-        index = recorded["response"]["header"]["Index"]
+        head = bytes.fromhex(conversation["response"]["header_hex"])
+        index = conversation["response"]["header"]["Index"]
         head = head.replace(b"\xa5Index" + msgpack.pack(index), b"\xa5Index" + msgpack.pack(75 if index else 0))
         assert data[: len(head)] == head
-        if recorded["request"]["header"]["Op"] == SAVE:
+        if conversation["request"]["header"]["Op"] == SAVE:
             assert read_archive(data[len(head) :]) == (META, STATE)
         else:
             assert data == head
-            wanted = [] if recorded["response"]["header"]["Error"] else [read_archive(stream)]
-            assert [(meta, state) for state, meta in raft.restored] == wanted
+            expected = [] if conversation["response"]["header"]["Error"] else [read_archive(stream)]
+            assert [(meta, state) for state, meta in raft.restored] == expected
 
     with_port(port(raft), test)
 
@@ -196,7 +196,7 @@ def test_recorded_conversation_is_answered_with_the_recorded_bytes(name):
 def test_save_responds_without_waiting_for_half_close():
     async def test(world):
         reader, writer = await world.dial()
-        writer.write(b"\x05" + msgpack.encode(asked()))
+        writer.write(b"\x05" + msgpack.encode(make_request()))
         data, closed = await read_all(reader)
         writer.close()
         assert closed and data.endswith(ARCHIVE[-4:])
@@ -220,12 +220,12 @@ def test_save_and_restore_round_trip():
     raft = Raft()
 
     async def test(world):
-        answer = await called(world, asked())
+        answer = await call_server(world, make_request())
         assert (answer.response.index, answer.response.known_leader) == (75, True)
-        assert read_archive(await whole(answer)) == (META, STATE)
+        assert read_archive(await drain_archive(answer)) == (META, STATE)
         assert raft.sources[0].closed
-        restored = await called(world, asked(RESTORE), ARCHIVE)
-        assert await whole(restored) == b""
+        restore_answer = await call_server(world, make_request(RESTORE), ARCHIVE)
+        assert await drain_archive(restore_answer) == b""
         assert raft.restored == [(STATE, META)]
         assert raft.done == ["consistent", "barrier", "reassert"]
         assert raft.scratches[0].aborted
@@ -237,9 +237,9 @@ def test_stale_save_skips_verification_and_reports_age():
     raft = Raft(is_leader=False)
 
     async def test(world):
-        answer = await called(world, asked(allow_stale=True))
+        answer = await call_server(world, make_request(allow_stale=True))
         assert answer.response == SnapshotResponse(index=75, known_leader=True, last_contact=duration(0.02))
-        await whole(answer)
+        await drain_archive(answer)
         assert raft.done == []
 
     with_port(port(raft), test)
@@ -248,7 +248,7 @@ def test_stale_save_skips_verification_and_reports_age():
 def test_refusal_reaches_a_caller_that_is_still_sending():
     async def test(world):
         with pytest.raises(RPCError) as refused:
-            await called(world, asked(RESTORE, allow_stale=True), bytes(3_000_000))
+            await call_server(world, make_request(RESTORE, allow_stale=True), bytes(3_000_000))
         assert str(refused.value) == "stale not allowed for restore"
 
     with_port(port(Raft()), test)
@@ -261,9 +261,9 @@ def test_truncated_archive_raises_in_reader():
         writer.transport.abort()
 
     async def test(world):
-        answer = await called(world, asked())
+        answer = await call_server(world, make_request())
         with pytest.raises(ConnectionLost):
-            await whole(answer)
+            await drain_archive(answer)
 
     with_port(handler, test)
 
@@ -274,7 +274,7 @@ def test_server_that_closes_without_an_answer_is_an_error():
 
     async def test(world):
         with pytest.raises(RPCError, match="failed to decode response: EOF"):
-            await called(world, asked())
+            await call_server(world, make_request())
 
     with_port(handler, test)
 
@@ -284,7 +284,7 @@ def test_stalled_sender_times_out_and_is_cleaned_up():
 
     async def test(world):
         reader, writer = await world.dial()
-        writer.write(b"\x05" + msgpack.encode(asked(RESTORE)) + ARCHIVE[:100])
+        writer.write(b"\x05" + msgpack.encode(make_request(RESTORE)) + ARCHIVE[:100])
         started = world.clock.monotonic()
         answer = msgpack.decode(SnapshotResponse, await reader.read(1000))
         assert answer.error == "failed to read snapshot: i/o timeout"
@@ -311,7 +311,7 @@ def test_stalled_receiver_is_disconnected():
     async def test(world):
         reader, writer = await world.dial()
         writer.transport.pause_reading()
-        writer.write(b"\x05" + msgpack.encode(asked()))
+        writer.write(b"\x05" + msgpack.encode(make_request()))
         await asyncio.sleep(100)
         assert closed
         writer.transport.resume_reading()
@@ -326,83 +326,92 @@ def test_stalled_receiver_is_disconnected():
 # --- routing ---------------------------------------------------------------------------------------------------
 
 
-def answered(raft, request, archive=b"", **more):
+def handle_request(raft, request, archive=b"", **options):
     async def main():
-        answer = await snapshots(raft, **more).answer(request, pieces(archive))
-        return answer.response, await whole(answer)
+        answer = await make_snapshots(raft, **options).answer(request, iter_chunks(archive))
+        return answer.response, await drain_archive(answer)
 
     return run(main())
 
 
-def refused(raft, request, archive=b"", **more):
+def rejection_message(raft, request, archive=b"", **options):
     with pytest.raises(ConsulError) as error:
-        answered(raft, request, archive, **more)
+        handle_request(raft, request, archive, **options)
     return str(error.value)
 
 
 def test_revoked_permission_aborts_save_and_restore():
-    for request, archive in ((asked(), b""), (asked(RESTORE), ARCHIVE)):
-        raft, admitted = Raft(), []
+    for request, archive in ((make_request(), b""), (make_request(RESTORE), ARCHIVE)):
+        raft, admissions = Raft(), []
 
-        async def only_once(secret, admitted=admitted):
-            if admitted:
+        async def only_once(secret, admissions=admissions):
+            if admissions:
                 raise RPCError("ACL not found")
-            admitted.append(secret)
+            admissions.append(secret)
 
-        assert refused(raft, request, archive, admit=only_once) == "ACL not found"
+        assert rejection_message(raft, request, archive, admit=only_once) == "ACL not found"
         assert "reassert" not in raft.done
 
 
 def test_errors_match_consul():
     leader, follower = Raft(), Raft(is_leader=False)
-    assert refused(leader, asked(5)) == "unrecognized snapshot op '\\x05'"
-    assert refused(leader, asked(RESTORE, allow_stale=True), ARCHIVE) == "stale not allowed for restore"
-    assert refused(leader, asked(datacenter="")) == "No path to datacenter"
-    assert refused(leader, asked(datacenter="dc9")) == "No path to datacenter"
+    assert rejection_message(leader, make_request(5)) == "unrecognized snapshot op '\\x05'"
+    assert (
+        rejection_message(leader, make_request(RESTORE, allow_stale=True), ARCHIVE) == "stale not allowed for restore"
+    )
+    assert rejection_message(leader, make_request(datacenter="")) == "No path to datacenter"
+    assert rejection_message(leader, make_request(datacenter="dc9")) == "No path to datacenter"
     unreachable = Servers(routes={"dc2": None})
-    assert refused(leader, asked(datacenter="dc2"), servers=unreachable).startswith("Remote DC has no server")
-    assert refused(follower, asked()) == "No cluster leader"  # at once, and also where gossip does not know it
-    assert refused(Raft(leader="", is_leader=False), asked()) == "No cluster leader"
+    assert rejection_message(leader, make_request(datacenter="dc2"), servers=unreachable).startswith(
+        "Remote DC has no server"
+    )
+    assert (
+        rejection_message(follower, make_request()) == "No cluster leader"
+    )  # at once, and also where gossip does not know it
+    assert rejection_message(Raft(leader="", is_leader=False), make_request()) == "No cluster leader"
     leader.problem = RaftError("nothing new to snapshot")
-    assert refused(leader, asked()) == "Raft error when taking snapshot: nothing new to snapshot"
+    assert rejection_message(leader, make_request()) == "Raft error when taking snapshot: nothing new to snapshot"
     leader.problem = NotLeader()
-    assert refused(leader, asked(RESTORE), ARCHIVE) == "Raft error when restoring snapshot: node is not the leader"
+    assert (
+        rejection_message(leader, make_request(RESTORE), ARCHIVE)
+        == "Raft error when restoring snapshot: node is not the leader"
+    )
 
 
 @pytest.mark.parametrize("op", [SAVE, RESTORE])
 @pytest.mark.parametrize("elsewhere", ["leader", "datacenter"])
 def test_request_is_forwarded_unchanged_and_error_is_not_wrapped(op, elsewhere):
-    seen = []
+    forwarded = []
 
     async def remote(server, request, archive):
-        seen.append((server, request, b"".join([piece async for piece in archive])))
-        if len(seen) > 1:
+        forwarded.append((server, request, b"".join([chunk async for chunk in archive])))
+        if len(forwarded) > 1:
             raise RPCError("failed to decompress snapshot: EOF")
         return SnapshotAnswer(SnapshotResponse(index=3), empty_archive())
 
     servers = Servers(leader=SERVER, routes={"dc2": SERVER})
-    request = asked(op, token="t", datacenter="dc1" if elsewhere == "leader" else "dc2")
+    request = make_request(op, token="t", datacenter="dc1" if elsewhere == "leader" else "dc2")
     raft = Raft(is_leader=elsewhere == "datacenter")
-    more = {"servers": servers, "remote": remote}
-    assert answered(raft, request, b"bytes", **more) == (SnapshotResponse(index=3), b"")
-    assert refused(raft, request, b"bytes", **more) == "failed to decompress snapshot: EOF"
-    assert seen[0] == (SERVER, request, b"bytes")
+    options = {"servers": servers, "remote": remote}
+    assert handle_request(raft, request, b"bytes", **options) == (SnapshotResponse(index=3), b"")
+    assert rejection_message(raft, request, b"bytes", **options) == "failed to decompress snapshot: EOF"
+    assert forwarded[0] == (SERVER, request, b"bytes")
     assert servers.bad == ([SERVER] if elsewhere == "datacenter" else [])
 
 
 def test_damaged_archive_and_concurrent_restore_are_rejected():
     raft = Raft()
-    words = refused(raft, asked(RESTORE), ARCHIVE[:-1])
+    words = rejection_message(raft, make_request(RESTORE), ARCHIVE[:-1])
     assert words == "unexpected EOF"
     assert not raft.restored and raft.scratches[0].aborted
 
     async def main():
         raft.hold = asyncio.Event()
-        both = snapshots(raft)
-        first = asyncio.ensure_future(both.answer(asked(RESTORE), pieces(ARCHIVE)))
+        endpoint = make_snapshots(raft)
+        first = asyncio.ensure_future(endpoint.answer(make_request(RESTORE), iter_chunks(ARCHIVE)))
         await asyncio.sleep(1)
         with pytest.raises(RPCError, match="a snapshot is already being restored"):
-            await both.answer(asked(RESTORE), pieces(ARCHIVE))
+            await endpoint.answer(make_request(RESTORE), iter_chunks(ARCHIVE))
         raft.hold.set()
         await first
 

@@ -10,7 +10,7 @@ from h2.events import ConnectionTerminated, ResponseReceived, StreamReset
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.vectors.check_rpc_subscribe import PREFACE, commit, copy_of
+from conformance.vectors.check_rpc_subscribe import PREFACE, commit, copy_store
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.errors import NoPathToDatacenter
 from pyconsul_agent.runtime.rpc import grpc_server, http2
@@ -33,8 +33,8 @@ from tests.unit.server.subscribe_support import (
     SERVER,
     World,
     _text,
+    decode_events,
     deregister,
-    events,
     register,
 )
 
@@ -91,10 +91,10 @@ async def test_subscription_sends_snapshot_then_changes_with_query_indexes(world
         assert (event.index, event.service_health.check_service_node.service.port) == (15, 81)
         world.write(deregister("web"))
         event = await anext(stream)
-        gone = event.service_health
-        assert (event.index, gone.op, gone.check_service_node.service.id) == (16, 1, "web1")
-        plain, _ = health.service_nodes(world.store, WatchSet(), "web")
-        assert plain == 16
+        deregistration = event.service_health
+        assert (event.index, deregistration.op, deregistration.check_service_node.service.id) == (16, 1, "web1")
+        query_index, _ = health.service_nodes(world.store, WatchSet(), "web")
+        assert query_index == 16
 
 
 @in_world
@@ -107,8 +107,10 @@ async def test_changes_in_one_commit_arrive_as_one_batch(world):
         world.write(lambda txn: registration.register(txn, request))
         event = await anext(stream)
         batch = event.event_batch.events
-        assert [each.index for each in batch] == [13, 13]
-        assert {each.service_health.check_service_node.checks[0].status for each in batch} == {"critical"}
+        assert [batched_event.index for batched_event in batch] == [13, 13]
+        assert {batched_event.service_health.check_service_node.checks[0].status for batched_event in batch} == {
+            "critical"
+        }
 
 
 @in_world
@@ -121,8 +123,8 @@ async def test_case_change_deregisters_old_instance_first(world):
             (register("Web", node="N1", port=81), [(1, "n1", "Web1"), (0, "N1", "Web1")]),
         ):
             world.write(command)
-            told = [each.service_health for each in (await anext(stream)).event_batch.events]
-            rows = [(each.op, each.check_service_node) for each in told]
+            updates = [entry.service_health for entry in (await anext(stream)).event_batch.events]
+            rows = [(entry.op, entry.check_service_node) for entry in updates]
             assert [(op, row.node.node, row.service.id) for op, row in rows] == expected
 
 
@@ -153,14 +155,14 @@ async def test_subscription_resumes_at_known_index_and_gets_snapshot_at_unknown_
         await anext(first)
         world.write(register("web", 3))
         await anext(first)
-        async with world.subscribe(index=12) as resumed:
-            event = await anext(resumed)
+        async with world.subscribe(index=12) as resumed_stream:
+            event = await anext(resumed_stream)
             assert (event.index, event.service_health.check_service_node.service.id) == (13, "web3")
-        async with world.subscribe(index=11) as resumed:
-            assert (await anext(resumed)).index == 12
-        async with world.subscribe(index=99) as again:
-            assert (await anext(again)).new_snapshot_to_follow
-            assert await snapshot(again) == (["web1", "web2", "web3"], 13)
+        async with world.subscribe(index=11) as resumed_stream:
+            assert (await anext(resumed_stream)).index == 12
+        async with world.subscribe(index=99) as reset_stream:
+            assert (await anext(reset_stream)).new_snapshot_to_follow
+            assert await snapshot(reset_stream) == (["web1", "web2", "web3"], 13)
 
 
 @in_world
@@ -169,10 +171,10 @@ async def test_restore_resets_subscriptions(world):
     async with world.subscribe() as stream, world.subscribe(key="db") as other:
         await snapshot(stream)
         await snapshot(other)
-        world.store.restore(copy_of(world.store))
-        for each in (stream, other):
+        world.store.restore(copy_store(world.store))
+        for subscription in (stream, other):
             with pytest.raises(GRPCError) as end:
-                await anext(each)
+                await anext(subscription)
             assert (end.value.status, end.value.text) == (Status.ABORTED, STATE_REPLACED_ERROR)
     async with world.subscribe() as stream:
         assert await snapshot(stream) == (["web1"], 11)
@@ -184,7 +186,7 @@ async def test_unproven_restore_is_not_published(world):
     async with world.subscribe() as stream:
         await snapshot(stream)
         world.settled = False
-        world.store.restore(copy_of(world.store))
+        world.store.restore(copy_store(world.store))
         with pytest.raises(GRPCError):
             await anext(stream)
     with pytest.raises(GRPCError) as refusal:
@@ -244,7 +246,7 @@ async def test_invalid_requests_get_error_status(world):
 async def test_invalid_calls_fail_without_affecting_others(world):
     world.write(register("web"))
     async with world.raw() as client:
-        good = client.subscribe()
+        valid_call = client.subscribe()
         body = encode_message(REQUEST.encode(SubscribeRequest(topic=1, key="web")))
         expected = {
             client.call(body, path="/subscribe.StateChangeSubscription/Nope"): Status.UNIMPLEMENTED,
@@ -261,10 +263,10 @@ async def test_invalid_calls_fail_without_affecting_others(world):
         assert {number: client.status(number)[0] for number in expected} == expected
         answers = [e for e in client.events if isinstance(e, ResponseReceived) and e.stream_id == not_grpc]
         assert _text(dict(answers[0].headers).get(":status", dict(answers[0].headers).get(b":status"))) == "415"
-        assert len(client.messages(good)) == 2
+        assert len(client.messages(valid_call)) == 2
         world.write(register("web", 2))
         await client.read()
-        assert len(client.messages(good)) == 3
+        assert len(client.messages(valid_call)) == 3
 
 
 @in_world
@@ -278,12 +280,12 @@ async def test_incomplete_request_is_reset_after_timeout(world):
 @in_world
 async def test_named_subject_streams_local_service_but_nothing_for_peer(world):
     world.write(register("web"), register("db"))
-    named = b"\x08\x01\x52\x05\x0a\x03web"
-    async with aclosing(events(world.pool.call(SERVER, PATH, named))) as stream:
+    raw_request = b"\x08\x01\x52\x05\x0a\x03web"
+    async with aclosing(decode_events(world.pool.call(SERVER, PATH, raw_request))) as stream:
         assert (await anext(stream)).service_health.check_service_node.service.service == "web"
         assert (await anext(stream)).end_of_snapshot
     of_peer = b"\x08\x01\x52\x08\x0a\x03web\x22\x01p"
-    async with aclosing(events(world.pool.call(SERVER, PATH, of_peer))) as stream:
+    async with aclosing(decode_events(world.pool.call(SERVER, PATH, of_peer))) as stream:
         assert (await anext(stream)).end_of_snapshot
 
 
@@ -356,7 +358,7 @@ def test_buffered_bytes_are_bounded(monkeypatch):
             for index in range(1, 60):
                 commit(store, [(index, register("web", port=index))])
                 await asyncio.sleep(0)
-                assert feed._bytes == sum(len(told.data) for told in feed._events) <= 3000
+                assert feed._bytes == sum(len(buffered_event.data) for buffered_event in feed._events) <= 3000
             commit(store, [(100, register("web", meta={"k": "v" * 500, "l": "v" * 500}))])
         feeds.close()
 
@@ -411,8 +413,8 @@ async def test_pings_after_messages_do_not_trigger_flood_limit(world):
     async with world.raw() as client:
         number = client.subscribe()
         await client.read(0.2)
-        for at in range(2600):
-            world.write(register("web", port=at + 1))
+        for write_number in range(2600):
+            world.write(register("web", port=write_number + 1))
             client.h2.ping(bytes(8))
             client.h2.increment_flow_control_window(1)
             client.flush()
@@ -507,9 +509,9 @@ async def test_lost_connection_fails_calls_and_next_call_redials(world):
         await snapshot(other)
         assert world.pool.connection_count == 1
         world.pool.forget(SERVER)
-        for each in (stream, other):
+        for subscription in (stream, other):
             with pytest.raises(GRPCError) as end:
-                await anext(each)
+                await anext(subscription)
             assert end.value.status == Status.UNAVAILABLE
     async with world.subscribe() as stream:
         assert await snapshot(stream) == (["web1"], 11)

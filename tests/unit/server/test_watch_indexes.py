@@ -32,23 +32,23 @@ from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
 from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
-LATER = max(PRESENTABLE_VERSIONS.values(), key=lambda each: each.node_indexes)
-LIMITED = AuthorizerCache(default_allow=True).authorizer_for(
+NEWER_VERSION = max(PRESENTABLE_VERSIONS.values(), key=lambda each: each.node_indexes)
+LIMITED_RIGHTS = AuthorizerCache(default_allow=True).authorizer_for(
     [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
 )
 
 
-def variants(field, values, *options):
+def request_variants(field, values, *options):
     return [{field: value} | option for value, option in product(values, ({}, *options))]
 
 
 RACK, MERGED, CONNECT = {"NodeMetaFilters": {"rack": "1"}}, {"MergeCentralConfig": True}, {"Connect": True}
-TAGGED = {"TagFilter": True, "ServiceTags": ["v1"]}
-OF_SERVICE = variants("ServiceName", ["web"], RACK, TAGGED, CONNECT, CONNECT | MERGED) + variants(
+TAG_FILTER = {"TagFilter": True, "ServiceTags": ["v1"]}
+OF_SERVICE = request_variants("ServiceName", ["web"], RACK, TAG_FILTER, CONNECT, CONNECT | MERGED) + request_variants(
     "ServiceName", ["DB", "p"]
 )
-OF_NODE = variants("Node", ["n1", "ab", IDS[2]])
-OF_GATEWAY = variants("ServiceName", ["gate", "door"])
+OF_NODE = request_variants("Node", ["n1", "ab", IDS[2]])
+OF_GATEWAY = request_variants("ServiceName", ["gate", "door"])
 MATCH = [{"Match": {"Type": side, "Entries": [{"Name": "web"}]}} for side in ("source", "destination")]
 ALL = [{}]
 
@@ -56,14 +56,14 @@ CATALOG = {
     "Catalog.ListNodes": [{}, RACK],
     "Catalog.ListServices": [{}, RACK, {"Filter": "NodeMeta.rack == 1"}],
     "Catalog.NodeServices": OF_NODE,
-    "Catalog.NodeServiceList": variants("Node", ["n1"], MERGED),
+    "Catalog.NodeServiceList": request_variants("Node", ["n1"], MERGED),
     "Catalog.ServiceList": ALL,
     "Catalog.ServiceNodes": [*OF_SERVICE, {"ServiceAddress": "10.0.0.2"}],
     "Coordinate.ListNodes": ALL,
     "Coordinate.Node": OF_NODE[:1],
-    "Health.ChecksInState": variants("State", ["any", "critical"], RACK),
+    "Health.ChecksInState": request_variants("State", ["any", "critical"], RACK),
     "Health.NodeChecks": OF_NODE[:1],
-    "Health.ServiceChecks": variants("ServiceName", ["web"], RACK),
+    "Health.ServiceChecks": request_variants("ServiceName", ["web"], RACK),
     "Health.ServiceNodes": [*OF_SERVICE, {"ServiceName": "web", "HealthFilterType": 2}],
     "Internal.NodeDump": ALL,
     "Internal.NodeInfo": OF_NODE[:1],
@@ -72,18 +72,18 @@ CATALOG = {
 }
 MESH = {
     "Catalog.GatewayServices": OF_GATEWAY,
-    "Catalog.NodeServiceList": variants("Node", ["n1"], MERGED),
-    "Catalog.ServiceNodes": variants("ServiceName", ["web", "gate"], CONNECT | MERGED),
+    "Catalog.NodeServiceList": request_variants("Node", ["n1"], MERGED),
+    "Catalog.ServiceNodes": request_variants("ServiceName", ["web", "gate"], CONNECT | MERGED),
     "ConfigEntry.Get": [{"Kind": "service-defaults", "Name": "web"}],
     "ConfigEntry.List": [{"Kind": "service-defaults"}],
     "ConfigEntry.ListAll": ALL,
     "ConfigEntry.ResolveServiceConfig": [{"Name": "web", "Upstreams": ["db"]}],
     "ConnectCA.Roots": ALL,
-    "DiscoveryChain.Get": variants("Name", ["web", "db"], {"EvaluateInPartition": "default"}),
+    "DiscoveryChain.Get": request_variants("Name", ["web", "db"], {"EvaluateInPartition": "default"}),
     "FederationState.Get": [{"Datacenter": "dc2"}],
     "FederationState.List": ALL,
     "FederationState.ListMeshGateways": ALL,
-    "Health.ServiceNodes": variants("ServiceName", ["web", "db"], CONNECT, CONNECT | MERGED, {"Ingress": True}),
+    "Health.ServiceNodes": request_variants("ServiceName", ["web", "db"], CONNECT, CONNECT | MERGED, {"Ingress": True}),
     "Intention.Get": [{"Exact": {"SourceName": "db", "DestinationName": "web"}}, {"IntentionID": IDS[0]}],
     "Intention.List": ALL,
     "Intention.Match": MATCH,
@@ -97,10 +97,10 @@ MESH = {
     "Internal.ServiceTopology": [{"ServiceName": "web"}, {"ServiceName": "door", "ServiceKind": "ingress-gateway"}],
 }
 KEYS = {
-    "KVS.Get": variants("Key", ["a", "a/b/d"]),
-    "KVS.List": variants("Key", ["", "a", "a/b", "a/b/"]),
-    "KVS.ListKeys": variants("Prefix", ["", "a/", "a/b/"], {"Seperator": "/"}),
-    "KVS.Page": variants("Prefix", ["a/"], {"Limit": 1}),
+    "KVS.Get": request_variants("Key", ["a", "a/b/d"]),
+    "KVS.List": request_variants("Key", ["", "a", "a/b", "a/b/"]),
+    "KVS.ListKeys": request_variants("Prefix", ["", "a/", "a/b/"], {"Seperator": "/"}),
+    "KVS.Page": request_variants("Prefix", ["a/"], {"Limit": 1}),
     "PreparedQuery.Get": [{"QueryID": IDS[0]}],
     "PreparedQuery.List": ALL,
     "Session.Get": [{"SessionID": IDS[0]}],
@@ -125,7 +125,7 @@ ACLS = {
     "ACL.TokenList": [{}, {"Policy": IDS[0]}],
     "ACL.TokenRead": [
         {"TokenID": IDS[0], "TokenIDType": "secret"},
-        *variants("TokenID", IDS[:1], {"TokenIDType": "accessor", "Expanded": True}),
+        *request_variants("TokenID", IDS[:1], {"TokenIDType": "accessor", "Expanded": True}),
     ],
 }
 REGISTRATIONS = ("node", "service", "service", "service", "check", "check", "deregister", "transaction")
@@ -172,11 +172,11 @@ class CheckedCache(QueryCache):
             with patch.object(self._store, "tables", None):
                 return (yield from query(given, watch))
 
-        cached = super().wrap(method, request, rights, confined, view)
+        cached_query = super().wrap(method, request, rights, confined, view)
 
         def compare(watch):
             self._results.admits = lambda key: True  # record the first run too
-            reply, expected = finished(cached(watch)), WatchSet()
+            reply, expected = finished(cached_query(watch)), WatchSet()
             assert reply == finished(on_frozen_view(self._store, rights, query, view)(expected))
             assert watch == expected
             return reply
@@ -212,8 +212,8 @@ class Server:
         monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda: duty))
         access = build_access_control(core, MagicMock(), MagicMock(), ACLSettings())
         access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE_ALL))
-        offered = methods.build_endpoints(core, *[MagicMock() for _ in range(6)], access)
-        self.endpoints = {each.method.name: each for each in offered.endpoints}
+        built = methods.build_endpoints(core, *[MagicMock() for _ in range(6)], access)
+        self.endpoints = {endpoint.method.name: endpoint for endpoint in built.endpoints}
         self.apply(CommandType.CONNECT_CA, {"Op": "set-config", "Config": {"ClusterID": IDS[0]}})
         self.apply(CommandType.INTENTION, {"Op": "create", "Intention": {"ID": IDS[0]}})
         if presented.node_indexes:
@@ -240,7 +240,7 @@ class Watcher:
         self.name, self._fields, self._server = name, fields, server
         endpoint = server.endpoints[name]
         self._request, self._run = decode(endpoint.method.request, pack(fields)), endpoint.run
-        self._who = {"caller": ResolvedToken(rights)} if endpoint.needs_token else {}
+        self._caller_kwargs = {"caller": ResolvedToken(rights)} if endpoint.needs_token else {}
         self._answer = self._watch = None
         self.index = self.highest = self.outdated = 0
         """The index of its answer, the highest so far, and the highest of another answer."""
@@ -249,58 +249,62 @@ class Watcher:
     async def look(self, commits):
         """What is wrong after these commits."""
         try:
-            reply = await self._run(replace(self._request, min_query_index=self.index), **self._who)
+            reply = await self._run(replace(self._request, min_query_index=self.index), **self._caller_kwargs)
             answer, self.index = replace(reply, index=0, results_filtered_by_acls=False), max(1, reply.index)
         except RPCError as error:
             answer = str(error)
-        wrong = []
+        problems = []
         if self._answer is not None and answer != self._answer:
             self.changes, self.outdated = self.changes + 1, self.highest
             if not isinstance(self._answer, str) and not any(each.touches(self._watch) for each in commits):
-                wrong.append("sleeps")
+                problems.append("sleeps")
         if not isinstance(answer, str) and self.index <= self.outdated:
-            wrong.append("has an old index")
+            problems.append("has an old index")
             self.outdated = 0
         self._answer, self._watch, self.highest = answer, self._server.probe.watch, max(self.highest, self.index)
-        return [f"{self.name} {self._fields} {each}" for each in wrong]
+        return [f"{self.name} {self._fields} {each}" for each in problems]
 
 
 def test_every_read_method_is_covered_or_exempt(monkeypatch):
-    reads = {name for name, each in Server(monkeypatch).endpoints.items() if each.method.is_read}
-    assert reads == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
+    read_methods = {name for name, endpoint in Server(monkeypatch).endpoints.items() if endpoint.method.is_read}
+    assert read_methods == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
 
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("walk", WALKS)
 async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monkeypatch):
-    presented, rights = [(LATER, MANAGE_ALL), (REFERENCE, MANAGE_ALL), (LATER, LIMITED)][seed % 3]
-    server, (reads, families) = Server(monkeypatch, presented), WALKS[walk]
-    watchers = [Watcher(server, name, fields, rights) for name, asked in reads.items() for fields in asked]
-    writes, commits, wrong = Writes(seed, server.store), [], {}
+    presented_version, rights = [(NEWER_VERSION, MANAGE_ALL), (REFERENCE, MANAGE_ALL), (NEWER_VERSION, LIMITED_RIGHTS)][
+        seed % 3
+    ]
+    server, (read_requests, families) = Server(monkeypatch, presented_version), WALKS[walk]
+    watchers = [
+        Watcher(server, name, fields, rights) for name, field_sets in read_requests.items() for fields in field_sets
+    ]
+    writes, commits, problems = Writes(seed, server.store), [], {}
     for _ in range(400):
         for watcher in watchers:
-            for each in await watcher.look(commits):
-                wrong.setdefault(each, server.index)
+            for problem in await watcher.look(commits):
+                problems.setdefault(problem, server.index)
         commits = server.commit(command := writes.any_of(families))
         if command[0] == CommandType.TOMBSTONE:  # the index of a deletion is kept only as long as its tombstone
             for watcher in watchers:
                 watcher.highest = watcher.outdated = 0
     server.probe.cache.clear()
-    assert not wrong, "\n".join(f"{what} at {index}" for what, index in wrong.items())
+    assert not problems, "\n".join(f"{description} at {index}" for description, index in problems.items())
     restored = StateMachine(Store(), lambda: 0.0)
     restored.restore(server.machine.snapshot()())()
     assert restored.store.tables.index.rows.items() >= server.store.tables.index.rows.items()
     if seed == 0:
-        assert {watcher.name for watcher in watchers if watcher.changes} == set(reads)
+        assert {watcher.name for watcher in watchers if watcher.changes} == set(read_requests)
 
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("connect", [False, True])
 async def test_subscriber_gets_every_change_with_higher_index(connect, seed, monkeypatch):
-    rights = LIMITED if seed % 2 else MANAGE_ALL
-    server, request = Server(monkeypatch, LATER), ServiceSpecificRequest(service_name="web", connect=connect)
+    rights = LIMITED_RIGHTS if seed % 2 else MANAGE_ALL
+    server, request = Server(monkeypatch, NEWER_VERSION), ServiceSpecificRequest(service_name="web", connect=connect)
 
     def subscribed():
         view = HealthView(request)

@@ -28,7 +28,7 @@ def test_registration_with_unnamed_check_is_rejected(checks):
         validate_registration(RegisterRequest(node="n", address="10.0.0.1", **checks))
 
 
-RESERVED = NodeService(service="s", meta={"consul-x": "1"})
+RESERVED_META_SERVICE = NodeService(service="s", meta={"consul-x": "1"})
 META_REFUSAL = (
     "Invalid Service Meta for node n and serviceID s: Couldn't load metadata pair ('consul-x', '1'): "
     "Key prefix 'consul-' is reserved for internal use"
@@ -40,13 +40,13 @@ def test_check_with_node_case_mismatch_is_rejected():
         validate_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
 
 
-async def registered(service, *stored):
-    """The refusal of a registration, and how many entries it made, where node n has the services `stored`."""
+async def try_register(service, *existing_services):
+    """Return the error of a registration and its number of log entries. Node n has `existing_services`."""
     store, entries = Store(), []
     register(store, "n")
     with store.begin(2) as txn:
-        for each in stored:
-            registration.put_service(txn, "n", each)
+        for existing in existing_services:
+            registration.put_service(txn, "n", existing)
 
     async def apply(kind, body):
         entries.append(body)
@@ -61,19 +61,19 @@ async def registered(service, *stored):
 
 @pytest.mark.parametrize(
     "stored",
-    [(), (NodeService(id="s", service="s", meta={"consul-y": "1"}),), (replace(RESERVED, id="other"),)],
+    [(), (NodeService(id="s", service="s", meta={"consul-y": "1"}),), (replace(RESERVED_META_SERVICE, id="other"),)],
 )
 async def test_new_reserved_meta_key_is_rejected(stored):
-    assert await registered(RESERVED, *stored) == (f"failed inserting service: {META_REFUSAL}", 0)
+    assert await try_register(RESERVED_META_SERVICE, *stored) == (f"failed inserting service: {META_REFUSAL}", 0)
 
 
 async def test_instance_with_stored_reserved_key_can_be_updated():
-    assert await registered(replace(RESERVED, port=2), replace(RESERVED, id="s")) == ("", 1)
+    assert await try_register(replace(RESERVED_META_SERVICE, port=2), replace(RESERVED_META_SERVICE, id="s")) == ("", 1)
 
 
 async def test_mesh_gateway_may_use_wan_federation_key():
     gateway = NodeService(kind="mesh-gateway", id="g", service="g", port=1, meta={"consul-wan-federation": "1"})
-    assert await registered(gateway) == ("", 1)
+    assert await try_register(gateway) == ("", 1)
 
 
 def register(store, node, *checks):
@@ -110,7 +110,7 @@ def check_op(verb, node, check_id):
         (check_op("cas", "n", ""), REFUSAL),
         (check_op("delete", "n", ""), "check lookup failed: index error: object is missing a value for this index"),
         (check_op("delete", "", "c"), "check lookup failed: index error: object is missing a value for this index"),
-        (TxnOp(service=TxnServiceOp(verb="set", node="n", service=RESERVED)), META_REFUSAL),
+        (TxnOp(service=TxnServiceOp(verb="set", node="n", service=RESERVED_META_SERVICE)), META_REFUSAL),
         (TxnOp(node=TxnNodeOp(verb="get", node=Node(node="n", id="53735e7f"))), 'node "n" doesn\'t exist'),
         (check_op("cas", "absent", "c"), "Missing node registration"),
     ],

@@ -15,7 +15,7 @@ def make(seed=1):
     return disk, SimFiles(disk)
 
 
-def crashed(seed, prepare):
+def files_after_crash(seed, prepare):
     disk, files = make(seed)
     prepare(disk, files)
     disk.crash()
@@ -70,48 +70,48 @@ def test_atomic_write_survives_crash(seed):
         with pytest.raises(OSError, match=r"\[Errno 5\]"):
             files.write_atomic("/x", b"new" * 1000)
 
-    assert crashed(seed, prepare).read("/x") == b"old" * 1000
+    assert files_after_crash(seed, prepare).read("/x") == b"old" * 1000
 
     def prepare_good(disk, files):
         files.write_atomic("/x", b"old" * 1000)
         files.write_atomic("/x", b"new" * 1000)
 
-    assert crashed(seed, prepare_good).read("/x") == b"new" * 1000
+    assert files_after_crash(seed, prepare_good).read("/x") == b"new" * 1000
 
 
 def test_file_may_be_lost_in_crash_without_directory_sync():
     def prepare(disk, files):
         files.append("/x", b"1", sync=True)
 
-    assert {crashed(seed, prepare).exists("/x") for seed in range(20)} == {True, False}
+    assert {files_after_crash(seed, prepare).exists("/x") for seed in range(20)} == {True, False}
 
     def prepare_synced(disk, files):
         files.append("/x", b"1", sync=True)
         files.sync_dir("/")
 
-    assert {crashed(seed, prepare_synced).exists("/x") for seed in range(20)} == {True}
+    assert {files_after_crash(seed, prepare_synced).exists("/x") for seed in range(20)} == {True}
 
 
 def test_unsynced_sectors_are_lost_at_random_and_holes_are_zeros():
-    whole = bytes(range(1, 256)) * 20
+    content = bytes(range(1, 256)) * 20
 
     def prepare(disk, files):
         files.append("/x", b"", sync=True)
         files.sync_dir("/")
-        files.append("/x", whole)
+        files.append("/x", content)
 
-    results = [crashed(seed, prepare).read("/x") for seed in range(50)]
+    results = [files_after_crash(seed, prepare).read("/x") for seed in range(50)]
     assert len(set(results)) > 10
     assert any(bytes(SECTOR_BYTES) in result for result in results)
-    assert any(len(result) < len(whole) for result in results)
+    assert any(len(result) < len(content) for result in results)
     for result in results:
         for start in range(0, len(result), SECTOR_BYTES):
             part = result[start : start + SECTOR_BYTES]
-            assert part in (whole[start : start + len(part)], bytes(len(part)))
+            assert part in (content[start : start + len(part)], bytes(len(part)))
 
 
 def test_later_sync_does_not_repair_failed_sync():
-    lost = 0
+    lost_count = 0
     for seed in range(20):
         disk, files = make(seed)
         files.write_atomic("/x", b"a" * SECTOR_BYTES)
@@ -123,8 +123,8 @@ def test_later_sync_does_not_repair_failed_sync():
         disk.crash()
         after = files.read("/x")
         assert after[2 * SECTOR_BYTES :] == b"c" * SECTOR_BYTES
-        lost += after[SECTOR_BYTES : 2 * SECTOR_BYTES] == bytes(SECTOR_BYTES)
-    assert lost == 20
+        lost_count += after[SECTOR_BYTES : 2 * SECTOR_BYTES] == bytes(SECTOR_BYTES)
+    assert lost_count == 20
 
 
 def test_injected_errors_honor_count_and_path_prefix():
@@ -187,8 +187,8 @@ def test_synced_file_always_survives(seed, steps):
             safe.pop(path, None)
         elif kind == "crash":
             disk.crash()
-            for each, content in safe.items():
-                assert files.read(each) == content
+            for synced_path, content in safe.items():
+                assert files.read(synced_path) == content
         elif files.exists(path):
             if kind == "rename":
                 files.rename(path, f"/{extra}")

@@ -86,12 +86,12 @@ def test_timers_of_one_instant_fire_in_order_of_creation_unless_shuffled():
 
 def test_call_soon_keeps_its_order_even_when_shuffled():
     async def test():
-        seen = []
+        order = []
         for number in range(50):
-            asyncio.get_running_loop().call_soon(seen.append, number)
-            asyncio.get_running_loop().call_soon_threadsafe(seen.append, number)
+            asyncio.get_running_loop().call_soon(order.append, number)
+            asyncio.get_running_loop().call_soon_threadsafe(order.append, number)
         await asyncio.sleep(0)
-        return seen
+        return order
 
     assert run(test(), shuffle=True) == [number for number in range(50) for _ in range(2)]
 

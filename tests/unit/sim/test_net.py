@@ -110,13 +110,13 @@ def test_port_cannot_be_bound_twice():
         udp = await net.datagrams(print, A, 80)
         with pytest.raises(NetError, match="listen udp"):
             await net.datagrams(print, A, 80)
-        free = await net.datagrams(print, A, 0)
-        assert free.local[1] > 0
+        ephemeral = await net.datagrams(print, A, 0)
+        assert ephemeral.local[1] > 0
         for listener in (first,):
             await listener.close()
         await (await net.listen(Recorder, A, 80)).close()
         udp.close()
-        free.close()
+        ephemeral.close()
 
     run_sim(1, test)
 
@@ -257,39 +257,41 @@ def test_partition_blocks_only_cross_group_traffic():
 
 def test_connected_socket_receives_only_from_peer():
     async def scenario(world):
-        got = []
+        datagrams = []
         peer = await world.network.host(B).datagrams(print, B, 53)
         stranger = await world.network.host(C).datagrams(print, C, 53)
         socket = await world.network.host(A).datagrams(
-            lambda data, _: got.append(data), A, 0, connected=(peer.local, print)
+            lambda data, _: datagrams.append(data), A, 0, connected=(peer.local, print)
         )
         stranger.send(b"stranger", socket.local)
         peer.send(b"peer", socket.local)
         await asyncio.sleep(1)
-        assert got == [b"peer"]
-        for one in (peer, stranger, socket):
-            one.close()
+        assert datagrams == [b"peer"]
+        for endpoint in (peer, stranger, socket):
+            endpoint.close()
 
     run_sim(1, scenario)
 
 
 def test_datagrams_are_lost_duplicated_reordered_and_dropped_over_the_mtu():
     async def test(world):
-        got = []
-        receiver = await world.network.host(B).datagrams(lambda data, from_: got.append((data, from_)), "0.0.0.0", 9)
+        datagrams = []
+        receiver = await world.network.host(B).datagrams(
+            lambda data, from_: datagrams.append((data, from_)), "0.0.0.0", 9
+        )
         sender = await world.network.host(A).datagrams(print, "0.0.0.0", 9)
 
         async def send(**link):
-            got.clear()
+            datagrams.clear()
             world.network.set_link(A, B, **link)
             for number in range(200):
                 sender.send(b"%d" % number, (B, 9))
             await asyncio.sleep(2)
-            return [int(data) for data, _ in got]
+            return [int(data) for data, _ in datagrams]
 
-        plain = await send(latency_sigma=0)
-        assert plain == list(range(200))
-        assert {from_ for _, from_ in got} == {(A, 9)}
+        without_jitter = await send(latency_sigma=0)
+        assert without_jitter == list(range(200))
+        assert {from_ for _, from_ in datagrams} == {(A, 9)}
         assert 60 < len(await send(loss=0.5)) < 140
         assert await send(loss=1.0) == []
         numbers = await send(loss=0.0, duplicate=1.0)
@@ -309,9 +311,9 @@ def test_latency_is_capped_except_for_spikes():
     async def test(world):
         a, b = world.host(A), world.host(B)
         world.network.set_link(A, B, latency_s=0.01, latency_sigma=2.0, latency_s_max=0.1)
-        drawn = [world.network.latency(a, b) for _ in range(1000)]
-        assert max(drawn) == 0.1
-        assert 0.005 < sorted(drawn)[500] < 0.02
+        latencies = [world.network.latency(a, b) for _ in range(1000)]
+        assert max(latencies) == 0.1
+        assert 0.005 < sorted(latencies)[500] < 0.02
         world.network.set_link(A, B, spike=0.1)
         assert max(world.network.latency(a, b) for _ in range(1000)) > 1
 
@@ -320,7 +322,7 @@ def test_latency_is_capped_except_for_spikes():
 
 def test_loopback_stays_on_its_host():
     async def test(world):
-        here = await serve_streams(world.network.host(A), close_at_once, "127.0.0.1", 80)
+        listener = await serve_streams(world.network.host(A), close_at_once, "127.0.0.1", 80)
         world.host(B)
         reader, writer = await open_stream(world.network.host(A), "127.0.0.1", 80)
         assert await reader.read() == b""
@@ -329,7 +331,7 @@ def test_loopback_stays_on_its_host():
             await open_stream(world.network.host(B), "127.0.0.1", 80)
         with pytest.raises(DialRefused):
             await open_stream(world.network.host(B), A, 80)
-        await here.close()
+        await listener.close()
 
     run_sim(1, test)
 
@@ -497,7 +499,7 @@ def test_moved_host_is_reachable_only_at_new_address():
             await open_stream(world.network.host(A), "10.0.0.99", 80, timeout_s=3)
         with pytest.raises(ValueError, match="is taken"):
             world.network.move_host(A, C)
-        assert [each.ip for each in process.env.interfaces.addresses()] == ["127.0.0.1", C]
+        assert [address.ip for address in process.env.interfaces.addresses()] == ["127.0.0.1", C]
 
     run_sim(1, test)
 

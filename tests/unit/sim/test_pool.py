@@ -9,15 +9,20 @@ from tests.support.gossip.day import PoolDay
 from tests.support.gossip.faults import run_faults
 from tests.support.gossip.fuzz import FuzzReport, GossipFuzzer
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
-from tests.support.tiers import seeds
+from tests.support.tiers import seed_params
 
 
 @pytest.mark.heavy
 def test_join_and_death_reach_100_members_in_time():
-    seen = pool_measure.convergence(1, 100)
-    assert seen.join_rounds <= pool_measure.JOIN_ROUNDS_MAX
-    assert seen.failure_least_s <= seen.first_failed_s <= seen.last_failed_s <= seen.failure_bound_s
-    assert seen.false_failures == 0
+    measurement = pool_measure.convergence(1, 100)
+    assert measurement.join_rounds <= pool_measure.JOIN_ROUNDS_MAX
+    assert (
+        measurement.failure_least_s
+        <= measurement.first_failed_s
+        <= measurement.last_failed_s
+        <= measurement.failure_bound_s
+    )
+    assert measurement.false_failures == 0
 
 
 def test_member_cpu_use_is_bounded_in_large_pool():
@@ -41,7 +46,7 @@ def test_detection_is_accurate_with_loss_and_slow_member(seed):
 
 
 @pytest.mark.heavy_variants
-@pytest.mark.parametrize("seed", [*range(1, 7), *seeds([*range(7, 21), 794965717], pytest.mark.long, long=0)])
+@pytest.mark.parametrize("seed", [*range(1, 7), *seed_params([*range(7, 21), 794965717], pytest.mark.long, long=0)])
 def test_live_members_converge_after_mixed_faults(seed):
     outcome = run_faults(seed)
     assert not outcome.failure, "\n".join(outcome.done)
@@ -74,23 +79,23 @@ def pool(count, seed=1, **options):
     return world, world.form([f"n{number}" for number in range(count)])
 
 
-def status(observer, about):
-    member = observer.serf.member(about.name)
+def member_status(observer, subject):
+    member = observer.serf.member(subject.name)
     return None if member is None else member.status
 
 
 @pytest.mark.heavy
 def test_resumed_member_declares_no_false_failures():
     world, agents = pool(8, loss=0.05)
-    sick = agents[0]
-    failed = []
-    world.on_event = lambda observer, event: failed.append(event) if observer is sick else None
+    stalled_agent = agents[0]
+    events = []
+    world.on_event = lambda observer, event: events.append(event) if observer is stalled_agent else None
     for _ in range(20):
         world.run(10)
-        world.stall(sick, 20)
+        world.stall(stalled_agent, 20)
         world.run(20)
     world.run(20)
-    assert [event.member.name for event in failed if event.kind.value == "Failed"] == []
+    assert [event.member.name for event in events if event.kind.value == "Failed"] == []
     assert not world.disagreements()
 
 
@@ -99,7 +104,7 @@ def test_stalled_member_fails_and_recovers():
     world.run(5)
     world.stall(agents[3], 30)
     world.run(29)
-    assert status(agents[0], agents[3]) is MemberStatus.FAILED
+    assert member_status(agents[0], agents[3]) is MemberStatus.FAILED
     world.run(1)
     assert world.run_until(lambda: not world.disagreements(), 5.0) is not None
 
@@ -109,7 +114,7 @@ def test_members_converge_quickly_after_long_partition():
     world, agents = pool(10)
     world.island = {agent.name: 1 for agent in agents[:3]}
     world.run(240)
-    assert status(agents[0], agents[5]) is status(agents[5], agents[0]) is MemberStatus.FAILED
+    assert member_status(agents[0], agents[5]) is member_status(agents[5], agents[0]) is MemberStatus.FAILED
     world.island = {}
     assert world.run_until(lambda: not world.disagreements(), 10.0) is not None
 
@@ -125,15 +130,15 @@ def test_moved_member_is_alive_everywhere_within_3s(seed):
 
 @pytest.mark.parametrize("seed", range(3))
 def test_pool_heals_after_any_number_of_moves(seed):
-    for moved in (1, 2, 3):
+    for move_count in (1, 2, 3):
         world, agents = pool(4, seed)
         world.run(5)
-        for agent in agents[:moved]:
+        for agent in agents[:move_count]:
             world.kill(agent)
         world.run(2)
-        for agent in agents[:moved]:
+        for agent in agents[:move_count]:
             world.restart(agent, move=True)
-        assert world.run_until(lambda world=world: not world.disagreements(), 10.0) is not None, moved
+        assert world.run_until(lambda world=world: not world.disagreements(), 10.0) is not None, move_count
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -141,10 +146,12 @@ def test_killed_member_is_detected_in_4_to_8s(seed):
     world, agents = pool(4, seed)
     world.run(7 + seed / 3)
     world.kill(agents[1])
-    others = [agent for agent in agents if agent is not agents[1]]
-    took = world.run_until(lambda: all(status(agent, agents[1]) is MemberStatus.FAILED for agent in others), 10.0)
-    assert took is not None
-    assert 4.0 <= took <= 8.0
+    survivors = [agent for agent in agents if agent is not agents[1]]
+    elapsed_s = world.run_until(
+        lambda: all(member_status(agent, agents[1]) is MemberStatus.FAILED for agent in survivors), 10.0
+    )
+    assert elapsed_s is not None
+    assert 4.0 <= elapsed_s <= 8.0
 
 
 @pytest.mark.heavy

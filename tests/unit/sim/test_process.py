@@ -25,9 +25,9 @@ async def hold(reader, writer):
 
 def test_clean_up_code_of_a_killed_process_has_no_effect():
     async def test(world):
-        heard = []
-        ear = await world.network.host(B).datagrams(lambda data, from_: heard.append(data), B, 9)
-        ran = []
+        datagrams = []
+        ear = await world.network.host(B).datagrams(lambda data, from_: datagrams.append(data), B, 9)
+        calls = []
 
         async def main(env):
             mouth = await env.net.datagrams(print, A, 9)
@@ -54,23 +54,23 @@ def test_clean_up_code_of_a_killed_process_has_no_effect():
                     async for _ in generate():
                         await forever()
             finally:
-                ran.append("finally")
+                calls.append("finally")
                 mouth.send(b"main", (B, 9))
                 mouth.close()
                 for effect in (
                     lambda: env.files.append("/x", b"dead"),
-                    lambda: asyncio.get_running_loop().call_later(1, ran.append, "timer"),
+                    lambda: asyncio.get_running_loop().call_later(1, calls.append, "timer"),
                 ):
                     try:
                         effect()
                     except OSError:
-                        ran.append("refused")
+                        calls.append("refused")
                 asyncio.get_running_loop().create_task(forever())
                 with pytest.raises(NetError):
                     await env.net.datagrams(print, A, 10)
-                ran.append("no port")
+                calls.append("no port")
                 await asyncio.sleep(5)
-                ran.append("slept")
+                calls.append("slept")
 
         process = world.process(A, main)
         await asyncio.sleep(1)
@@ -79,8 +79,8 @@ def test_clean_up_code_of_a_killed_process_has_no_effect():
         assert not process.running
         await process.wait()
         await asyncio.sleep(20)
-        assert heard == [b"alive"]
-        assert ran == ["finally", "refused", "no port"]
+        assert datagrams == [b"alive"]
+        assert calls == ["finally", "refused", "no port"]
         assert process.leftovers == []
         # The port is free again.
         (await world.network.host(A).datagrams(print, A, 9)).close()
@@ -91,14 +91,14 @@ def test_clean_up_code_of_a_killed_process_has_no_effect():
 
 def test_generator_of_killed_process_is_not_finalized():
     async def test(world):
-        ran, generators = [], []
+        calls, generators = [], []
 
         async def generate():
             try:
                 yield
             finally:
                 await asyncio.sleep(1)
-                ran.append("after death")
+                calls.append("after death")
 
         async def main(env):
             generators.append(generate())
@@ -110,7 +110,7 @@ def test_generator_of_killed_process_is_not_finalized():
         process.kill()
         generators.clear()
         await asyncio.sleep(5)
-        assert ran == []
+        assert calls == []
 
     run_sim(1, test)
 
@@ -147,8 +147,8 @@ def test_peers_of_killed_process_see_eof():
         process.restart()
         await asyncio.sleep(1)
         _, second = await open_stream(net, A, 80)
-        for each in (writer, second):
-            each.close()
+        for stream_writer in (writer, second):
+            stream_writer.close()
         return kind
 
     assert {run_sim(seed, test) for seed in SEEDS} == {"eof", "reset"}
@@ -156,15 +156,15 @@ def test_peers_of_killed_process_see_eof():
 
 def test_paused_process_is_idle_while_kernel_buffers():
     async def test(world):
-        got, ticks, accepted = [], [], []
+        datagrams, ticks, stream_data = [], [], []
 
         async def main(env):
             async def handler(reader, writer):
-                accepted.append(await reader.read())
+                stream_data.append(await reader.read())
                 writer.close()
                 await writer.wait_closed()
 
-            await env.net.datagrams(lambda data, from_: got.append(data), A, 9)
+            await env.net.datagrams(lambda data, from_: datagrams.append(data), A, 9)
             await serve_streams(env.net, handler, A, 80)
             while True:
                 ticks.append(env.clock.monotonic())
@@ -185,13 +185,13 @@ def test_paused_process_is_idle_while_kernel_buffers():
         writer.write_eof()
         await asyncio.sleep(60)
         assert len(ticks) == 11
-        assert got == []
+        assert datagrams == []
         process.resume()
         process.resume()
         await asyncio.sleep(0.3)
         assert len(ticks) == 12
-        assert len(got) == 256  # the receive buffer
-        assert accepted == [b"hello"]
+        assert len(datagrams) == 256  # the receive buffer
+        assert stream_data == [b"hello"]
         assert await reader.read() == b""
         writer.close()
         sender.close()
@@ -225,12 +225,12 @@ def test_files_survive_process_restart():
 
 def test_kill_may_lose_blocking_job_only_before_it_is_acknowledged():
     async def test(world):
-        answered = []
+        acknowledgements = []
 
         async def main(env):
             worker = env.blocking.worker("raft")
             await worker(lambda: env.files.append("/log", b"1", sync=True))
-            answered.append(1)
+            acknowledgements.append(1)
             await forever()
 
         process = world.process(A, main)
@@ -238,9 +238,9 @@ def test_kill_may_lose_blocking_job_only_before_it_is_acknowledged():
         process.kill()
         await asyncio.sleep(1)
         process.restart()
-        written = process.env.files.exists("/log")
-        assert written or not answered
-        return written, bool(answered)
+        is_written = process.env.files.exists("/log")
+        assert is_written or not acknowledgements
+        return is_written, bool(acknowledgements)
 
     outcomes = {run_sim(seed, test) for seed in range(20)}
     assert outcomes == {(False, False), (True, False), (True, True)}

@@ -13,28 +13,28 @@ from pyconsul_agent.sim.shrink import TRIES_MAX, minimal_failing_subset
 @given(st.integers(1, 40), st.sets(st.integers(0, 39), max_size=4))
 def test_shrinking_keeps_only_required_faults(count, needed):
     needed = {position for position in needed if position < count}
-    tried = []
+    attempts = []
 
-    def fails(kept):
-        tried.append(kept)
-        return needed <= set(kept)
+    def fails(subset):
+        attempts.append(subset)
+        return needed <= set(subset)
 
-    assert set(minimal_failing_subset(count, fails)) == needed or len(tried) >= TRIES_MAX
+    assert set(minimal_failing_subset(count, fails)) == needed or len(attempts) >= TRIES_MAX
 
 
 def test_fault_independent_failure_shrinks_to_empty_set():
-    assert minimal_failing_subset(30, lambda kept: True) == ()
+    assert minimal_failing_subset(30, lambda subset: True) == ()
 
 
 def test_shrinking_is_bounded():
-    tried = []
+    attempts = []
 
-    def fails(kept):
-        tried.append(kept)
-        return len(kept) >= 299
+    def fails(subset):
+        attempts.append(subset)
+        return len(subset) >= 299
 
     minimal_failing_subset(300, fails)
-    assert len(tried) <= TRIES_MAX + 300
+    assert len(attempts) <= TRIES_MAX + 300
 
 
 class Broken(run.SeedRun):
@@ -54,9 +54,9 @@ def broken(monkeypatch):
 
 def test_command_shrinks_seed_and_prints_replay_line(broken, capsys):
     assert simulate.main(["--seed", str(broken), "--shrink", "-q"]) == 1
-    shown = capsys.readouterr().out
-    assert "Violation: killed" in shown
-    replay = next(line for line in shown.splitlines() if line.startswith("replay:"))
+    stdout = capsys.readouterr().out
+    assert "Violation: killed" in stdout
+    replay = next(line for line in stdout.splitlines() if line.startswith("replay:"))
     position = int(replay.partition("--faults ")[2].split()[0])
     assert run.run_seed(broken, run.PROFILES["article"], only=(position,)).run_plan.plan[0].kind == "kill"
     assert simulate.main(["--seed", str(broken), "--faults", "", "-q"]) == 0
@@ -71,17 +71,17 @@ def test_command_runs_for_requested_hours(monkeypatch, capsys):
 def test_raft_profile_reports_failing_seeds(monkeypatch, capsys):
     assert simulate.main(["--profile", "raft", "--seed", "1"]) == 0
     assert capsys.readouterr().out.startswith("1 passed, 0 failed: ")
-    whole = raft_harness.run_seed
+    real_run_seed = raft_harness.run_seed
 
     def run_seed(seed):
         if seed == 2:
             raise AssertionError("lost")
-        return whole(1)
+        return real_run_seed(1)
 
     monkeypatch.setattr(raft_harness, "run_seed", run_seed)
     assert simulate.main(["--profile", "raft", "--seed", "1", "--seeds", "2"]) == 1
-    failed, closing = capsys.readouterr().out.splitlines()
-    assert failed.startswith("seed 2: FAILED AssertionError: lost") and closing.startswith("1 passed, 1 failed: ")
+    failure_line, closing = capsys.readouterr().out.splitlines()
+    assert failure_line.startswith("seed 2: FAILED AssertionError: lost") and closing.startswith("1 passed, 1 failed: ")
 
 
 @pytest.mark.parametrize("option", [["--shrink"], ["--faults", ""], ["--history", "h"]])

@@ -9,7 +9,7 @@ EAST = {1: A, 2: "East"}
 def proto(fields):
     def field(number, value):
         if isinstance(value, list):
-            return b"".join(field(number, each) for each in value)
+            return b"".join(field(number, element) for element in value)
         if isinstance(value, int):
             return number_field(number, value)
         return bytes_field(number, proto(value) if isinstance(value, dict) else value.encode())

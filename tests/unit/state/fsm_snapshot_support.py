@@ -10,7 +10,7 @@ VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "raf
 SNAPSHOTS = ("snapA", "snapB", "snap_case_rename")
 
 
-def stream_of(name):
+def read_state_stream(name):
     with tarfile.open(VECTORS / f"{name}.snap") as archive:
         return archive.extractfile("state.bin").read()
 
@@ -22,5 +22,5 @@ def machine(stream=None):
     return fsm
 
 
-def written(fsm):
+def snapshot_bytes(fsm):
     return b"".join(fsm.snapshot()())

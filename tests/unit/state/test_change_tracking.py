@@ -65,7 +65,7 @@ def test_secondary_index_watch_wakes_on_row_change(read):
     assert STEPS * 0.2 < len(woken) < STEPS * 0.8
 
 
-class WholeFeed(Feed):
+class FullReadFeed(Feed):
     def _reread_changed_nodes(self):
         return None
 
@@ -74,18 +74,18 @@ class WholeFeed(Feed):
 @pytest.mark.parametrize("topic", [Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT])
 async def test_incremental_feed_matches_full_read(topic, seed):
     store, draw = Store(), random.Random(seed)
-    feed, whole = (kind(store, topic, "web", MANAGE_ALL, lambda: 1 << 20) for kind in (Feed, WholeFeed))
-    reader, whole_reader = Reader(feed), Reader(whole)
+    feed, full_feed = (kind(store, topic, "web", MANAGE_ALL, lambda: 1 << 20) for kind in (Feed, FullReadFeed))
+    reader, whole_reader = Reader(feed), Reader(full_feed)
     for index in range(1, STEPS):
         change(store, index, draw)
         if draw.random() < 0.7:
             feed.refresh()
-            whole.refresh()
+            full_feed.refresh()
             assert reader.take() == whole_reader.take()
-            assert slices.run_steps(feed.snapshot()) == slices.run_steps(whole.snapshot())
+            assert slices.run_steps(feed.snapshot()) == slices.run_steps(full_feed.snapshot())
     assert feed.end > STEPS / 4
     feed.close()
-    whole.close()
+    full_feed.close()
     assert not store.watchers
 
 
@@ -110,8 +110,8 @@ async def test_large_snapshot_is_sliced_at_one_index(monkeypatch):
 
 
 def test_changed_nodes_are_unknown_past_retention():
-    changed = ChangedNodes()
-    changed.record_commit(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
-    changed.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
-    assert changed.since(CHANGES_MAX, at_most=1) == [b"a"]
-    assert changed.since(0, at_most=2 * CHANGES_MAX) is None
+    tracker = ChangedNodes()
+    tracker.record_commit(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
+    tracker.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
+    assert tracker.since(CHANGES_MAX, at_most=1) == [b"a"]
+    assert tracker.since(0, at_most=2 * CHANGES_MAX) is None

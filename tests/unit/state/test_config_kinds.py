@@ -35,6 +35,6 @@ def test_kind_table_references_resolve(kind):
 
 def test_kind_permissions_match_consul():
     assert {kind: rights_for_kind(kind) for kind in KINDS} == {
-        kind: each for each, kinds in RIGHTS.items() for kind in kinds
+        kind: rights for rights, kinds in RIGHTS.items() for kind in kinds
     }
     assert rights_for_kind("a-later-kind") is Rights.OF_MESH

@@ -30,12 +30,12 @@ def split(protocol):
     ]
 
 
-def spare(name, other):
+def failover_resolver(name, other):
     failover = {"*": {"Service": other, "ServiceSubset": "v1"}}
     return entry("service-resolver", name, Subsets={"v1": {}}, Failover=failover)
 
 
-UNRELATED = entry("service-resolver", "other", ConnectTimeout="1s")
+UNRELATED_ENTRY = entry("service-resolver", "other", ConnectTimeout="1s")
 
 
 @pytest.mark.parametrize(
@@ -43,24 +43,28 @@ UNRELATED = entry("service-resolver", "other", ConnectTimeout="1s")
     [
         (gateway("http"), gateway("grpc")),
         (split("http"), split("grpc")),
-        ([], [spare("a", "b"), spare("b", "a")]),
-        ([spare("a", "b"), spare("b", "a")], []),
+        ([], [failover_resolver("a", "b"), failover_resolver("b", "a")]),
+        ([failover_resolver("a", "b"), failover_resolver("b", "a")], []),
         ([], [entry("service-defaults", "web", MutualTLSMode="permissive")]),
     ],
     ids=["gateway", "splitter", "circle", "circle gone", "permissive"],
 )
 def test_intermediate_writes_are_valid_and_skip_unrelated_entries(before, after):
-    here, there, store = entries_by_key([*before, UNRELATED]), entries_by_key([*after, UNRELATED]), Store()
+    current, target, store = (
+        entries_by_key([*before, UNRELATED_ENTRY]),
+        entries_by_key([*after, UNRELATED_ENTRY]),
+        Store(),
+    )
     with store.begin(1) as txn:
-        for each in here.values():
-            config_entry.insert(txn, each)
-    for index, (op, each) in enumerate(run_steps(plan_indirect_writes(here, there)), 2):
-        assert each != UNRELATED and (op, entry_kind(each)) != (DELETE, "service-intentions")
+        for config in current.values():
+            config_entry.insert(txn, config)
+    for index, (op, config) in enumerate(run_steps(plan_indirect_writes(current, target)), 2):
+        assert config != UNRELATED_ENTRY and (op, entry_kind(config)) != (DELETE, "service-intentions")
         with store.begin(index) as txn:
-            config_entry.delete(txn, entry_kind(each), entry_name(each)) if op == DELETE else config_entry.put(
-                txn, each
+            config_entry.delete(txn, entry_kind(config), entry_name(config)) if op == DELETE else config_entry.put(
+                txn, config
             )
-    assert entries_by_key(store.tables.config_entries.scan()) == there
+    assert entries_by_key(store.tables.config_entries.scan()) == target
 
 
 def test_incompatible_entries_yield_no_writes():

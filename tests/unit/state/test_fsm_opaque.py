@@ -10,7 +10,7 @@ from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.unit.state.fsm_opaque_support import EAST, S1, S2, S3, S4, A, B, proto
-from tests.unit.state.fsm_snapshot_support import written
+from tests.unit.state.fsm_snapshot_support import snapshot_bytes
 from tests.unit.state.versioned_support import FEATURES, NATIVE, Follower
 
 DELETED = {4: {1: 1_700_000_000}, 6: 5}
@@ -24,7 +24,7 @@ def after(*commands, state=None):
     return state
 
 
-def peered():
+def peered_state():
     return after((35, {1: EAST, 2: {1: A, 2: {1: S1}}}))
 
 
@@ -32,15 +32,15 @@ def write(resource):
     return 42, {1: 1, 2: {1: resource}}
 
 
-def lost(state):
+def unapplied_findings(state):
     return [line.partition(": ")[2] for line in dropped_data.findings(state.store) if line.startswith("not applied")]
 
 
 def assert_without_effect(state, apply, *command):
-    before, result = written(state.fsm), apply(*command)
+    before, result = snapshot_bytes(state.fsm), apply(*command)
     assert isinstance(result, RPCError)
     assert not isinstance(result, Defect)
-    assert written(state.fsm) == before
+    assert snapshot_bytes(state.fsm) == before
 
 
 def test_new_peering_is_pending_and_keeps_unknown_fields():
@@ -57,7 +57,7 @@ def test_peering_update_keeps_omitted_fields_and_drops_stream_status():
 
 def test_trust_bundle_updates_peering_roots():
     bundle = {1: "domain", 2: "east", 4: ["a", "b\n"]}
-    state = after((38, {1: {2: "EAST", 4: "old"}}), (38, {1: bundle}), (39, {1: "west"}), state=peered())
+    state = after((38, {1: {2: "EAST", 4: "old"}}), (38, {1: bundle}), (39, {1: "west"}), state=peered_state())
     assert state.records(35, 38) == [
         proto(EAST | {6: 1, 8: ["a\n", "b\n"], 11: 101, 12: 103}),
         proto(bundle | {6: 102, 7: 103}),
@@ -66,7 +66,7 @@ def test_trust_bundle_updates_peering_roots():
 
 
 def test_active_secret_lasts_until_promotion():
-    state = peered()
+    state = peered_state()
     for step, secrets in [
         ({3: {1: S1, 2: S2}}, {3: {2: S2}}),
         ({2: {1: S3}}, {2: {1: S3}, 3: {2: S2}}),
@@ -84,7 +84,7 @@ def test_dialer_stores_received_secret(addresses):
 
 
 def test_restored_peering_is_fully_deleted():
-    state = Follower(snapshot=written(after((38, {1: {2: "east"}}), state=peered()).fsm))
+    state = Follower(snapshot=snapshot_bytes(after((38, {1: {2: "east"}}), state=peered_state()).fsm))
     state.index = 200
     after((37, {1: A.upper()}), (37, {1: B}), state=state)
     assert state.records(35, 40) == [proto(EAST | {6: 6, 11: 101, 12: 201}), proto({1: A, 2: {1: S1}})]
@@ -96,7 +96,7 @@ def test_restored_peering_is_fully_deleted():
     assert state.records(35, 38, 40) == dropped_data.findings(state.store) == []
 
 
-REFUSED = {
+REJECTED_COMMANDS = {
     "name taken": (35, {1: EAST | {1: B}}),
     "ID taken": (35, {1: EAST | {2: "west"}}),
     "no UUID": (35, {1: {1: "b", 2: "west"}}),
@@ -118,9 +118,9 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize(("kind", "fields"), REFUSED.values(), ids=REFUSED)
+@pytest.mark.parametrize(("kind", "fields"), REJECTED_COMMANDS.values(), ids=REJECTED_COMMANDS)
 def test_command_rejected_by_consul_changes_nothing(kind, fields):
-    state = after(write({1: IDENTITY}), state=peered())
+    state = after(write({1: IDENTITY}), state=peered_state())
     assert_without_effect(state, state.apply_bytes, kind, proto(fields))
 
 
@@ -150,45 +150,43 @@ def test_resource_key_keeps_case_and_ignores_group_version():
 
 NODE = {"PeerName": "east", "Node": "n", "ID": A, "Address": "far"}
 WEB = {"ID": "web1", "Service": "web", "Tags": ["v1"], "Connect": {"Native": True, "PeerMeta": {"Protocol": "tcp"}}}
-GONE = {"PeerName": "east", "Node": "n"}
+DEREGISTRATION = {"PeerName": "east", "Node": "n"}
 CHECK = {"Node": "n", "CheckID": "c", "ServiceID": "web1"}
 DELETE_NODE = {"Node": {"Verb": "delete", "Node": NODE}}
 
 
-def importing():
+def state_with_import():
     state = Follower(*FEATURES)
     assert state.apply(0, NODE | {"Service": WEB, "Checks": [CHECK], "Token": "secret"}) is None
     return state
 
 
-def indexes(state):
+def peer_indexes(state):
     table = state.store.tables.index
     return {key.decode().partition(":")[2]: table.rows[key] for key in table.keys(b"peer.east:")}
 
 
 def test_imported_rows_are_stored_in_restore_order_and_updated_only_on_change():
-    state = importing()
+    state = state_with_import()
     state.apply(0, NODE | {"Address": "moved", "Service": WEB, "Check": CHECK})
     state.apply(0, NODE | {"SkipNodeUpdate": True})
     rows = state.records(0)
-    assert [(each[b"Address"], each[b"CreateIndex"], each[b"ModifyIndex"]) for each in rows] == [
-        (b"moved", 103, 104)
-    ] * 3
+    assert [(row[b"Address"], row[b"CreateIndex"], row[b"ModifyIndex"]) for row in rows] == [(b"moved", 103, 104)] * 3
     service, check = rows[1][b"Service"], rows[2][b"Check"]
     assert (service[b"PeerName"], service[b"ModifyIndex"]) == (b"east", 103)
     assert service[b"Connect"][b"PeerMeta"][b"Protocol"] == b"tcp"
     assert (check[b"Status"], check[b"ServiceTags"], check[b"ModifyIndex"]) == (b"critical", [b"v1"], 103)
-    moved = dict.fromkeys(["nodes", "node.n", "service.web", "service_kind.typical"], 104)
-    assert indexes(state) == moved | {"services": 103, "checks": 103}
-    assert (lost(state), state.store.tables.nodes.scan(), state.store.index("nodes")) == ([], [], 0)
-    assert b"secret" not in written(importing().fsm)
+    bumped_indexes = dict.fromkeys(["nodes", "node.n", "service.web", "service_kind.typical"], 104)
+    assert peer_indexes(state) == bumped_indexes | {"services": 103, "checks": 103}
+    assert (unapplied_findings(state), state.store.tables.nodes.scan(), state.store.index("nodes")) == ([], [], 0)
+    assert b"secret" not in snapshot_bytes(state_with_import().fsm)
 
 
 def test_imported_and_local_services_share_the_counter_of_virtual_ips():
-    state = importing()
+    state = state_with_import()
     state.apply(0, NODE | {"Service": WEB | {"ID": "web2"}})
     for service_id, local in (("web1", "web"), ("web2", "db")):
-        state.apply(1, GONE | {"ServiceID": service_id})
+        state.apply(1, DEREGISTRATION | {"ServiceID": service_id})
         state.register(local, **NATIVE)
     assert state.ips("web", "db") == ["240.0.0.2", "240.0.0.1"]
 
@@ -196,18 +194,22 @@ def test_imported_and_local_services_share_the_counter_of_virtual_ips():
 @pytest.mark.parametrize(
     ("kind", "command", "left"),
     [
-        (1, GONE | {"PeerName": "west"}, 3),
-        (1, GONE | {"CheckID": "C"}, 2),
-        (1, GONE | {"ServiceID": "web1"}, 1),
+        (1, DEREGISTRATION | {"PeerName": "west"}, 3),
+        (1, DEREGISTRATION | {"CheckID": "C"}, 2),
+        (1, DEREGISTRATION | {"ServiceID": "web1"}, 1),
         (0, NODE | {"Node": "renamed"}, 1),
-        (1, GONE, 0),
+        (1, DEREGISTRATION, 0),
         (8, {"Ops": [DELETE_NODE]}, 0),
     ],
 )
 def test_deleting_imported_row_cascades(kind, command, left):
-    state = importing()
+    state = state_with_import()
     assert state.apply(kind, command) is None
-    assert (len(state.records(0)), "service.web" in indexes(state), lost(state)) == (left, left > 1, [])
+    assert (len(state.records(0)), "service.web" in peer_indexes(state), unapplied_findings(state)) == (
+        left,
+        left > 1,
+        [],
+    )
 
 
 @pytest.mark.parametrize(
@@ -220,12 +222,15 @@ def test_deleting_imported_row_cascades(kind, command, left):
     ],
 )
 def test_import_rejected_by_consul_changes_nothing(change):
-    state = importing()
+    state = state_with_import()
     state.apply(0, NODE | {"Check": {"Node": "n", "CheckID": "serfHealth", "Status": "passing"}})
     assert_without_effect(state, state.apply, 0, NODE | {"Address": "moved"} | change)
 
 
 def test_unsupported_import_transaction_is_reported_and_skipped():
-    state = importing()
+    state = state_with_import()
     state.apply(8, {"Ops": [DELETE_NODE, {"Node": {"Verb": "set", "Node": NODE}}]})
-    assert (len(state.records(0)), lost(state)) == (3, ["transactions on nodes and services of cluster peers"])
+    assert (len(state.records(0)), unapplied_findings(state)) == (
+        3,
+        ["transactions on nodes and services of cluster peers"],
+    )

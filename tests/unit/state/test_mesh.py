@@ -50,7 +50,8 @@ class Bench:
     def entry(self, **body):
         with self.begin() as txn:
             config_entry.put(
-                txn, validate_entry(decode_entry({name.title().replace("_", ""): each for name, each in body.items()}))
+                txn,
+                validate_entry(decode_entry({name.title().replace("_", ""): value for name, value in body.items()})),
             )
 
     def delete(self, kind, name):
@@ -60,7 +61,7 @@ class Bench:
     def service(self, name, *, kind="", upstreams=(), of="", node="n1"):
         proxy = ConnectProxyConfig(
             destination_service_name=of,
-            upstreams=tuple(Upstream(destination_name=each) for each in upstreams) or None,
+            upstreams=tuple(Upstream(destination_name=upstream) for upstream in upstreams) or None,
         )
         service = NodeService(id=name, service=name, kind=kind, port=80, proxy=proxy)
         with self.begin() as txn:
@@ -80,10 +81,10 @@ class Bench:
 
 @pytest.fixture
 def bench():
-    made = Bench()
-    with made.begin() as txn:
+    test_bench = Bench()
+    with test_bench.begin() as txn:
         intention.delete_all_rows(txn)
-    return made
+    return test_bench
 
 
 def listener(*names, port=80, protocol="http"):
@@ -234,10 +235,10 @@ def test_restore_keeps_gateways_and_links(bench):
     bench.service("web-proxy", kind="connect-proxy", of="web", upstreams=("db",))
     bench.service("db")
     live = StateMachine(bench.store, lambda: 0.0)
-    fresh = Bench()
-    machine = StateMachine(fresh.store, lambda: 0.0)
+    restored = Bench()
+    machine = StateMachine(restored.store, lambda: 0.0)
     machine.restore([b"".join(live.snapshot()())])()
-    assert (fresh.behind("out"), fresh.links()) == (bench.behind("out"), bench.links())
+    assert (restored.behind("out"), restored.links()) == (bench.behind("out"), bench.links())
     assert machine.state_digest() == live.state_digest()
 
 
@@ -248,11 +249,11 @@ def test_cas_requires_matching_index(bench):
     entry = validate_entry(decode_entry({"Kind": "service-defaults", "Name": "web"}))
     with bench.begin() as txn:
         assert config_entry.compare_and_set(txn, 0, entry)
-        created = txn.index
+        create_index = txn.index
     with bench.begin() as txn:
         assert not config_entry.compare_and_set(txn, 0, entry)
-        assert not config_entry.compare_and_set(txn, created + 7, entry)
-        assert config_entry.compare_and_set(txn, created, entry)
+        assert not config_entry.compare_and_set(txn, create_index + 7, entry)
+        assert config_entry.compare_and_set(txn, create_index, entry)
     with bench.begin() as txn:
         other = validate_entry(decode_entry({"Kind": "service-defaults", "Name": "none"}))
         assert not config_entry.compare_and_set(txn, 5, other)
@@ -260,8 +261,8 @@ def test_cas_requires_matching_index(bench):
 
 def test_config_entry_lookup_is_case_insensitive(bench):
     bench.entry(kind="service-defaults", name="Web", protocol="http")
-    _, found = config_entry.get(bench.store, WatchSet(), "service-defaults", "wEB")
-    assert found.name == "Web"
+    _, stored = config_entry.get(bench.store, WatchSet(), "service-defaults", "wEB")
+    assert stored.name == "Web"
 
 
 def test_rejected_change_keeps_state(bench):
@@ -306,15 +307,15 @@ def mutate(bench, op, **fields):
         intention.mutate(txn, op, IntentionMutation(**fields))
 
 
-def to(name):
+def destination_fields(name):
     return {"destination": ServiceName(name=name)}
 
 
 def test_intention_is_found_by_id_and_keeps_creation_time(bench):
-    mutate(bench, "create", **to("db"), value=legacy("web"))
+    mutate(bench, "create", **destination_fields("db"), value=legacy("web"))
     mutate(bench, "update", id=ID, value=legacy("web", action="deny", at=2))
-    _, found = intention.get(bench.store, WatchSet(), ID)
-    assert (found.action, found.created_at.unix_seconds, found.updated_at.unix_seconds) == ("deny", 1, 2)
+    _, stored = intention.get(bench.store, WatchSet(), ID)
+    assert (stored.action, stored.created_at.unix_seconds, stored.updated_at.unix_seconds) == ("deny", 1, 2)
     mutate(bench, "delete", id=ID)
     assert intention.get(bench.store, WatchSet(), ID)[1] is None
     assert config_entry.get(bench.store, WatchSet(), "service-intentions", "db")[1] is None
@@ -322,16 +323,20 @@ def test_intention_is_found_by_id_and_keeps_creation_time(bench):
 
 def test_legacy_api_cannot_modify_config_entry_intentions(bench):
     mutate(
-        bench, "upsert", **to("db"), source=ServiceName(name="web"), value=SourceIntention(name="web", action="deny")
+        bench,
+        "upsert",
+        **destination_fields("db"),
+        source=ServiceName(name="web"),
+        value=SourceIntention(name="web", action="deny"),
     )
     with pytest.raises(RPCError, match='cannot use legacy intention API to edit intentions with a destination of "db"'):
-        mutate(bench, "create", **to("db"), value=legacy("other"))
+        mutate(bench, "create", **destination_fields("db"), value=legacy("other"))
 
 
 def test_more_specific_intention_takes_precedence(bench):
     for source, destination in (("*", "*"), ("web", "*"), ("*", "db"), ("web", "db")):
         value = SourceIntention(name=source, action="allow")
-        mutate(bench, "upsert", **to(destination), source=ServiceName(name=source), value=value)
+        mutate(bench, "upsert", **destination_fields(destination), source=ServiceName(name=source), value=value)
     _, rows = intention.match(bench.store, WatchSet(), "web", by_source=True)
     assert [(row.source_name, row.destination_name, row.precedence) for row in rows] == [
         ("web", "db", 9), ("*", "db", 8), ("web", "*", 6), ("*", "*", 5),
@@ -368,7 +373,7 @@ def test_legacy_table_rejects_duplicate_intention():
     row = Intention(id=ID, source_ns="default", source_name="a", destination_ns="default", destination_name="b")
     with bench.begin() as txn:
         intention.put_legacy_row(txn, row)
-    assert [each.precedence for each in intention.list_all(bench.store, WatchSet())[1]] == [9]
+    assert [stored.precedence for stored in intention.list_all(bench.store, WatchSet())[1]] == [9]
     with pytest.raises(RPCError, match=r"duplicate intention found: a => b \(ID: 1111"), bench.begin() as txn:
         intention.put_legacy_row(txn, replace(row, id=ID.replace("1", "2")))
     with bench.begin() as txn:
@@ -384,19 +389,19 @@ def test_ca_config_without_cluster_id_keeps_existing_one(bench):
         connect_ca.set_config(txn, CAConfiguration(cluster_id="c1", provider="consul"))
     with bench.begin() as txn:
         connect_ca.set_config(txn, CAConfiguration(provider="vault"))
-    index, found = connect_ca.config(bench.store, WatchSet())
-    assert (found.cluster_id, found.provider, found.create_index, index) == ("c1", "vault", index - 1, index)
+    index, stored = connect_ca.config(bench.store, WatchSet())
+    assert (stored.cluster_id, stored.provider, stored.create_index, index) == ("c1", "vault", index - 1, index)
     with pytest.raises(RPCError, match="ModifyIndex did not match existing"), bench.begin() as txn:
         connect_ca.set_config(txn, CAConfiguration(modify_index=1), compare=True)
 
 
 def test_root_replacement_requires_matching_index(bench):
-    one = CARoot(id="a", active=True)
+    root = CARoot(id="a", active=True)
     with bench.begin() as txn:
-        assert connect_ca.set_roots(txn, 0, [one])
+        assert connect_ca.set_roots(txn, 0, [root])
     with bench.begin() as txn:
-        assert not connect_ca.set_roots(txn, 0, [one])
-        assert connect_ca.set_roots(txn, bench.index - 1, [replace(one, active=False), CARoot(id="b", active=True)])
+        assert not connect_ca.set_roots(txn, 0, [root])
+        assert connect_ca.set_roots(txn, bench.index - 1, [replace(root, active=False), CARoot(id="b", active=True)])
     assert [row.id for row in connect_ca.roots(bench.store, WatchSet())[1]] == ["a", "b"]
     with pytest.raises(RPCError, match="exactly one active CA"), bench.begin() as txn:
         connect_ca.set_roots(txn, bench.index, [])
@@ -427,9 +432,9 @@ def test_token_keeps_accessor_and_resolves_policy_names(bench):
     with bench.begin() as txn:
         acl.put_policy(txn, POLICY)
         acl.put_token(txn, token, acl.TokenRules())
-    stored = bench.store.tables.acl_tokens.rows[b"s"]
-    assert stored.policies[0].name == "p"
-    assert len(stored.hash) == 32
+    stored_token = bench.store.tables.acl_tokens.rows[b"s"]
+    assert stored_token.policies[0].name == "p"
+    assert len(stored_token.hash) == 32
     with pytest.raises(RPCError, match="AccessorID field is immutable"), bench.begin() as txn:
         acl.put_token(txn, replace(token, accessor_id=POLICY.id), acl.TokenRules())
 

@@ -50,9 +50,9 @@ def web(id="web"):
 def test_healthy_node_name_conflict_error_matches_consul():
     bench = Bench()
     bench.healthy("a", ID % 1)
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as exc_info:
         bench.register("A", ID % 2)
-    assert str(refused.value) == (
+    assert str(exc_info.value) == (
         f'failed inserting node: Error while renaming Node ID: "{ID % 2}": Node name A is reserved by node {ID % 1} '
         "with name a (10.0.0.1)"
     )
@@ -84,9 +84,11 @@ def test_rejected_command_changes_nothing_and_wakes_no_watcher():
     watch.table("services")
     bench.store.watchers.register(watch, lambda: woken.append(1))
     before = bench.store.snapshot()
-    bad = RegisterRequest(node="b", address="10.0.0.2", check=HealthCheck(node="b", check_id="c", service_id="none"))
+    invalid_request = RegisterRequest(
+        node="b", address="10.0.0.2", check=HealthCheck(node="b", check_id="c", service_id="none")
+    )
     with pytest.raises(RPCError, match='failed inserting check: Missing service registration on node "b"'):
-        bench.write(registration.register, bad)
+        bench.write(registration.register, invalid_request)
     assert bench.store.snapshot() == before
     assert woken == []
 
@@ -147,9 +149,9 @@ def test_delete_behavior_removes_session_keys():
     ],
 )
 def test_non_uuid_session_id_is_rejected(text, words):
-    with pytest.raises(RPCError) as refused:
+    with pytest.raises(RPCError) as exc_info:
         kv.find_session(Store(), text)
-    assert str(refused.value) == f"failed session lookup: index error: {words}"
+    assert str(exc_info.value) == f"failed session lookup: index error: {words}"
 
 
 def test_t_unknown_entry_is_skipped_if_marked_ignorable():
@@ -174,17 +176,17 @@ def test_t_apply_error_is_not_fatal(monkeypatch, defect):
         kv.put(txn, DirEntry(key=b"half"))
         raise defect
 
-    logged = []
-    machine = StateMachine(Store(), lambda: 0.0, warn=logged.append)
+    warnings = []
+    machine = StateMachine(Store(), lambda: 0.0, warn=warnings.append)
     entry = DirEntry(key=b"k", flags=1)  # without flags it would need no handler
-    good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=entry))
-    with monkeypatch.context() as patched:
-        patched.setattr(commands, "apply_decoded_kvs", handler)
-        result = machine.apply(LogEntry(index=1, type=0, data=good))
+    valid_command = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=entry))
+    with monkeypatch.context() as patch:
+        patch.setattr(commands, "apply_decoded_kvs", handler)
+        result = machine.apply(LogEntry(index=1, type=0, data=valid_command))
     assert isinstance(result, RPCError) and type(defect).__name__ in str(result)
-    assert logged == [f"entry 1, type 2: {result}"], "a follower's operator reads it too"
+    assert warnings == [f"entry 1, type 2: {result}"], "a follower's operator reads it too"
     assert not list(machine.store.tables.kvs.keys())
-    assert machine.apply(LogEntry(index=2, type=0, data=good)) is None
+    assert machine.apply(LogEntry(index=2, type=0, data=valid_command)) is None
     assert machine.store.tables.kvs.get(b"k").modify_index == 2
 
 
@@ -199,13 +201,13 @@ def test_memory_error_is_not_treated_as_rejection(monkeypatch):
 
 def test_reset_fsm_equals_new_one():
     """Two servers whose restore was taken back must agree from there on (invariant I4)."""
-    good = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=DirEntry(key=b"k")))
-    used, fresh = StateMachine(Store(), lambda: 0.0), StateMachine(Store(), lambda: 0.0)
-    used.apply(LogEntry(index=1, type=0, data=good))
-    used.blank()()
-    for machine in (used, fresh):
-        machine.apply(LogEntry(index=2, type=0, data=good))
-    assert used.state_digest() == fresh.state_digest()
+    valid_command = bytes([CommandType.KVS]) + encode(KVSRequest(op="set", dir_ent=DirEntry(key=b"k")))
+    reset_machine, new_machine = StateMachine(Store(), lambda: 0.0), StateMachine(Store(), lambda: 0.0)
+    reset_machine.apply(LogEntry(index=1, type=0, data=valid_command))
+    reset_machine.blank()()
+    for machine in (reset_machine, new_machine):
+        machine.apply(LogEntry(index=2, type=0, data=valid_command))
+    assert reset_machine.state_digest() == new_machine.state_digest()
 
 
 @settings(max_examples=150, deadline=None)
@@ -213,8 +215,8 @@ def test_reset_fsm_equals_new_one():
 def test_arbitrary_command_bytes_leave_no_open_transaction(kind, body):
     machine = StateMachine(Store(), lambda: 0.0)
     machine.apply(LogEntry(index=1, type=0, data=bytes([kind]) + body))
-    good = KVSRequest(op="set", dir_ent=DirEntry(key=b"k"))
-    assert machine.apply(LogEntry(index=2, type=0, data=bytes([CommandType.KVS]) + encode(good))) is None
+    valid_request = KVSRequest(op="set", dir_ent=DirEntry(key=b"k"))
+    assert machine.apply(LogEntry(index=2, type=0, data=bytes([CommandType.KVS]) + encode(valid_request))) is None
 
 
 @settings(max_examples=60, deadline=None)
@@ -258,9 +260,9 @@ def test_watch_registry_matches_rows_prefixes_and_tables_until_unregistered():
 
 def test_names_that_are_not_utf8_are_kept():
     bench = Bench()
-    odd = b"\xff".decode("utf-8", "surrogateescape")
-    bench.register(odd, service=NodeService(id=odd, service=odd, kind=odd))
-    assert run_steps(catalog.instances(bench.store, WatchSet(), odd))[0] == 1
+    non_utf8_name = b"\xff".decode("utf-8", "surrogateescape")
+    bench.register(non_utf8_name, service=NodeService(id=non_utf8_name, service=non_utf8_name, kind=non_utf8_name))
+    assert run_steps(catalog.instances(bench.store, WatchSet(), non_utf8_name))[0] == 1
 
 
 # --- versions -------------------------------------------------------------------------------------------------

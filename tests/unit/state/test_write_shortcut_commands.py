@@ -38,29 +38,31 @@ def test_field_resembling_placeholder_disables_template(gap):
     assert template_of(KVSRequest(datacenter=gap.decode("utf-8", "surrogateescape"))) is None
 
 
-def by_transaction(store, index, key, value):
+def put_in_transaction(store, index, key, value):
     with store.begin(index) as txn:
         kv.put(txn, DirEntry(key=key, value=value))
 
 
 def history(*, general):
     """All that can be seen of drawn commands: results, rows, indexes, versions, who is woken, what is measured."""
-    store, seen, rng = Store(), [], random.Random(1)
-    fsm = machine.StateMachine(store, lambda: 0.0, measure=lambda *what: seen.append(what))
+    store, observations, rng = Store(), [], random.Random(1)
+    fsm = machine.StateMachine(store, lambda: 0.0, measure=lambda *args: observations.append(args))
     watches = [WatchSet(rows={("kvs", b"a")}), WatchSet(prefixes={("kvs", b"b")}), WatchSet(rows={("index", b"kvs")})]
     for number, watch in enumerate(watches):
-        store.watchers.register(watch, partial(seen.append, number))
-    with patch.object(kv, "set_value", by_transaction) if general else contextlib.nullcontext():
+        store.watchers.register(watch, partial(observations.append, number))
+    with patch.object(kv, "set_value", put_in_transaction) if general else contextlib.nullcontext():
         for index in range(2, 2000, 2):
             key, value = rng.choice((b"a", b"b/c", "é".encode())), rng.choice((None, b"", b"1", b"2"))
-            more = rng.choice([{}] * 5 + [{"flags": 1}, {"lock_index": 1}, {"op": "delete"}, {"op": "cas"}])
-            entry = LogEntry(index=index, type=EntryType.COMMAND, data=command(key=key, value=value, **more))
-            seen.append((fsm.apply(entry), fsm.state_digest(), store.tables.kvs.version, store.tables.index.version))
-            seen.append(list(store.tables.kvs.index_keys("session")))
+            fields = rng.choice([{}] * 5 + [{"flags": 1}, {"lock_index": 1}, {"op": "delete"}, {"op": "cas"}])
+            entry = LogEntry(index=index, type=EntryType.COMMAND, data=command(key=key, value=value, **fields))
+            observations.append(
+                (fsm.apply(entry), fsm.state_digest(), store.tables.kvs.version, store.tables.index.version)
+            )
+            observations.append(list(store.tables.kvs.index_keys("session")))
             if index % 20 == 0:
                 with store.begin(index + 1) as txn:
                     kv.put(txn, DirEntry(key=key, session=UUID, lock_index=1), keep_session=False)
-    return seen
+    return observations
 
 
 def test_shortcut_set_matches_transaction():

@@ -8,7 +8,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot_records import iter_records
-from tests.unit.state.fsm_snapshot_support import machine, written
+from tests.unit.state.fsm_snapshot_support import machine, snapshot_bytes
 
 FEATURES = (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS)
 NATIVE = {"Connect": {"Native": True}}
@@ -39,7 +39,7 @@ class Follower:
     def apply_bytes(self, kind, body):
         self.index += 1
         result = self.fsm.apply(LogEntry(index=self.index, type=0, data=bytes([kind]) + body))
-        assert machine(written(self.fsm)).state_digest() == self.fsm.state_digest()
+        assert machine(snapshot_bytes(self.fsm)).state_digest() == self.fsm.state_digest()
         return result
 
     def register(self, name, **fields):
@@ -56,8 +56,8 @@ class Follower:
         return [virtual_ip.address_of(self.store.tables, name) for name in names]
 
     def tagged(self, name):
-        tagged = self.store.tables.services.get(service_key("n", name)).service.tagged_addresses
-        return {tag: (each.address, each.port) for tag, each in (tagged or {}).items()}
+        addresses = self.store.tables.services.get(service_key("n", name)).service.tagged_addresses
+        return {tag: (tagged_address.address, tagged_address.port) for tag, tagged_address in (addresses or {}).items()}
 
     def records(self, *kinds):
-        return [value for kind, value, _ in iter_records([written(self.fsm)]) if kind in kinds]
+        return [value for kind, value, _ in iter_records([snapshot_bytes(self.fsm)]) if kind in kinds]

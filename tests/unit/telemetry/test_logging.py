@@ -216,8 +216,8 @@ def test_documented_events_match_event_table():
 
     from pyconsul_agent.env import log
 
-    listed = re.findall(r"\b([a-z]+(?:_[a-z]+)*)(?:\([^)]*\))?", log.__doc__.split("Names::")[1])
-    assert sorted(set(listed)) == events.event_names()
+    documented = re.findall(r"\b([a-z]+(?:_[a-z]+)*)(?:\([^)]*\))?", log.__doc__.split("Names::")[1])
+    assert sorted(set(documented)) == events.event_names()
 
 
 def test_json_has_sorted_keys_and_microseconds():

@@ -90,7 +90,7 @@ def test_metrics_render_in_prometheus_text_format():
     )
 
 
-def quantiles(registry, name):
+def read_quantiles(registry, name):
     lines = (line.split(" ") for line in registry.prometheus().splitlines() if line.startswith(f"{name}{{quantile="))
     return [float(value) for _, value in lines]
 
@@ -99,14 +99,14 @@ def test_quantiles_cover_last_10s():
     wall, registry = make(retention_s=60.0)
     for milliseconds in range(1, 101):
         registry.sample("x", float(milliseconds))
-    assert quantiles(registry, "consul_x") == [50, 90, 99]
+    assert read_quantiles(registry, "consul_x") == [50, 90, 99]
     wall.ns += 6 * SECOND_NS
     registry.sample("x", 1000.0)
-    assert quantiles(registry, "consul_x") == [51, 91, 100]
+    assert read_quantiles(registry, "consul_x") == [51, 91, 100]
     wall.ns += 6 * SECOND_NS
-    assert quantiles(registry, "consul_x") == [1000, 1000, 1000]
+    assert read_quantiles(registry, "consul_x") == [1000, 1000, 1000]
     wall.ns += 10 * SECOND_NS
-    assert all(math.isnan(value) for value in quantiles(registry, "consul_x"))
+    assert all(math.isnan(value) for value in read_quantiles(registry, "consul_x"))
     assert "\nconsul_x_count 101\n" in registry.prometheus()
 
 
@@ -116,7 +116,7 @@ def test_sample_storage_is_bounded_and_quantiles_accurate():
     random.Random(4).shuffle(numbers)
     for number in numbers:
         recent.add(float(number))
-    assert sum(len(each.values) for each in recent._slices) <= SLICE_VALUES
+    assert sum(len(time_slice.values) for time_slice in recent._slices) <= SLICE_VALUES
     assert recent.quantiles() == pytest.approx([50_000, 90_000, 99_000], abs=10_000)
     recent.add_zeros(900_000)
     assert recent.quantiles((0.5, 0.89)) == [0.0, 0.0]
@@ -219,6 +219,6 @@ def test_sample_statistics_include_buffered_values(count):
         series.add(value)
     series.add_ones(3)
     values += [1.0] * 3
-    (shown,) = registry.display()["Samples"]
-    assert (shown["Count"], shown["Min"], shown["Max"]) == (count + 3, 1.0, max(values))
-    assert (shown["Sum"], shown["Stddev"]) == pytest.approx((sum(values), statistics.stdev(values)))
+    (sample,) = registry.display()["Samples"]
+    assert (sample["Count"], sample["Min"], sample["Max"]) == (count + 3, 1.0, max(values))
+    assert (sample["Sum"], sample["Stddev"]) == pytest.approx((sum(values), statistics.stdev(values)))

@@ -34,7 +34,7 @@ def registry(**options):
     return wall, Registry(wall_ns=wall, **options)
 
 
-def names(rows):
+def metric_names(rows):
     return [row["Name"] for row in rows]
 
 
@@ -59,9 +59,9 @@ def test_completed_intervals_are_bounded_and_filtered_by_start_time():
     for _ in range(20):
         metrics.count("x")
         wall.ns += 10 * S
-    found = metrics.completed(0)
-    assert len(found) == INTERVALS_KEPT - 1
-    assert [each.start for each in metrics.completed(found[-2].start)] == [found[-1].start]
+    intervals = metrics.completed(0)
+    assert len(intervals) == INTERVALS_KEPT - 1
+    assert [interval.start for interval in metrics.completed(intervals[-2].start)] == [intervals[-1].start]
 
 
 def test_prometheus_has_declared_metrics_and_monotonic_counters():
@@ -99,8 +99,8 @@ def test_updated_filter_applies_to_later_lookups():
     metrics.counter("raft.apply").add()
     metrics.gauge("raft.peers", 1)
     metrics.count("rpc.query")
-    shown = metrics.display()
-    assert (names(shown["Counters"]), shown["Gauges"]) == (["consul.rpc.query"], [])
+    summary = metrics.display()
+    assert (metric_names(summary["Counters"]), summary["Gauges"]) == (["consul.rpc.query"], [])
 
 
 # --- meters --------------------------------------------------------------------------------------------------------
@@ -114,19 +114,19 @@ def test_requests_are_measured_by_route_under_both_names():
     meter("/v1/catalog/nodes", "GET", 500, 0.001)
     meter.cache_hits["/v1/kv/"] = 3
     meter.flush_cache_hits()
-    shown = metrics.display()
-    rows = {(row["Name"], *row["Labels"].values()): row for row in shown["Samples"]}
+    summary = metrics.display()
+    rows = {(row["Name"], *row["Labels"].values()): row for row in summary["Samples"]}
     assert rows["consul.api.http", "GET", "v1_kv_"]["Count"] == 4
     assert rows["consul.api.http", "GET", "v1_kv_"]["Max"] == 2
     assert ("consul.api.http", "other", "v1_kv_") in rows
     assert ("consul.http.GET.v1.kv._",) in rows
-    assert names(shown["Counters"]) == ["consul.client.api.catalog_nodes"], "not a success"
+    assert metric_names(summary["Counters"]) == ["consul.client.api.catalog_nodes"], "not a success"
 
 
 def test_consul_1_9_metric_names_can_be_disabled():
     _, metrics = registry()
     HTTPMeter(metrics, node="n1", names_of_1_9=False)("/v1/kv/", "GET", 200, 0.1)
-    assert names(metrics.display()["Samples"]) == ["consul.api.http"]
+    assert metric_names(metrics.display()["Samples"]) == ["consul.api.http"]
 
 
 def test_untrusted_service_labels_are_bounded():
@@ -145,7 +145,7 @@ def test_log_events_are_counted():
     count_event(metrics, "member_event", {"kind": "member-join"})
     count_event(metrics, "member_event", {"kind": "FAILED"})
     count_event(metrics, "synced_node", {})
-    assert names(metrics.display()["Counters"]) == [
+    assert metric_names(metrics.display()["Counters"]) == [
         "consul.memberlist.msg.alive", "consul.raft.state.leader", "consul.serf.member.failed",
         "consul.serf.member.join",
     ]  # fmt: skip
@@ -179,9 +179,9 @@ def test_sink_follows_dns_changes_and_keeps_last_address():
         async def main():
             sockets = [
                 await make_env(world, world.host(host)).net.datagrams(
-                    lambda data, _, got=got: got.append(data), host, 8125
+                    lambda data, _, datagrams=datagrams: datagrams.append(data), host, 8125
                 )
-                for host, got in received.items()
+                for host, datagrams in received.items()
             ]
             names["sink"] = [SINK]
             outlet = StatsdSink("sink:8125", statsd_line, env.net, env.resolver, Recorder())
@@ -194,9 +194,9 @@ def test_sink_follows_dns_changes_and_keeps_last_address():
                 outlet.put("c", ("x", ()), 1)
                 await asyncio.sleep(1)
                 names.setdefault("sink", [])
-                counts = [len(got) for got in received.values()]
-                for got in received.values():
-                    got.clear()
+                counts = [len(datagrams) for datagrams in received.values()]
+                for datagrams in received.values():
+                    datagrams.clear()
                 return counts
 
             counts = [await sent_to([SINK]), await sent_to(None), await sent_to(["10.0.0.3"])]
@@ -238,11 +238,11 @@ def test_address_without_port_is_rejected(address):
 
 def run_metrics(options, sink):
     with World(seed=3) as world:
-        env, there = make_env(world, world.host(HERE)), make_env(world, world.host(SINK))
+        env, sink_env = make_env(world, world.host(HERE)), make_env(world, world.host(SINK))
 
         async def main():
             received = []
-            close = await sink(there, received)
+            close = await sink(sink_env, received)
             metrics = Metrics(options, env, Recorder(), node="n1")
             task = asyncio.create_task(metrics.run(lambda: [("raft.peers", 3.0, {})]))
             await asyncio.sleep(1)
@@ -268,11 +268,11 @@ def test_gauges_are_read_and_sent_to_statsd_and_dogstatsd():
         return close
 
     options = Telemetry(statsd_address=f"{SINK}:8125", dogstatsd_addr=f"{SINK}:8126", dogstatsd_tags=("a:b",))
-    sent, shown = run_metrics(options, sink)
-    assert b"raft.peers:3.000000|g\n" in sent
-    assert b"consul.raft.apply:1.000000|c\n" in sent
-    assert b"consul.raft.apply:1|c|#a:b\n" in sent
-    assert any(name.endswith(".raft.peers") and name != "consul.raft.peers" for name in names(shown["Gauges"]))
+    payload, summary = run_metrics(options, sink)
+    assert b"raft.peers:3.000000|g\n" in payload
+    assert b"consul.raft.apply:1.000000|c\n" in payload
+    assert b"consul.raft.apply:1|c|#a:b\n" in payload
+    assert any(name.endswith(".raft.peers") and name != "consul.raft.peers" for name in metric_names(summary["Gauges"]))
 
 
 def test_statsite_receives_metrics_over_tcp():
@@ -285,8 +285,8 @@ def test_statsite_receives_metrics_over_tcp():
         listener = await serve_streams(env.net, connection, SINK, 8125)
         return listener.close
 
-    sent, _ = run_metrics(Telemetry(statsite_address=f"{SINK}:8125", disable_hostname=True), sink)
-    assert b"consul.raft.peers:3.000000|g\n" in sent
+    payload, _ = run_metrics(Telemetry(statsite_address=f"{SINK}:8125", disable_hostname=True), sink)
+    assert b"consul.raft.peers:3.000000|g\n" in payload
 
 
 def test_stream_yields_completed_intervals():
@@ -297,11 +297,11 @@ def test_stream_yields_completed_intervals():
             metrics = Metrics(Telemetry(), env, Recorder(), node="n1")
             task = asyncio.create_task(metrics.run(lambda: [("raft.peers", 3.0, {})]))
             stream = metrics.stream()
-            starts = [(await anext(stream)).start for _ in range(3)]
+            start_times = [(await anext(stream)).start for _ in range(3)]
             await stream.aclose()
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            return starts
+            return start_times
 
         first, second, third = world.run(main())
         assert (second - first, third - second) == (10, 10)

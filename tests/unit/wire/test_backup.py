@@ -22,14 +22,14 @@ FORMAT_1 = base64.b64decode(
 )
 
 
-def backup_of(*archive):
+def make_backup(*archive):
     return list(encrypt_archive(archive, public_key_of(KEY), os.urandom(32), os.urandom))
 
 
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 1])
 def test_any_key_in_file_decrypts_its_backup(size):
     data = os.urandom(size)
-    backup = b"".join(backup_of(data[:7], data[7:]))
+    backup = b"".join(make_backup(data[:7], data[7:]))
     assert b"".join(decrypt_backup([backup[:5], backup[5:]], decode_keys(encode_keys([OTHER, KEY])))) == data
     assert size < 16 or data[:16] not in backup
 
@@ -40,7 +40,7 @@ def test_format_1_backup_decrypts_with_same_key():
 
 def test_public_key_cannot_decrypt():
     with pytest.raises(DecodeError, match="another key"):
-        list(decrypt_backup(backup_of(b"secret"), [public_key_of(KEY)]))
+        list(decrypt_backup(make_backup(b"secret"), [public_key_of(KEY)]))
 
 
 def test_newer_backup_format_raises_decode_error():
@@ -49,9 +49,9 @@ def test_newer_backup_format_raises_decode_error():
 
 
 def test_block_tampering_is_detected_despite_valid_checksum():
-    head, first, second, last, _ = backup_of(bytes(2 * BLOCK_BYTES))
-    foreign = backup_of(bytes(2 * BLOCK_BYTES))[1]
-    for pieces in (
+    head, first, second, last, _ = make_backup(bytes(2 * BLOCK_BYTES))
+    foreign = make_backup(bytes(2 * BLOCK_BYTES))[1]
+    for chunks in (
         [head[:-1]],
         [head],
         [head[:-1], bytes([head[-1] ^ 1]), first, second, last],
@@ -63,11 +63,11 @@ def test_block_tampering_is_detected_despite_valid_checksum():
         [head, first, second, last, b"x"],
     ):
         with pytest.raises(DecodeError, match="truncated or damaged"):
-            list(decrypt_backup([*pieces, hashlib.sha256(b"".join(pieces)).digest()], [KEY]))
+            list(decrypt_backup([*chunks, hashlib.sha256(b"".join(chunks)).digest()], [KEY]))
 
 
 def test_truncated_backup_is_rejected():
-    backup = b"".join(backup_of(b"archive"))
+    backup = b"".join(make_backup(b"archive"))
     for size in range(len(backup)):
         with pytest.raises(DecodeError, match="truncated or damaged"):
             list(decrypt_backup([backup[:size]], [KEY]))

@@ -49,10 +49,10 @@ def test_every_kind_round_trips() -> None:
 
 
 def test_entry_lists_round_trip() -> None:
-    one = IndexedConfigEntries(kind="service-splitter", entries=(SPLITTER, SPLITTER))
-    assert decode(IndexedConfigEntries, encode(one)) == one
-    mixed = IndexedGenericConfigEntries(index=3, entries=ENTRIES)
-    assert decode(IndexedGenericConfigEntries, encode(mixed)) == mixed
+    single_kind = IndexedConfigEntries(kind="service-splitter", entries=(SPLITTER, SPLITTER))
+    assert decode(IndexedConfigEntries, encode(single_kind)) == single_kind
+    mixed_kinds = IndexedGenericConfigEntries(index=3, entries=ENTRIES)
+    assert decode(IndexedGenericConfigEntries, encode(mixed_kinds)) == mixed_kinds
 
 
 def test_weight_is_encoded_as_float32() -> None:

@@ -84,11 +84,11 @@ def test_srv_targets_are_uncompressed_but_referenceable():
         [],
         [dns.Record(target, dns.A, 0, (b"\x0a\0\0\1",))],
     )
-    packed = dns.pack(message)
-    plain = dns.pack(message, compress=False)
-    assert len(plain) - len(packed) == 18 + 18  # "web.service.consul." and the glue's owner became pointers
-    assert packed.count(b"\x02n1\x04node\x03dc1\x06consul\0") == 1
-    for form in (packed, plain):
+    compressed = dns.pack(message)
+    uncompressed = dns.pack(message, compress=False)
+    assert len(uncompressed) - len(compressed) == 18 + 18  # "web.service.consul." and the glue's owner became pointers
+    assert compressed.count(b"\x02n1\x04node\x03dc1\x06consul\0") == 1
+    for form in (compressed, uncompressed):
         read = dnslib.DNSRecord.parse(form)
         assert str(read.rr[0].rdata.target) == target
         assert str(read.ar[0].rname) == target
@@ -114,8 +114,8 @@ def test_dnslib_messages_round_trip():
         other.add_answer(*dnslib.RR.fromZone(line))
     message = dns.parse_message(bytes(other.pack()))
     assert len(message.answers) == 6
-    again = dnslib.DNSRecord.parse(dns.pack(message))
-    assert sorted(map(str, again.rr)) == sorted(map(str, other.rr))
+    reparsed = dnslib.DNSRecord.parse(dns.pack(message))
+    assert sorted(map(str, reparsed.rr)) == sorted(map(str, other.rr))
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_text_over_255_octets_cannot_be_packed():
         dns.txt_rdata("é" * 128)
 
 
-def many(count, type_=dns.A):
+def large_response(count, type_=dns.A):
     name = "web.service.consul."
     if type_ == dns.A:
         answers = [dns.Record(name, 1, 0, (struct.pack("!I", number),)) for number in range(count)]
@@ -171,7 +171,7 @@ def many(count, type_=dns.A):
 @settings(max_examples=60, deadline=None)
 @given(st.integers(0, 120), st.integers(0, 12), st.integers(0, 5000), st.booleans(), st.sampled_from([1, 33]))
 def test_udp_replies_fit_client_limit(count, limit, size, has_edns, type_):
-    message = many(count, type_)
+    message = large_response(count, type_)
     edns = dns.Edns(size) if has_edns else None
     cut = run_steps(trim_udp_in_steps(message, edns, answer_limit=limit, compress=True))
     largest = max(512, size if has_edns else 0)
@@ -185,10 +185,10 @@ def test_udp_replies_fit_client_limit(count, limit, size, has_edns, type_):
 
 
 def test_tcp_replies_have_at_most_4096_answers_and_64_kib():
-    message = many(5000)
+    message = large_response(5000)
     assert run_steps(trim_tcp_in_steps(message, compress=True))
     assert len(dns.pack(message)) <= 65523
-    srv = many(1500, 33)
+    srv = large_response(1500, 33)
     assert run_steps(trim_tcp_in_steps(srv, compress=True))
     assert len(srv.answers) <= 1024
-    assert not run_steps(trim_tcp_in_steps(many(100), compress=True))
+    assert not run_steps(trim_tcp_in_steps(large_response(100), compress=True))

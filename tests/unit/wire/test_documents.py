@@ -15,14 +15,14 @@ TEXT = '{"city": "Köln \u20ac", "n": [1, 2]}'
 VALUE = json.loads(TEXT)
 
 
-def value_of(data, language="json"):
-    doubts = []
-    return read(decode_text(data, doubts), language, doubts), doubts
+def parse_document(data, language="json"):
+    warnings = []
+    return read(decode_text(data, warnings), language, warnings), warnings
 
 
 def refusal(data, language="json"):
     with pytest.raises(DecodeError) as caught:
-        value_of(data, language)
+        parse_document(data, language)
     return str(caught.value)
 
 
@@ -42,13 +42,13 @@ def refusal(data, language="json"):
     ],
 )
 def test_detectable_encodings_are_read(data):
-    assert value_of(data) == (VALUE, [])
+    assert parse_document(data) == (VALUE, [])
 
 
 def test_legacy_encoding_is_read_with_warning():
     data = '{\n "city": "Köln"}'.encode("windows-1252")
-    told = 'line 2: byte 0xf6 is not UTF-8, interpreted as "Köln" in Windows-1252; save the file as UTF-8'
-    assert value_of(data) == ({"city": "Köln"}, [told])
+    warning = 'line 2: byte 0xf6 is not UTF-8, interpreted as "Köln" in Windows-1252; save the file as UTF-8'
+    assert parse_document(data) == ({"city": "Köln"}, [warning])
 
 
 def test_legacy_encoding_is_rejected_in_strict_mode():
@@ -76,8 +76,8 @@ def test_encoding_error_includes_line_number():
     ],
 )
 def test_comments_and_trailing_commas_are_ignored(text):
-    assert value_of(text.encode()) == ({"a": "x//y", "b": [1, 2]}, [])
-    assert value_of(text.encode(), "hcl") == ({"a": "x//y", "b": [1, 2]}, [])
+    assert parse_document(text.encode()) == ({"a": "x//y", "b": [1, 2]}, [])
+    assert parse_document(text.encode(), "hcl") == ({"a": "x//y", "b": [1, 2]}, [])
 
 
 @pytest.mark.parametrize(
@@ -101,9 +101,9 @@ def test_invalid_json_error_has_position(text, told):
 
 
 def test_duplicate_key_warns_and_last_value_wins():
-    told = ['"b" is set twice in one object; the last value is used']
-    assert value_of(b'{"a": {"b": 1, "b": 2}, "b": 0}') == ({"a": {"b": 2}, "b": 0}, told)
-    assert value_of(b"a { b = 1\n b = 2 }\na { b = 1 }\nb = 0", "hcl")[1] == told
+    expected_warnings = ['"b" is set twice in one object; the last value is used']
+    assert parse_document(b'{"a": {"b": 1, "b": 2}, "b": 0}') == ({"a": {"b": 2}, "b": 0}, expected_warnings)
+    assert parse_document(b"a { b = 1\n b = 2 }\na { b = 1 }\nb = 0", "hcl")[1] == expected_warnings
 
 
 def test_hcl_error_names_illegal_no_break_space():
@@ -115,11 +115,11 @@ def test_hcl_error_names_illegal_no_break_space():
 
 def test_heredoc_normalizes_crlf():
     text = 'a = <<EOF\r\none\r\n two\r\nEOF\r\nb = "x"\r\n'
-    assert value_of(text.encode(), "hcl") == ({"a": "one\n two\n", "b": "x"}, [])
+    assert parse_document(text.encode(), "hcl") == ({"a": "one\n two\n", "b": "x"}, [])
 
 
 def test_comment_ends_at_carriage_return():
-    assert value_of(b"# why\ra = 1\rb = 2\r", "hcl") == ({"a": 1, "b": 2}, [])
+    assert parse_document(b"# why\ra = 1\rb = 2\r", "hcl") == ({"a": 1, "b": 2}, [])
 
 
 @settings(max_examples=300, deadline=None)
@@ -127,4 +127,4 @@ def test_comment_ends_at_carriage_return():
 def test_fuzzed_document_raises_only_decode_error(data):
     for language in ("json", "hcl"):
         with contextlib.suppress(DecodeError):
-            value_of(data, language)
+            parse_document(data, language)

@@ -72,10 +72,10 @@ def test_fields_keep_order_and_omit_empty_optionals():
         '{"LockIndex":0,"Key":"a\ufffd","Flags":0,"Value":null,"CreateIndex":0,"ModifyIndex":0}'
     )
     service = NodeService(id="i", service="s", weights=Weights(passing=1, warning=1))
-    shown = json.loads(encode(service))
-    assert list(shown)[:4] == ["ID", "Service", "Tags", "Address"]
-    assert "Port" not in shown
-    assert shown["Proxy"] == {"Mode": "", "MeshGateway": {}, "Expose": {}}
+    document = json.loads(encode(service))
+    assert list(document)[:4] == ["ID", "Service", "Tags", "Address"]
+    assert "Port" not in document
+    assert document["Proxy"] == {"Mode": "", "MeshGateway": {}, "Expose": {}}
 
 
 def test_durations_are_numbers_except_in_check_definitions():

@@ -157,9 +157,9 @@ def test_kv_value_decodes_from_base64_and_key_from_text():
 @pytest.mark.parametrize("number", ["1e400", "-1e999", "9" * 309, "9" * 5000, "-" + "9" * 5000])
 @pytest.mark.parametrize("body", ['{"a":%s}', "[%s]", "%s"])
 def test_out_of_range_numbers_are_rejected_everywhere(body, number):
-    with pytest.raises(ValueError, match=r"^json: cannot unmarshal number -?\d") as told:
+    with pytest.raises(ValueError, match=r"^json: cannot unmarshal number -?\d") as exc_info:
         parse((body % number).encode())
-    assert len(str(told.value)) < 200
+    assert len(str(exc_info.value)) < 200
 
 
 def test_maximum_numbers_are_accepted():

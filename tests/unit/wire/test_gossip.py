@@ -157,9 +157,9 @@ def test_packet_parts_share_decompression_limit():
 @given(st.binary(max_size=200))
 @settings(max_examples=300, deadline=None)
 def test_fuzzed_datagram_raises_only_decode_error(data):
-    for opened in (data, b"\x07" + data, b"\x09" + data, b"\x04" + data):
+    for plaintext in (data, b"\x07" + data, b"\x09" + data, b"\x04" + data):
         try:
-            for body in open_packet_body(opened).messages:
+            for body in open_packet_body(plaintext).messages:
                 decode_message(body)
         except DecodeError:
             pass
@@ -180,22 +180,22 @@ def test_plaintext_is_dropped_with_keyring_unless_allowed():
 def test_short_or_unknown_version_ciphertext_is_rejected(version):
     block = seal_packet(b"\x08", Gcm(KEY), NONCE, version=version)
     assert open_packet(block, [Gcm(KEY)]) == b"\x08"
-    for bad in (block[:28], b"\x02" + block[1:], block[:-1] + bytes((block[-1] ^ 1,))):
+    for invalid_packet in (block[:28], b"\x02" + block[1:], block[:-1] + bytes((block[-1] ^ 1,))):
         with pytest.raises(DecodeError):
-            open_packet(bad, [Gcm(KEY)])
+            open_packet(invalid_packet, [Gcm(KEY)])
 
 
 def test_stream_errors_match_memberlist():
-    plain = encode_stream(Ping(1, "n"))
-    sealed = wrap_stream(plain, Gcm(KEY), NONCE, opens=True)
-    assert read_stream(sealed, KEY) == Ping(1, "n")
+    plaintext = encode_stream(Ping(1, "n"))
+    ciphertext = wrap_stream(plaintext, Gcm(KEY), NONCE, opens=True)
+    assert read_stream(ciphertext, KEY) == Ping(1, "n")
     with pytest.raises(StreamRefused, match=REMOTE_IS_PLAIN):
-        read_stream(plain, KEY)
-    assert read_stream(plain, KEY, verify_incoming=False) == Ping(1, "n")
+        read_stream(plaintext, KEY)
+    assert read_stream(plaintext, KEY, verify_incoming=False) == Ping(1, "n")
     with pytest.raises(StreamRefused, match=REMOTE_IS_SEALED):
-        read_stream(sealed)
+        read_stream(ciphertext)
     with pytest.raises(StreamRefused, match=NO_KEY_FITS):
-        read_stream(sealed, bytes(16))
+        read_stream(ciphertext, bytes(16))
 
 
 # --- captured traffic -----------------------------------------------------------------------------------------
@@ -211,8 +211,10 @@ def test_stream_decodes_bytewise(wrap):
     )
     ciphers = [Gcm(KEY)] if wrap == "sealed" else []
     label = b"blue" if wrap == "labelled" else b""
-    plain = encode_stream(message)
-    data = wrap_stream(plain, ciphers[0] if ciphers else None, NONCE, label=label, opens=True, compress=wrap != "plain")
+    plaintext = encode_stream(message)
+    data = wrap_stream(
+        plaintext, ciphers[0] if ciphers else None, NONCE, label=label, opens=True, compress=wrap != "plain"
+    )
     reader = StreamReader(ciphers, label=label)
     results = [reader.feed(data[i : i + 1]) for i in range(len(data))]
     assert results[-1] == message
@@ -295,8 +297,8 @@ def test_fuzzed_stream_raises_only_decode_error(data, start):
     for ciphers in ([], [Gcm(KEY)]):
         reader = StreamReader(ciphers)
         try:
-            for piece in (start, data[:50], data[50:]):
-                if reader.feed(piece) is not None:
+            for chunk in (start, data[:50], data[50:]):
+                if reader.feed(chunk) is not None:
                     break
         except DecodeError:
             pass

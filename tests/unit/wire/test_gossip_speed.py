@@ -40,7 +40,7 @@ messages = (
     | st.builds(Ack, u32, raw | st.none())
     | st.builds(Ping, u32, text, raw, u16, text)
 )
-odd = (
+odd_values = (
     st.none() | st.booleans() | st.integers(-2, 2**33) | st.floats() | raw | st.lists(st.integers(-1, 256), max_size=7)
 )
 FIELDS = [b"From", b"Incarnation", b"Node", b"Addr", b"Port", b"Meta", b"Vsn", b"SeqNo", b"Payload", b"SourceAddr",
@@ -66,14 +66,14 @@ def outcome(form, value):
         return error.reason
 
 
-@given(st.sampled_from([*CLASS_BY_TYPE.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd))
+@given(st.sampled_from([*CLASS_BY_TYPE.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd_values))
 def test_fast_and_general_decoders_agree(form, value):
-    quick = _DECODERS.pop(form, None)
+    fast_decoder = _DECODERS.pop(form, None)
     try:
         general = outcome(form, value)
     finally:
-        if quick is not None:
-            _DECODERS[form] = quick
+        if fast_decoder is not None:
+            _DECODERS[form] = fast_decoder
     assert outcome(form, value) == general
 
 
@@ -88,13 +88,13 @@ def test_structs_and_bytes_decode_from_arrays():
 
 
 def full_packet(make):
-    chosen, used = [], 7
+    messages, used_bytes = [], 7
     while True:
-        message = make(len(chosen))
-        used += 2 + len(encode_message(message))
-        if used > PACKET_BYTES:
-            return chosen
-        chosen.append(message)
+        message = make(len(messages))
+        used_bytes += 2 + len(encode_message(message))
+        if used_bytes > PACKET_BYTES:
+            return messages
+        messages.append(message)
 
 
 def alive(number):
@@ -109,9 +109,9 @@ def suspect(number):
 
 @pytest.mark.parametrize(("make", "least"), [(alive, 7), (suspect, 29)])
 def test_full_packet_round_trips_expected_message_count(make, least):
-    chosen = full_packet(make)
-    assert len(chosen) >= least
+    messages = full_packet(make)
+    assert len(messages) >= least
 
-    data = add_crc(pack_compounds([encode_message(message) for message in chosen])[0])
+    data = add_crc(pack_compounds([encode_message(message) for message in messages])[0])
     assert 1300 < len(data) <= PACKET_BYTES
-    assert [decode_message(part) for part in open_packet_body(data).messages] == chosen
+    assert [decode_message(part) for part in open_packet_body(data).messages] == messages

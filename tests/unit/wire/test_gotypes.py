@@ -50,9 +50,9 @@ def test_valid_go_durations_are_parsed(text, nanoseconds):
     ],
 )
 def test_invalid_go_durations_are_rejected(text, problem):
-    with pytest.raises(ValueError) as refused:
+    with pytest.raises(ValueError) as exc_info:
         parse_duration(text)
-    assert str(refused.value) == problem
+    assert str(exc_info.value) == problem
 
 
 @pytest.mark.parametrize("value", [1, 999, 1_500, 20_000_000, S, 90 * S, 25 * HOUR + 1, -HOUR])

@@ -8,7 +8,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.hcl import parse, to_plain_values
 
 # Checked against `consul validate` 1.10.11: accepted forms and what they mean.
-ACCEPTED = [
+VALID_DOCUMENTS = [
     ("ports { http = 8500, dns = -1 }", {"ports": [{"http": 8500, "dns": -1}]}),
     ('"ports" = { "http" = 1 }', {"ports": [{"http": 1}]}),
     ("ports = [{ http = 1 }]", {"ports": [{"http": 1}]}),
@@ -33,18 +33,18 @@ ACCEPTED = [
     ("a = []", {"a": []}),
     ("block {}", {"block": [{}]}),
 ]
-REFUSED = [
+INVALID_DOCUMENTS = [
     "a: 1", "a = 1;", "a = - 1", "a", "a = ", "a = [1 2]", 'a = "x', 'a = "x\ny"', "a {", "}", "a = bare", "a = 089",
     'a "b" = 1', 'a = "\\q"', "a = <<EOF\nx", "/* a", "a = 1x", 'a = "\\ud800"', "= 1", '{"a": 1}',
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("text", "value"), ACCEPTED)
+@pytest.mark.parametrize(("text", "value"), VALID_DOCUMENTS)
 def test_parsing_matches_consul(text, value):
     assert to_plain_values(parse(text)) == value
 
 
-@pytest.mark.parametrize("text", REFUSED)
+@pytest.mark.parametrize("text", INVALID_DOCUMENTS)
 def test_text_that_consul_refuses_is_refused(text):
     with pytest.raises(DecodeError):
         parse(text)

@@ -16,14 +16,14 @@ CONTENT = st.recursive(
 )
 
 
-def values(data, *, cut=None):
+def split_values(data, *, cut=None):
     """Every value of a stream that arrives in pieces of `cut` bytes."""
-    stream, found = ipc.MessageSplitter(), []
-    for at in range(0, len(data), cut or len(data) or 1):
-        stream.feed(data[at : at + (cut or len(data))])
+    stream, decoded = ipc.MessageSplitter(), []
+    for offset in range(0, len(data), cut or len(data) or 1):
+        stream.feed(data[offset : offset + (cut or len(data))])
         while (value := stream.next_value()) is not None:
-            found.append(value[0])
-    return found
+            decoded.append(value[0])
+    return decoded
 
 
 def test_ipc_replay_matches_recording_exactly():
@@ -37,8 +37,8 @@ def test_ipc_replay_matches_recording_exactly():
 @settings(max_examples=60, deadline=None)
 def test_fragmented_stream_is_framed_correctly(contents, cut):
     data = b"".join(msgpack.packb(content) for content in contents)
-    wanted = [msgpack.unpackb(msgpack.packb(content), raw=True, strict_map_key=False) for content in contents]
-    assert values(data, cut=cut) == values(data) == wanted
+    expected = [msgpack.unpackb(msgpack.packb(content), raw=True, strict_map_key=False) for content in contents]
+    assert split_values(data, cut=cut) == split_values(data) == expected
 
 
 @given(st.binary(max_size=400))
@@ -74,19 +74,19 @@ def test_fuzzed_stream_raises_only_decode_error(data):
 )
 def test_oversized_length_is_rejected_early(data, reason):
     with pytest.raises(DecodeError, match=reason):
-        values(data)
+        split_values(data)
 
 
 def test_message_limit_is_1_mib():
     largest = msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 5))
     assert len(largest) == ipc.MESSAGE_BYTES_MAX
-    assert values(largest, cut=65536) == [b"x" * (ipc.MESSAGE_BYTES_MAX - 5)]
+    assert split_values(largest, cut=65536) == [b"x" * (ipc.MESSAGE_BYTES_MAX - 5)]
     with pytest.raises(DecodeError, match="longer than"):
-        values(msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 4)), cut=65536)
+        split_values(msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 4)), cut=65536)
 
 
 def header(value, before=None):
-    return ipc.decode_header(values(msgpack.packb(value))[0], before or ipc.RequestHeader())
+    return ipc.decode_header(split_values(msgpack.packb(value))[0], before or ipc.RequestHeader())
 
 
 def test_header_without_seq_reuses_previous():
@@ -115,7 +115,7 @@ def test_header_of_wrong_type_is_rejected(value):
 )
 def test_body_of_wrong_type_is_rejected(form, value):
     with pytest.raises(DecodeError):
-        ipc.decode_body(form, values(msgpack.packb(value))[0])
+        ipc.decode_body(form, split_values(msgpack.packb(value))[0])
 
 
 def test_body_decodes_from_array_nil_or_byte_strings():

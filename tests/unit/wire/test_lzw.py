@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.lzw import compress, decompress
 
-BIG = 1 << 24
+SIZE_LIMIT = 1 << 24
 
 
 @given(
@@ -17,12 +17,12 @@ BIG = 1 << 24
 )
 @settings(max_examples=60, deadline=None)
 def test_compression_round_trips(data):
-    assert decompress(compress(data), BIG) == data
+    assert decompress(compress(data), SIZE_LIMIT) == data
 
 
 def test_long_input_round_trips_across_table_reset():
     data = bytes((i * i * 31 + i // 7) & 0xFF for i in range(30_000))
-    assert decompress(compress(data), BIG) == data
+    assert decompress(compress(data), SIZE_LIMIT) == data
 
 
 @given(st.binary(max_size=300))
@@ -34,9 +34,9 @@ def test_fuzzed_input_respects_output_limit(data):
 
 @pytest.mark.parametrize("cut", [0, 1, 5, 20])
 def test_truncated_stream_is_rejected(cut):
-    packed = compress(b"some text, some text, some more text")
+    compressed = compress(b"some text, some text, some more text")
     with pytest.raises(DecodeError, match="truncated"):
-        decompress(packed[:cut], BIG)
+        decompress(compressed[:cut], SIZE_LIMIT)
 
 
 def test_decompression_bomb_stops_at_limit():

@@ -13,8 +13,10 @@ from pyconsul_agent.wire.go.mapstructure import decode
 
 
 def test_names_match_in_any_case_and_with_underscores():
-    entry, unused = decode(ServiceConfigEntry, {"name": "web", "EXTERNAL_SNI": "x", "mesh_gateway": {"mode": "local"}})
-    assert (entry.name, entry.external_sni, entry.mesh_gateway.mode, unused) == ("web", "x", "local", [])
+    entry, unused_keys = decode(
+        ServiceConfigEntry, {"name": "web", "EXTERNAL_SNI": "x", "mesh_gateway": {"mode": "local"}}
+    )
+    assert (entry.name, entry.external_sni, entry.mesh_gateway.mode, unused_keys) == ("web", "x", "local", [])
 
 
 def test_values_are_weakly_converted():
@@ -38,8 +40,8 @@ def test_untyped_numbers_decode_as_floats_but_bools_do_not():
 
 
 def test_unknown_key_is_reported_with_path():
-    _, unused = decode(ServiceRouterConfigEntry, {"Bogus": 1, "Routes": [{"Match": {"HTTP": {"Nope": 1}}}]})
-    assert sorted(unused) == ["Bogus", "Routes[0].Match.HTTP.Nope"]
+    _, unused_keys = decode(ServiceRouterConfigEntry, {"Bogus": 1, "Routes": [{"Match": {"HTTP": {"Nope": 1}}}]})
+    assert sorted(unused_keys) == ["Bogus", "Routes[0].Match.HTTP.Nope"]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ VALUES = st.recursive(
 )
 
 
-def scanned(buffer, start=0, **limits):
+def scan_value_end(buffer, start=0, **limits):
     scanner = ValueScanner(**({"bytes_max": 1 << 20} | limits))
     scanner.begin(start)
     return scanner.end(buffer)
@@ -24,7 +24,7 @@ def scanned(buffer, start=0, **limits):
 @given(VALUES, st.binary(max_size=40), st.integers(0, 3))
 def test_scanner_finds_value_end(value, rest, start):
     data = bytes(start) + msgpack.pack(value)
-    assert scanned(data + rest, start) == len(data)
+    assert scan_value_end(data + rest, start) == len(data)
 
 
 @pytest.mark.heavy
@@ -39,27 +39,27 @@ def test_scanner_finds_end_of_bytewise_input(value):
 @given(st.lists(st.binary(max_size=40), max_size=20))
 def test_byte_and_value_limits_are_exact(items):
     data = msgpack.pack(items)
-    assert scanned(data, bytes_max=len(data), items_max=1 + len(items)) == len(data)
+    assert scan_value_end(data, bytes_max=len(data), items_max=1 + len(items)) == len(data)
     with pytest.raises(DecodeError, match="exceeds"):
-        scanned(data, bytes_max=len(data) - 1)
+        scan_value_end(data, bytes_max=len(data) - 1)
     with pytest.raises(DecodeError, match="values"):
-        scanned(data, items_max=len(items))
+        scan_value_end(data, items_max=len(items))
 
 
 def test_depth_is_limited():
     long = msgpack.pack(bytes(SHORT_BYTES_MAX))
-    assert scanned(b"\x91" * DEPTH_MAX + long) == DEPTH_MAX + len(long)
+    assert scan_value_end(b"\x91" * DEPTH_MAX + long) == DEPTH_MAX + len(long)
     for deep in (b"\x91" * (DEPTH_MAX + 1) + long, b"\x91" * (DEPTH_MAX + 1), b"\x91" * 1025 + b"\x01"):
         with pytest.raises(DecodeError, match=f"nested deeper than {DEPTH_MAX}"):
-            scanned(deep)
+            scan_value_end(deep)
 
 
 @pytest.mark.heavy
 @given(st.lists(VALUES, min_size=1, max_size=5), st.integers(1, 200))
 def test_scanner_frames_fragmented_stream(values, step):
-    data, scanner, ends = b"".join(map(msgpack.pack, values)), ValueScanner(1 << 20), []
+    data, scanner, end_offsets = b"".join(map(msgpack.pack, values)), ValueScanner(1 << 20), []
     for size in range(0, len(data) + step, step):
         while (end := scanner.end(data[:size])) is not None:
-            ends.append(end)
+            end_offsets.append(end)
             scanner.begin(end)
-    assert ends == list(accumulate(len(msgpack.pack(value)) for value in values))
+    assert end_offsets == list(accumulate(len(msgpack.pack(value)) for value in values))

@@ -89,8 +89,8 @@ def test_fuzzed_input_raises_only_decode_error(pieces, after_header):
     if after_header:
         reader.feed(encode(RequestHeader(1, "A.B")))
     try:
-        for piece in pieces:
-            reader.feed(piece)
+        for chunk in pieces:
+            reader.feed(chunk)
             while reader.next() is not None:
                 pass
     except DecodeError:
@@ -109,12 +109,12 @@ VALUES = st.recursive(
 def test_bodies_round_trip(bodies, step):
     bodies = [pack(body) for body in bodies]
     stream = b"".join(netrpc.encode_request(i, "A.B", body) for i, body in enumerate(bodies))
-    reader, got = MessageReader(RequestHeader), []
+    reader, decoded = MessageReader(RequestHeader), []
     for start in range(0, len(stream), step):
         reader.feed(stream[start : start + step])
         while (message := reader.next()) is not None:
-            got.append(message[1])
-    assert got == bodies
+            decoded.append(message[1])
+    assert decoded == bodies
 
 
 @pytest.mark.parametrize("module", [netrpc, yamux_frames], ids=["netrpc", "yamux_frames"])
@@ -133,10 +133,10 @@ def test_idle_reader_uses_little_memory():
                 reader.feed(message)
                 assert reader.next() is not None
             readers.append(reader)
-        taken, _ = tracemalloc.get_traced_memory()
+        allocated_bytes, _ = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert taken < 50 * 4096
+    assert allocated_bytes < 50 * 4096
 
 
 @pytest.mark.parametrize("seq", [0, 1, 127, 128, 255, 256, 65536, 2**32, 2**64 - 1, -1, -(2**63)])

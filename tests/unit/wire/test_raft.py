@@ -92,9 +92,9 @@ def test_fuzzed_input_raises_only_decode_error(data, step):
 @settings(max_examples=30, deadline=None)
 def test_fragmented_pipelined_requests_are_framed(texts):
     data = b"".join(bytes.fromhex(text) for text in texts)
-    whole, _ = decode_all(data)
-    assert len(whole) == len(texts)
-    assert decode_all(data, 7)[0] == whole
+    unfragmented, _ = decode_all(data)
+    assert len(unfragmented) == len(texts)
+    assert decode_all(data, 7)[0] == unfragmented
 
 
 def test_reply_encodes_error_string_before_response_body():
@@ -133,15 +133,15 @@ def test_batch_encoder_matches_general_codec(messages):
         assert encoder.encode(message) == b"\x00" + msgpack.encode(message)
 
 
-def entries_of(*numbers, data=b"x"):
+def make_entries(*numbers, data=b"x"):
     return tuple(LogEntry(index=number, term=1, data=data) for number in numbers)
 
 
 def test_replaced_batch_is_reencoded():
     encoder = raft.RequestEncoder()
-    first, second = entries_of(1, 2, 3), entries_of(2, 3, data=b"y")
-    longer = (*first, *entries_of(4))
-    for entries in (first, (first[0], *second), first, longer, entries_of(1, 2, 3, data=b"z")):
+    first, second = make_entries(1, 2, 3), make_entries(2, 3, data=b"y")
+    longer = (*first, *make_entries(4))
+    for entries in (first, (first[0], *second), first, longer, make_entries(1, 2, 3, data=b"z")):
         message = AppendEntriesRequest(entries=entries)
         assert encoder.encode(message) == raft.encode_request(message)
 
@@ -155,7 +155,7 @@ def test_batch_for_a_second_peer_is_not_encoded_again(monkeypatch):
         return encode(entries)
 
     monkeypatch.setattr(raft, "encode_entries", counted)
-    encoder, entries = raft.RequestEncoder(), entries_of(1, 2, 3)
+    encoder, entries = raft.RequestEncoder(), make_entries(1, 2, 3)
     for previous in (0, 0, 0):
         encoder.encode(AppendEntriesRequest(entries=tuple(entries), prev_log_entry=previous))
     assert count == 1
@@ -164,6 +164,6 @@ def test_batch_for_a_second_peer_is_not_encoded_again(monkeypatch):
 def test_encoder_keeps_few_batches_and_none_that_is_large():
     encoder = raft.RequestEncoder()
     for number in range(100):
-        encoder.encode(AppendEntriesRequest(entries=entries_of(number)))
-    encoder.encode(AppendEntriesRequest(entries=entries_of(200, data=bytes(raft.BATCH_BYTES_MAX))))
+        encoder.encode(AppendEntriesRequest(entries=make_entries(number)))
+    encoder.encode(AppendEntriesRequest(entries=make_entries(200, data=bytes(raft.BATCH_BYTES_MAX))))
     assert sorted(encoder._batches) == list(range(100 - raft.BATCHES_MAX, 100))

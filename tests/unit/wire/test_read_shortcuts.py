@@ -32,23 +32,28 @@ def test_request_template_accepts_any_key(size):
 
 def test_text_resembling_field_is_not_matched():
     assert split_key_call(msgpack.encode(KeyRequest(key=b"a", filter="Key"))) is None
-    one, other = (reply(DirEntry(value=b"\xabLastContact%c" % number), last_contact=1) for number in (1, 2))
-    assert CachedReply(one, 1).last_contact_of(other) is None
+    first, other = (reply(DirEntry(value=b"\xabLastContact%c" % number), last_contact=1) for number in (1, 2))
+    assert CachedReply(first, 1).last_contact_of(other) is None
 
 
 @pytest.mark.parametrize("age", NUMBERS)
 def test_reply_template_accepts_any_last_contact(age):
     for row in (ROW, DirEntry(key=b"k", modify_index=9), DirEntry(value=b"", modify_index=9), None):
-        data, kept = reply(row, last_contact=age), CachedReply(reply(row, last_contact=5), 5)
+        data, template = reply(row, last_contact=age), CachedReply(reply(row, last_contact=5), 5)
         assert KeyReplyEncoder().encode(row or 9, age) == data
         assert decode_key_reply(data) == (row or 9, age)
-        assert kept.last_contact_of(data) == age
-        assert kept.last_contact_of(reply(row, last_contact=age, index=10)) is None
+        assert template.last_contact_of(data) == age
+        assert template.last_contact_of(reply(row, last_contact=age, index=10)) is None
 
 
 def test_unusual_reply_falls_back_to_general_codec():
-    odd = [reply(known_leader=False), reply(index=8), reply(results_filtered_by_acls=True), reply(entries=(ROW, ROW))]
-    for data in (*odd, reply(entries=(1,)), reply()[:-1], b"\x80", b"\x01", b"\xc1"):
+    unusual_replies = [
+        reply(known_leader=False),
+        reply(index=8),
+        reply(results_filtered_by_acls=True),
+        reply(entries=(ROW, ROW)),
+    ]
+    for data in (*unusual_replies, reply(entries=(1,)), reply()[:-1], b"\x80", b"\x01", b"\xc1"):
         assert decode_key_reply(data) is None
 
 
@@ -56,10 +61,10 @@ def test_unusual_reply_falls_back_to_general_codec():
 def test_echoed_header_matches_encoded_header(seq):
     header = netrpc.RequestHeader(seq, "KVS.Get")
     assert netrpc.encode_request(seq, "KVS.Get", b"") == msgpack.encode(header)
-    echoed, name, body = netrpc.split_request(msgpack.encode(header) + b"\x80")
+    echoed_header, name, body = netrpc.split_request(msgpack.encode(header) + b"\x80")
     assert (name, body) == ("KVS.Get", b"\x80")
-    assert netrpc.echo_response(echoed, b"\x01") == netrpc.encode_response(header, b"\x01")
-    assert netrpc.echo_response(echoed, RPCError("no")) == netrpc.encode_error(header, "no")
+    assert netrpc.echo_response(echoed_header, b"\x01") == netrpc.encode_response(header, b"\x01")
+    assert netrpc.echo_response(echoed_header, RPCError("no")) == netrpc.encode_error(header, "no")
 
 
 def test_completeness_check_requires_exactly_one_value():

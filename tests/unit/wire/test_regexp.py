@@ -61,9 +61,9 @@ def test_matches_agree_with_go(expression, text, found):
     ],
 )
 def test_invalid_or_oversized_regex_is_rejected(expression, words, capfd):
-    with pytest.raises(BadRegexp) as refused:
+    with pytest.raises(BadRegexp) as exc_info:
         compile_regexp(expression)
-    assert words in str(refused.value)
+    assert words in str(exc_info.value)
     assert capfd.readouterr().err == ""
 
 

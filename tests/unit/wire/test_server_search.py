@@ -23,14 +23,14 @@ def test_query_with_wrong_secret_is_ignored():
 
 
 def test_secret_is_not_sent_and_proof_cannot_be_replayed():
-    asked = encode_query([KEY, OTHER], NONCE)
-    reply = build_response(asked, [KEY], "10.0.0.3", 8301)
-    assert KEY not in asked + reply
-    assert OTHER not in asked + reply
-    again = bytes([1]) * NONCE_BYTES
-    assert encode_query([KEY], again)[-16:] not in asked
+    query = encode_query([KEY, OTHER], NONCE)
+    reply = build_response(query, [KEY], "10.0.0.3", 8301)
+    assert KEY not in query + reply
+    assert OTHER not in query + reply
+    other_nonce = bytes([1]) * NONCE_BYTES
+    assert encode_query([KEY], other_nonce)[-16:] not in query
     with pytest.raises(DecodeError, match="not a response to this agent's discovery query"):
-        verify_response(reply, [KEY], again)
+        verify_response(reply, [KEY], other_nonce)
 
 
 @pytest.mark.parametrize("place", range(20, 46))
@@ -43,9 +43,9 @@ def test_tampered_response_is_rejected(place):
 
 
 def test_query_size_fits_response_limit():
-    many = [str(number).encode() for number in range(PROOFS_MAX + 9)]
-    assert build_response(encode_query(many, NONCE), [many[0]], "10.0.0.3", 8301)
-    assert build_response(encode_query(many, NONCE), [many[-1]], "10.0.0.3", 8301) is None
+    keys = [str(number).encode() for number in range(PROOFS_MAX + 9)]
+    assert build_response(encode_query(keys, NONCE), [keys[0]], "10.0.0.3", 8301)
+    assert build_response(encode_query(keys, NONCE), [keys[-1]], "10.0.0.3", 8301) is None
 
 
 @given(st.binary(max_size=700), st.booleans())

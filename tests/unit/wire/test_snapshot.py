@@ -26,7 +26,7 @@ META = SnapshotMeta(
 )
 
 
-def archive_of(members, *, tail=b"", kind=tarfile.REGTYPE):
+def make_archive(members, *, tail=b"", kind=tarfile.REGTYPE):
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as tar:
         for name, data in members:
@@ -37,7 +37,7 @@ def archive_of(members, *, tail=b"", kind=tarfile.REGTYPE):
     return gzip.compress(out.getvalue()) + tail
 
 
-GOOD = members_of(b"".join(snapshot.write_archive(META, [b"hel", b"lo"], 1)))
+VALID_MEMBERS = members_of(b"".join(snapshot.write_archive(META, [b"hel", b"lo"], 1)))
 
 
 def test_disk_meta_round_trips_with_checksums():
@@ -59,73 +59,78 @@ def test_crc64_matches_go_ecma_and_is_incremental():
 
 
 def test_archive_members_may_be_reordered():
-    meta, state = read_archive(archive_of([GOOD[2], GOOD[1], GOOD[0]]))
+    meta, state = read_archive(make_archive([VALID_MEMBERS[2], VALID_MEMBERS[1], VALID_MEMBERS[0]]))
     assert (meta, state) == (META, b"hello")
 
 
 NOISE = random.Random(1).randbytes(4000)
-GOOD_LONG = [GOOD[0], ("state.bin", NOISE), GOOD[2]]
+GOOD_LONG = [VALID_MEMBERS[0], ("state.bin", NOISE), VALID_MEMBERS[2]]
 
 
-def flipped(data, at):
-    changed = bytearray(data)
-    changed[at] ^= 1
-    return bytes(changed)
+def flip_bit(data, at):
+    buffer = bytearray(data)
+    buffer[at] ^= 1
+    return bytes(buffer)
 
 
 def sums_without(name):
-    return b"".join(line + b"\n" for line in GOOD[2][1].splitlines() if not line.endswith(name))
+    return b"".join(line + b"\n" for line in VALID_MEMBERS[2][1].splitlines() if not line.endswith(name))
 
 
 READ = "failed to read snapshot file: "
 SUMS = READ + "failed checking integrity of snapshot: "
-BAD = {
+INVALID_ARCHIVES = {
     "nothing": (b"", "failed to decompress snapshot: EOF"),
     "nine bytes": (b"\x1f\x8b\x08xxxxxx", "failed to decompress snapshot: unexpected EOF"),
     "not gzip": (b"hello, world", "failed to decompress snapshot: gzip: invalid header"),
-    "cut in the state": (archive_of(GOOD_LONG)[:-1500], READ + "failed to read or write snapshot data: unexpected EOF"),
-    "cut before the sum of gzip": (archive_of(GOOD)[:-9], "unexpected EOF"),
-    "wrong sum of gzip": (flipped(archive_of(GOOD), -6), "gzip: invalid checksum"),
-    "wrong length of gzip": (flipped(archive_of(GOOD), -2), "gzip: invalid checksum"),
-    "a byte after gzip": (archive_of(GOOD, tail=b"x"), "unexpected EOF"),
-    "bytes after gzip": (archive_of(GOOD, tail=b"x" * 20), "gzip: invalid header"),
-    "second gzip member": (archive_of(GOOD, tail=gzip.compress(b"x")), "unread uncompressed bytes remain"),
-    "stranger": (archive_of([*GOOD, ("evil", b"x")]), READ + 'unexpected file "evil" in snapshot'),
-    "dot dot": (archive_of([("../state.bin", b"x")]), READ + 'unexpected file "../state.bin" in snapshot'),
-    "absolute": (archive_of([("/meta.json", b"x")]), READ + "unexpected file"),
-    "directory": (archive_of([("meta.json", b"")], kind=tarfile.DIRTYPE), READ + "unexpected file"),
-    "symbolic link": (archive_of([("state.bin", b"")], kind=tarfile.SYMTYPE), READ + "unexpected file"),
-    "twice": (archive_of([GOOD[0], GOOD[0]]), READ + 'file "meta.json" appears twice'),
-    "state changed": (
-        archive_of([GOOD[0], ("state.bin", b"hellO"), GOOD[2]]), SUMS + 'hash check failed for "state.bin"',
+    "cut in the state": (
+        make_archive(GOOD_LONG)[:-1500], READ + "failed to read or write snapshot data: unexpected EOF",
     ),
-    "meta missing": (archive_of(GOOD[1:]), SUMS + 'hash check failed for "meta.json"'),
-    "state missing": (archive_of([GOOD[0], GOOD[2]]), SUMS + 'hash check failed for "state.bin"'),
-    "sums missing": (archive_of(GOOD[:2]), SUMS + 'file missing for "meta.json"'),
+    "cut before the sum of gzip": (make_archive(VALID_MEMBERS)[:-9], "unexpected EOF"),
+    "wrong sum of gzip": (flip_bit(make_archive(VALID_MEMBERS), -6), "gzip: invalid checksum"),
+    "wrong length of gzip": (flip_bit(make_archive(VALID_MEMBERS), -2), "gzip: invalid checksum"),
+    "a byte after gzip": (make_archive(VALID_MEMBERS, tail=b"x"), "unexpected EOF"),
+    "bytes after gzip": (make_archive(VALID_MEMBERS, tail=b"x" * 20), "gzip: invalid header"),
+    "second gzip member": (make_archive(VALID_MEMBERS, tail=gzip.compress(b"x")), "unread uncompressed bytes remain"),
+    "stranger": (make_archive([*VALID_MEMBERS, ("evil", b"x")]), READ + 'unexpected file "evil" in snapshot'),
+    "dot dot": (make_archive([("../state.bin", b"x")]), READ + 'unexpected file "../state.bin" in snapshot'),
+    "absolute": (make_archive([("/meta.json", b"x")]), READ + "unexpected file"),
+    "directory": (make_archive([("meta.json", b"")], kind=tarfile.DIRTYPE), READ + "unexpected file"),
+    "symbolic link": (make_archive([("state.bin", b"")], kind=tarfile.SYMTYPE), READ + "unexpected file"),
+    "twice": (make_archive([VALID_MEMBERS[0], VALID_MEMBERS[0]]), READ + 'file "meta.json" appears twice'),
+    "state changed": (
+        make_archive([VALID_MEMBERS[0], ("state.bin", b"hellO"), VALID_MEMBERS[2]]),
+        SUMS + 'hash check failed for "state.bin"',
+    ),
+    "meta missing": (make_archive(VALID_MEMBERS[1:]), SUMS + 'hash check failed for "meta.json"'),
+    "state missing": (make_archive([VALID_MEMBERS[0], VALID_MEMBERS[2]]), SUMS + 'hash check failed for "state.bin"'),
+    "sums missing": (make_archive(VALID_MEMBERS[:2]), SUMS + 'file missing for "meta.json"'),
     "one sum missing": (
-        archive_of([*GOOD[:2], ("SHA256SUMS", sums_without(b"state.bin"))]), SUMS + 'file missing for "state.bin"',
+        make_archive([*VALID_MEMBERS[:2], ("SHA256SUMS", sums_without(b"state.bin"))]),
+        SUMS + 'file missing for "state.bin"',
     ),
     "sum of a stranger": (
-        archive_of([*GOOD[:2], ("SHA256SUMS", GOOD[2][1] + b"00  x\n")]), SUMS + 'list missing hash for "x"',
+        make_archive([*VALID_MEMBERS[:2], ("SHA256SUMS", VALID_MEMBERS[2][1] + b"00  x\n")]),
+        SUMS + 'list missing hash for "x"',
     ),
     "no members": (gzip.compress(b""), SUMS + 'file missing for "meta.json"'),
     "half a header": (gzip.compress(b"x" * 100), READ + "failed reading snapshot: unexpected EOF"),
     "garbage inside": (gzip.compress(b"x" * 1024), READ + "failed reading snapshot: archive/tar: invalid tar header"),
-    "huge meta": (archive_of([("meta.json", bytes(snapshot.META_BYTES_MAX + 1))]), READ + 'file "meta.json" in'),
+    "huge meta": (make_archive([("meta.json", bytes(snapshot.META_BYTES_MAX + 1))]), READ + 'file "meta.json" in'),
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("case", BAD)
+@pytest.mark.parametrize("case", INVALID_ARCHIVES)
 def test_bad_archive_is_refused(case):
-    archive, reason = BAD[case]
-    with pytest.raises(DecodeError) as raised:
+    archive, reason = INVALID_ARCHIVES[case]
+    with pytest.raises(DecodeError) as exc_info:
         read_archive(archive)
-    assert str(raised.value).startswith(reason)
+    assert str(exc_info.value).startswith(reason)
     # The same when it comes in the smallest pieces; only what zlib had not handed out yet may be told otherwise.
-    reader = snapshot.ArchiveReader(lambda piece: None)
+    reader = snapshot.ArchiveReader(lambda chunk: None)
     with pytest.raises(DecodeError):
-        for at in range(len(archive)):
-            reader.feed(archive[at : at + 1])
+        for offset in range(len(archive)):
+            reader.feed(archive[offset : offset + 1])
         reader.finish()
 
 
@@ -133,18 +138,18 @@ def test_bad_archive_is_refused(case):
 @settings(max_examples=200, deadline=None)
 def test_bit_flip_is_detected_or_harmless(at, bit):
     """Some bits of the heads of gzip and tar (times, flags of nobody) carry nothing."""
-    good = b"".join(snapshot.write_archive(META, [b"hello"], 1))
-    bad = bytearray(good)
-    bad[at % len(bad)] ^= 1 << bit
+    intact = b"".join(snapshot.write_archive(META, [b"hello"], 1))
+    corrupted = bytearray(intact)
+    corrupted[at % len(corrupted)] ^= 1 << bit
     try:
-        assert read_archive(bytes(bad)) == (META, b"hello")
+        assert read_archive(bytes(corrupted)) == (META, b"hello")
     except DecodeError as error:
         assert "snapshot" in str(error) or "gzip" in str(error) or str(error) == "unexpected EOF"
 
 
 def test_state_over_the_limit_is_refused_before_it_is_read():
     with pytest.raises(DecodeError, match="larger than 4 bytes"):
-        read_archive(archive_of(GOOD), state_bytes_max=4)
+        read_archive(make_archive(VALID_MEMBERS), state_bytes_max=4)
 
 
 def test_size_mismatch_with_meta_is_rejected():
@@ -154,9 +159,9 @@ def test_size_mismatch_with_meta_is_rejected():
     sums = members["SHA256SUMS"].replace(
         hashlib.sha256(members["meta.json"]).hexdigest().encode(), hashlib.sha256(meta_json).hexdigest().encode()
     )
-    bad = archive_of([("meta.json", meta_json), ("state.bin", b"hello"), ("SHA256SUMS", sums)])
+    invalid_archive = make_archive([("meta.json", meta_json), ("state.bin", b"hello"), ("SHA256SUMS", sums)])
     with pytest.raises(DecodeError, match="says 6"):
-        read_archive(bad)
+        read_archive(invalid_archive)
 
 
 def test_writer_refuses_a_state_of_another_size():
@@ -165,12 +170,12 @@ def test_writer_refuses_a_state_of_another_size():
 
 
 def test_decompression_bomb_is_read_in_bounded_chunks_and_rejected():
-    bomb = archive_of([("state.bin", bytes(8_000_000))])
+    bomb = make_archive([("state.bin", bytes(8_000_000))])
     largest = 0
 
-    def note(piece):
+    def note(chunk):
         nonlocal largest
-        largest = max(largest, len(piece))
+        largest = max(largest, len(chunk))
 
     reader = snapshot.ArchiveReader(note)
     reader.feed(bomb)

@@ -61,8 +61,8 @@ def test_recorded_events_are_built_from_their_instances():
             continue
         updates = [event] if event.event_batch is None else list(event.event_batch.events)
         parts = []
-        for each in updates:
-            health = each.service_health
+        for update in updates:
+            health = update.service_health
             build = encode_deregistered if health.op else encode_registered
             parts.append(build(health.check_service_node))
         assert encode_events(event.index, parts) == data
@@ -107,8 +107,10 @@ def test_every_field_round_trips():
 
 
 def test_unknown_fields_are_skipped():
-    more = number_field(99, 7) + bytes_field(98, b"x") + varint(97 << 3 | 1) + bytes(8) + varint(96 << 3 | 5) + bytes(4)
-    assert REQUEST.decode(more + REQUEST.encode(SubscribeRequest(key="web"))) == SubscribeRequest(key="web")
+    unknown_fields = (
+        number_field(99, 7) + bytes_field(98, b"x") + varint(97 << 3 | 1) + bytes(8) + varint(96 << 3 | 5) + bytes(4)
+    )
+    assert REQUEST.decode(unknown_fields + REQUEST.encode(SubscribeRequest(key="web"))) == SubscribeRequest(key="web")
 
 
 @pytest.mark.parametrize(
@@ -172,10 +174,10 @@ def test_new_snapshot_event_has_no_index():
 @given(st.lists(st.binary(max_size=40), max_size=8), st.integers(1, 30))
 def test_fragmented_body_is_framed(messages, step):
     body = b"".join(grpc.encode_message(message) for message in messages)
-    cutter, found = MessageSplitter(), []
-    for at in range(0, len(body), step):
-        found += cutter.feed(body[at : at + step])
-    assert found == messages
+    cutter, decoded = MessageSplitter(), []
+    for offset in range(0, len(body), step):
+        decoded += cutter.feed(body[offset : offset + step])
+    assert decoded == messages
     assert cutter.buffered == 0
 
 
@@ -191,9 +193,9 @@ def test_compressed_and_giant_messages_are_refused(data, status):
 
 @given(st.text(max_size=50))
 def test_status_messages_round_trip(text):
-    sent = grpc.encode_status_text(text)
-    assert sent.isascii() and sent.isprintable()
-    assert grpc.decode_status({"grpc-status": "10", "grpc-message": sent}) == (
+    encoded = grpc.encode_status_text(text)
+    assert encoded.isascii() and encoded.isprintable()
+    assert grpc.decode_status({"grpc-status": "10", "grpc-message": encoded}) == (
         10,
         text.encode("utf-8", "replace").decode(),
     )

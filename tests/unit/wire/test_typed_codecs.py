@@ -53,8 +53,8 @@ def sample(hint, draw):
     if hint in SCALARS:
         return draw.choice(SCALARS[hint])
     if is_record(hint):
-        chosen = [each.name for each in fields(hint) if each.metadata["wire"] and draw.random() < 0.7]
-        return hint(**{name: sample(field_types(hint)[name], draw) for name in chosen})
+        field_names = [field.name for field in fields(hint) if field.metadata["wire"] and draw.random() < 0.7]
+        return hint(**{name: sample(field_types(hint)[name], draw) for name in field_names})
     if origin in (tuple, list):
         return origin(sample(arguments[0], draw) for _ in range(draw.randrange(3)))
     if origin in (Mapping, dict):
@@ -62,22 +62,22 @@ def sample(hint, draw):
     return None if arguments[0] is ServiceDefinition or draw.random() < 0.1 else sample(arguments[0], draw)
 
 
-def places(value):
+def iter_slots(value):
     """Yield (container, key) for each nested value, and for a new key in each map."""
     if type(value) is dict:
         yield value, "Unknown"
     for key in value if type(value) is dict else range(len(value)) if type(value) is list else ():
         yield value, key
-        yield from places(value[key])
+        yield from iter_slots(value[key])
 
 
-def variants(data, draw):
+def message_variants(data, draw):
     """Yield a message, copies with damaged bytes, and copies with one unusual value."""
-    at = draw.randrange(len(data))
-    yield from (data, data[:at], data + b"\0", data[:at] + draw.randbytes(1) + data[at + 1 :])
+    offset = draw.randrange(len(data))
+    yield from (data, data[:offset], data + b"\0", data[:offset] + draw.randbytes(1) + data[offset + 1 :])
     for _ in range(6):
         holder = [library.unpackb(data)]
-        container, key = draw.choice(list(places(holder)))
+        container, key = draw.choice(list(iter_slots(holder)))
         container[key] = draw.choice(UNUSUAL)
         yield library.packb(holder[0], unicode_errors="surrogateescape")
 
@@ -102,7 +102,7 @@ def assert_decoders_agree(form, data):
 def test_decoders_agree_on_requests_and_replies(seed):
     draw = random.Random(seed)
     for form in filter(typed_decoder, FORMS):
-        for data in variants(msgpack.encode(sample(form, draw)), draw):
+        for data in message_variants(msgpack.encode(sample(form, draw)), draw):
             assert_decoders_agree(form, data)
 
 
@@ -118,7 +118,7 @@ def test_encoders_agree_at_the_limits_of_each_format():
     sizes = [0, 15, 16, 31, 32, 255, 256, 65535, 65536]
     strings = [unit * size for unit in ("x", "é", "\udcff", b"\xff") for size in sizes]
     numbers = [sign * 2**bits + step for sign in (1, -1) for bits in (5, 7, 8, 15, 16, 31, 32) for step in (-1, 0)]
-    values = [(Node(node=each, meta={"key": each}), {each: 1}, ("tag", each)) for each in strings]
+    values = [(Node(node=text, meta={"key": text}), {text: 1}, ("tag", text)) for text in strings]
     values += [(["a"] * size, {str(key): "" for key in range(size)}) for size in sizes]
     for value in (*values, numbers):
         assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.to_plain(value))

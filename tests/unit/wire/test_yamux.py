@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.vectors.check_rpc import drain, frames_of
+from conformance.vectors.check_rpc import drain, parse_frames
 from pyconsul_agent.wire import yamux
 from pyconsul_agent.wire.yamux import Session
 from pyconsul_agent.wire.yamux_frames import (
@@ -61,8 +61,8 @@ def test_syn_and_first_data_stay_together_when_output_is_short():
     client, _ = make_pair()
     for _ in range(10):
         client.open(b"request", 0.0)
-    piece = client.take_output(0.0, limit=1)
-    assert [kind for kind, *_ in frames_of(piece)] == [1, 0]
+    output = client.take_output(0.0, limit=1)
+    assert [kind for kind, *_ in parse_frames(output)] == [1, 0]
 
 
 def test_stream_carries_request_and_response():
@@ -171,11 +171,11 @@ def test_keepalive_increments_ping_id_and_times_out():
     client, server = make_pair()
     assert client.next_deadline() == 30.0
     client.tick(30.0)
-    assert frames_of(client.take_output(30.0)) == [(FrameType.PING, SYN, 0, 0)]
+    assert parse_frames(client.take_output(30.0)) == [(FrameType.PING, SYN, 0, 0)]
     client.receive(frame(2, ACK, 0, 0), 30.1)
     assert client.next_deadline() == 60.1
     client.tick(60.1)
-    assert frames_of(client.take_output(60.1)) == [(FrameType.PING, SYN, 0, 1)]
+    assert parse_frames(client.take_output(60.1)) == [(FrameType.PING, SYN, 0, 1)]
     client.tick(70.0)
     assert client.ended is None
     client.tick(70.1)
@@ -201,7 +201,7 @@ def test_stream_that_the_peer_never_closes_is_reset():
     assert client.next_deadline() == 300.0
     client.tick(300.0)
     assert client.stream_count == 0
-    assert frames_of(drain(client, 300.0)) == [(FrameType.WINDOW_UPDATE, RST, number, 0)]
+    assert parse_frames(drain(client, 300.0)) == [(FrameType.WINDOW_UPDATE, RST, number, 0)]
 
 
 def test_go_away_stops_new_streams_only():
@@ -223,11 +223,11 @@ def test_go_away_stops_new_streams_only():
 def test_backlog_is_bounded():
     frames = b"".join(frame(1, SYN, 2 * i + 1, 0) for i in range(yamux.ACCEPT_BACKLOG + 1))
     server = server_after(frames)
-    refused = 2 * yamux.ACCEPT_BACKLOG + 1
-    assert frames_of(drain(server)) == [(1, RST, refused, 0)]
+    rejected_stream_id = 2 * yamux.ACCEPT_BACKLOG + 1
+    assert parse_frames(drain(server)) == [(1, RST, rejected_stream_id, 0)]
     server.accept(1)
-    server.receive(frame(1, SYN, refused, 0), 0.0)
-    assert StreamOpened(refused) in server.take_events()
+    server.receive(frame(1, SYN, rejected_stream_id, 0), 0.0)
+    assert StreamOpened(rejected_stream_id) in server.take_events()
 
 
 def test_unread_resets_close_session():
@@ -239,7 +239,7 @@ def test_unread_resets_close_session():
 def test_client_refuses_streams():
     client, _ = make_pair()
     client.receive(frame(1, SYN, 2, 0), 0.0)
-    assert frames_of(drain(client)) == [(1, RST, 2, 0)]
+    assert parse_frames(drain(client)) == [(1, RST, 2, 0)]
     assert client.take_events() == []
 
 
@@ -260,14 +260,14 @@ def test_sender_pauses_at_window_and_resumes_on_update():
     number = client.open(payload, 0.0)
     exchange(client, server)
     assert client.unsent(number) == len(payload) - yamux.WINDOW_BYTES
-    got = b"".join(event.data for event in server.take_events() if isinstance(event, StreamData))
-    server.consume(number, len(got))
-    update = frames_of(drain(server))
+    received = b"".join(event.data for event in server.take_events() if isinstance(event, StreamData))
+    server.consume(number, len(received))
+    update = parse_frames(drain(server))
     assert update == [(1, 0, number, yamux.WINDOW_BYTES)]  # as recorded: 262144 after the window was used up
     client.receive(frame(*update[0]), 0.0)
     exchange(client, server)
-    got += b"".join(event.data for event in server.take_events() if isinstance(event, StreamData))
-    assert got == payload
+    received += b"".join(event.data for event in server.take_events() if isinstance(event, StreamData))
+    assert received == payload
 
 
 def accepted_pair():
@@ -302,14 +302,14 @@ def test_short_message_stays_behind_ack_and_queued_data():
 
 def test_short_messages_respect_window_and_backpressure():
     client, server, number = accepted_pair()
-    piece = bytes(1024)
-    assert sum(server.send_short(number, piece) for _ in range(100)) == yamux.CHUNK_BYTES // len(piece) - 1
+    chunk = bytes(1024)
+    assert sum(server.send_short(number, chunk) for _ in range(100)) == yamux.CHUNK_BYTES // len(chunk) - 1
     assert server.is_congested(number)
     for _ in range(200):
         exchange(client, server)
-        server.send_short(number, piece)
+        server.send_short(number, chunk)
     assert client.ended is None
-    assert server.unsent(number) == 300 * len(piece) - yamux.WINDOW_BYTES
+    assert server.unsent(number) == 300 * len(chunk) - yamux.WINDOW_BYTES
 
 
 @pytest.mark.parametrize(
@@ -323,11 +323,15 @@ def test_short_messages_respect_window_and_backpressure():
     ids=["empty, unknown and cut", "after FIN", "another version", "beyond the window"],
 )
 def test_whole_and_fragmented_frames_are_equivalent(frames, data, ended):
-    whole = b"".join(frames)
-    for pieces in ([whole], frames, [whole[begin : begin + 7] for begin in range(0, len(whole), 7)]):
+    joined_frames = b"".join(frames)
+    for chunks in (
+        [joined_frames],
+        frames,
+        [joined_frames[begin : begin + 7] for begin in range(0, len(joined_frames), 7)],
+    ):
         _, server, _ = accepted_pair()
-        for piece in pieces:
-            server.receive(piece, 0.0)
+        for chunk in chunks:
+            server.receive(chunk, 0.0)
         assert b"".join(event.data for event in server.take_events() if isinstance(event, StreamData)) == data
         assert server.ended == ended
 
@@ -338,7 +342,7 @@ def test_window_is_not_reopened_before_half_is_used():
     assert drain(server) == b""
     server.receive(frame(0, 0, 1, 1, b"x"), 0.0)
     server.consume(1, 1)
-    assert frames_of(drain(server)) == [(1, 0, 1, 131072)]
+    assert parse_frames(drain(server)) == [(1, 0, 1, 131072)]
 
 
 def test_unread_bytes_of_all_streams_are_bounded():
@@ -359,7 +363,7 @@ def test_unread_bytes_of_all_streams_are_bounded():
 def test_large_stream_does_not_starve_small_one():
     client, server = make_pair()
     one, two = client.open(bytes(200_000), 0.0), client.open(b"small", 0.0)
-    stream_order = [stream for kind, _, stream, _ in frames_of(client.take_output(0.0)) if kind == 0]
+    stream_order = [stream for kind, _, stream, _ in parse_frames(client.take_output(0.0)) if kind == 0]
     assert stream_order.index(two) <= 2
     assert one in stream_order
     assert server.stream_count == 0
@@ -379,15 +383,15 @@ def test_data_after_fin_is_dropped():
 def test_fragmentation_does_not_change_data(messages, cuts):
     client, server = make_pair()
     numbers = [client.open(message, 0.0) for message in messages]
-    data, got, turn = drain(client), dict.fromkeys(numbers, b""), 0
+    data, received, turn = drain(client), dict.fromkeys(numbers, b""), 0
     while data:
         cut = cuts[turn % len(cuts)]
         server.receive(data[:cut], 0.0)
         data, turn = data[cut:], turn + 1
     for event in server.take_events():
         if isinstance(event, StreamData):
-            got[event.stream] += event.data
-    assert got == dict(zip(numbers, messages, strict=True))
+            received[event.stream] += event.data
+    assert received == dict(zip(numbers, messages, strict=True))
 
 
 @settings(max_examples=40, deadline=None)
@@ -398,7 +402,7 @@ def test_slow_reader_receives_all_data(sizes, number):
     payloads = {client.open(seed.randbytes(size), 0.0): size for size in sizes}
     for number in payloads:
         client.finish(number)
-    got, unread, finished = dict.fromkeys(payloads, 0), dict.fromkeys(payloads, 0), set()
+    received_bytes, unread, finished = dict.fromkeys(payloads, 0), dict.fromkeys(payloads, 0), set()
     for _ in range(10_000):
         server.receive(client.take_output(0.0, seed.choice([1, 5000, 100_000])), 0.0)
         client.receive(server.take_output(0.0), 0.0)
@@ -407,7 +411,7 @@ def test_slow_reader_receives_all_data(sizes, number):
                 case StreamOpened(number):
                     server.accept(number)
                 case StreamData(number, data):
-                    got[number] += len(data)
+                    received_bytes[number] += len(data)
                     unread[number] += len(data)
                     assert unread[number] <= yamux.WINDOW_BYTES
                 case StreamFinished(number):
@@ -418,7 +422,7 @@ def test_slow_reader_receives_all_data(sizes, number):
         unread[number] -= count
         if len(finished) == len(payloads):
             break
-    assert got == payloads
+    assert received_bytes == payloads
     assert (client.ended, server.ended) == (None, None)
 
 

@@ -31,7 +31,7 @@ ROUTER_MATCHES = [
 DEFAULT = {"match": {"prefix": "/"}, "route": {"cluster": "default"}}
 
 
-def holds(matcher, text):
+def matches(matcher, text):
     if matcher.get("ignore_case") or matcher.get("case_sensitive") is False:
         matcher, text = {kind: str(value).lower() for kind, value in matcher.items()}, text.lower()
     if "safe_regex" in matcher:
@@ -41,13 +41,15 @@ def holds(matcher, text):
     return text == matcher.get("path", matcher.get("exact"))
 
 
-def routed(rows, path, **headers):
+def route_request(rows, path, **headers):
     """Return the cluster and the path as Envoy would, or None if no route matches."""
     headers[":path"] = path + "?q=b"
     for row in rows:
         match = row["match"]
-        conditions = [(each["string_match"], headers.get(each["name"], "")) for each in match.get("headers", ())]
-        if not holds(match, path) or not all(holds(*each) for each in conditions):
+        conditions = [
+            (condition["string_match"], headers.get(condition["name"], "")) for condition in match.get("headers", ())
+        ]
+        if not matches(match, path) or not all(matches(*condition) for condition in conditions):
             continue
         action = row["route"]
         if rewrite := action.get("regex_rewrite"):
@@ -67,15 +69,20 @@ def test_router_matches_rewritten_path(outer):
         router = [{"match": inner, "route": {"cluster": "special", "prefix_rewrite": inner_rewrite}}, DEFAULT]
         filters = ServiceRouteDestination(prefix_rewrite=rewrite)
         try:
-            joined = merge_router_routes(outer, filters, router)
+            merged = merge_router_routes(outer, filters, router)
         except ValueError:
             assert rewrite
             assert "prefix" in outer
             assert "safe_regex" in inner
             continue
         for path in PATHS:
-            first = routed([{"match": outer, "route": {"prefix_rewrite": rewrite}}], path)
-            assert routed(joined, path) == (first and routed(router, first[1])), (rewrite, inner, inner_rewrite, path)
+            first = route_request([{"match": outer, "route": {"prefix_rewrite": rewrite}}], path)
+            assert route_request(merged, path) == (first and route_request(router, first[1])), (
+                rewrite,
+                inner,
+                inner_rewrite,
+                path,
+            )
 
 
 def test_regex_incompatible_with_rewrite_is_rejected():
@@ -99,5 +106,8 @@ def test_router_matches_modified_headers(changes, without, with_header):
     debug = {"prefix": "/", "headers": [{"name": "x-debug", "string_match": {"exact": "yes"}}]}
     outer = {"prefix": "/", "headers": [], "query_parameters": []}
     filters = ServiceRouteDestination(request_headers=HTTPHeaderModifiers(**changes))
-    joined = merge_router_routes(outer, filters, [{"match": debug, "route": {"cluster": "special"}}, DEFAULT])
-    assert (routed(joined, "/")[0], routed(joined, "/", **{"x-debug": "yes"})[0]) == (without, with_header)
+    merged = merge_router_routes(outer, filters, [{"match": debug, "route": {"cluster": "special"}}, DEFAULT])
+    assert (route_request(merged, "/")[0], route_request(merged, "/", **{"x-debug": "yes"})[0]) == (
+        without,
+        with_header,
+    )

@@ -16,23 +16,25 @@ def offer(delta, text, *, is_complete=True):
     delta.set_resources(resources, is_complete=is_complete)
 
 
-def exchange(delta, rejected=None):
+def exchange(delta, rejected_version=None):
     """What is sent in each round, until nothing is."""
     rounds = []
-    while due := delta.take_responses():
+    while responses := delta.take_responses():
         rounds.append([])
         assert delta.take_responses() == []
         assert len(rounds) < 10
-        for response in due:
+        for response in responses:
             versions = [each.version for each in response.resources.values()]
             rounds[-1] += versions + [f"-{name}" for name in response.removed]
             delta.receive(
-                DeltaRequest(response.type_url, nonce=response.nonce, error="" if rejected in versions else None)
+                DeltaRequest(
+                    response.type_url, nonce=response.nonce, error="" if rejected_version in versions else None
+                )
             )
     return [" ".join(each) for each in rounds]
 
 
-def connected(text):
+def make_delta(text):
     delta = Delta()
     for kind in KINDS.values():
         delta.receive(DeltaRequest(kind, subscribe=("a", "b")))
@@ -43,29 +45,29 @@ def connected(text):
 
 
 def test_clusters_are_added_before_routes_and_removed_after():
-    delta = connected("ca1 ea1 la1 ra1")
+    delta = make_delta("ca1 ea1 la1 ra1")
     offer(delta, "cb1 eb1 ez1 la1 ra2")
     assert exchange(delta) == ["cb1 eb1", "ra2", "-a"]
 
 
 def test_endpoints_and_routes_are_resent_after_their_cluster_or_listener():
-    delta = connected("ca1 ea1 cb1 eb1 la1 ra1")
+    delta = make_delta("ca1 ea1 cb1 eb1 la1 ra1")
     offer(delta, "ca2 ea1 cb1 eb1 la2 ra1")
     assert exchange(delta) == ["ca2 ea1", "la2 ra1"]
 
 
 def test_rejected_resource_uses_fallback_without_blocking_others():
-    delta = connected("ca1 la1 lb1")
+    delta = make_delta("ca1 la1 lb1")
     offer(delta, "ca1 la2/la0 lb2")
-    assert exchange(delta, rejected="la2") == ["la2 lb2", "la2", "la0", "lb2"]
+    assert exchange(delta, rejected_version="la2") == ["la2 lb2", "la2", "la0", "lb2"]
     delta.retry()
     assert exchange(delta) == ["la2"]
 
 
 def test_cluster_is_kept_while_route_update_is_rejected():
-    delta = connected("ca1 la1 ra1")
+    delta = make_delta("ca1 la1 ra1")
     offer(delta, "cb1 la1 ra2")
-    assert exchange(delta, rejected="ra2") == ["cb1", "ra2"]
+    assert exchange(delta, rejected_version="ra2") == ["cb1", "ra2"]
 
 
 def test_initial_resources_are_removed_only_after_full_sync():
@@ -78,8 +80,10 @@ def test_initial_resources_are_removed_only_after_full_sync():
 
 
 def test_key_quoted_by_envoy_is_not_logged():
-    quoted = 'key { inline_string: "-----BEGIN EC PRIVATE KEY-----\\nabc\\n-----END EC PRIVATE KEY-----" }\n: invalid'
-    assert rejection_reason(quoted) == 'key { inline_string: "<PEM>" } : invalid'
+    envoy_error = (
+        'key { inline_string: "-----BEGIN EC PRIVATE KEY-----\\nabc\\n-----END EC PRIVATE KEY-----" }\n: invalid'
+    )
+    assert rejection_reason(envoy_error) == 'key { inline_string: "<PEM>" } : invalid'
 
 
 def test_rejection_omits_inline_jwks():

@@ -26,8 +26,8 @@ def test_cluster_encoding_matches_protobuf_library():
 
 
 def test_unknown_extension_is_passed_to_envoy():
-    given = {"name": "l", "listener_filters": [{"typed_config": {"@type": "type.googleapis.com/my.Filter", "a": 1}}]}
-    assert parse(LISTENERS, json.dumps(given))["listener_filters"][0]["typed_config"] == {
+    listener = {"name": "l", "listener_filters": [{"typed_config": {"@type": "type.googleapis.com/my.Filter", "a": 1}}]}
+    assert parse(LISTENERS, json.dumps(listener))["listener_filters"][0]["typed_config"] == {
         "@type": "type.googleapis.com/xds.type.v3.TypedStruct",
         "type_url": "type.googleapis.com/my.Filter",
         "value": {"a": 1},

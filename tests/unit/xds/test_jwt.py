@@ -42,28 +42,28 @@ def permission(action, path, required=None):
     return {"Action": action, "HTTP": {"PathPrefix": path}, "JWT": required}
 
 
-def translated(entry):
+def translate_provider(entry):
     return jwt.verifiers([intention(Action="allow", JWT=LOGIN)], {"login": entry}, is_http=True)
 
 
 def has_claim(matcher, payload):
     assert matcher["filter"] == jwt.FILTER_NAME
-    found = {"jwt_payload_login": payload}
+    claim = {"jwt_payload_login": payload}
     for segment in matcher["path"]:
-        found = found.get(segment["key"]) if isinstance(found, dict) else None
+        claim = claim.get(segment["key"]) if isinstance(claim, dict) else None
     if "list_match" in matcher["value"]:
-        return isinstance(found, list) and matcher["value"]["list_match"]["one_of"]["string_match"]["exact"] in found
-    return found == matcher["value"]["string_match"]["exact"]
+        return isinstance(claim, list) and matcher["value"]["list_match"]["one_of"]["string_match"]["exact"] in claim
+    return claim == matcher["value"]["string_match"]["exact"]
 
 
-def holds(rule, path, payload):
+def rule_matches(rule, path, payload):
     ((kind, inner),) = rule.items()
     if kind in ("and_rules", "or_rules", "or_ids"):
         (parts,) = inner.values()
         assert parts, "Envoy rejects an empty set"
-        return (all if kind == "and_rules" else any)(holds(each, path, payload) for each in parts)
+        return (all if kind == "and_rules" else any)(rule_matches(part, path, payload) for part in parts)
     if kind in ("not_rule", "not_id"):
-        return not holds(inner, path, payload)
+        return not rule_matches(inner, path, payload)
     if kind == "url_path":
         matcher = inner["path"]
         return path.startswith(matcher["prefix"]) if "prefix" in matcher else matcher["contains"] in path
@@ -72,16 +72,22 @@ def holds(rule, path, payload):
     return kind == "any" or has_claim(inner, payload)
 
 
-def admitted(row, path="/", *, default_allow=False, is_http=True):
+def admitted_tokens(row, path="/", *, default_allow=False, is_http=True):
     """Name the tokens with which `web` passes."""
-    usable, _ = jwt.verifiers([row], {"login": provider()}, is_http=is_http)
-    made = rbac.rules([row], default_allow=default_allow, is_http=is_http, verifiers=usable)
-    assert xds.encode("envoy.config.rbac.v3.RBAC", made)
+    verifiers, _ = jwt.verifiers([row], {"login": provider()}, is_http=is_http)
+    rbac_rules = rbac.rules([row], default_allow=default_allow, is_http=is_http, verifiers=verifiers)
+    assert xds.encode("envoy.config.rbac.v3.RBAC", rbac_rules)
 
     def passes(policy, payload):
-        return all(any(holds(rule, path, payload) for rule in policy[side]) for side in ("principals", "permissions"))
+        return all(
+            any(rule_matches(rule, path, payload) for rule in policy[side]) for side in ("principals", "permissions")
+        )
 
-    return " ".join(name for name in TOKENS if any(passes(each, TOKENS[name]) for each in made["policies"].values()))
+    return " ".join(
+        name
+        for name in TOKENS
+        if any(passes(rbac_policy, TOKENS[name]) for rbac_policy in rbac_rules["policies"].values())
+    )
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
@@ -95,27 +101,30 @@ def test_intention_jwt_requirement_applies_under_either_default_policy(default_a
         ({"Permissions": [permission("allow", "/")], "JWT": ADMIN}, "admin"),
         ({"Permissions": [permission("allow", "/", LOGIN)], "JWT": ADMIN}, "admin"),
     ):
-        assert admitted(intention(**fields), default_allow=default_allow) == expected, fields
+        assert admitted_tokens(intention(**fields), default_allow=default_allow) == expected, fields
 
 
 @pytest.mark.parametrize("default_allow", [False, True])
 def test_request_without_jwt_does_not_match_later_permission(default_allow):
     row = intention(Permissions=[permission("allow", "/admin", ADMIN), permission("allow", "/")])
-    found = [admitted(row, path, default_allow=default_allow) for path in ("/admin", "//admin", "/shop")]
-    assert found == ["admin", "", EVERYONE]
+    actual = [admitted_tokens(row, path, default_allow=default_allow) for path in ("/admin", "//admin", "/shop")]
+    assert actual == ["admin", "", EVERYONE]
 
 
 def test_tokens_not_matching_denied_claim_get_default_policy():
     row = intention(Permissions=[permission("deny", "/", ADMIN), permission("allow", "/")])
-    assert (admitted(row, default_allow=True), admitted(row, default_allow=False)) == ("none foreign clerk", "")
+    assert (admitted_tokens(row, default_allow=True), admitted_tokens(row, default_allow=False)) == (
+        "none foreign clerk",
+        "",
+    )
 
 
 def test_unenforceable_requirement_denies():
     no_path = {"Providers": [{"Name": "login", "VerifyClaims": [{"Value": "admin"}]}]}
-    for required, action in itertools.product((MISSING, no_path), ("allow", "deny")):
-        assert admitted(intention(Action=action, JWT=required), default_allow=True) == ""
-        assert admitted(intention(Permissions=[permission(action, "/", required)]), default_allow=True) == ""
-    assert admitted(intention(Action="allow", JWT=LOGIN), default_allow=True, is_http=False) == ""
+    for requirement, action in itertools.product((MISSING, no_path), ("allow", "deny")):
+        assert admitted_tokens(intention(Action=action, JWT=requirement), default_allow=True) == ""
+        assert admitted_tokens(intention(Permissions=[permission(action, "/", requirement)]), default_allow=True) == ""
+    assert admitted_tokens(intention(Action="allow", JWT=LOGIN), default_allow=True, is_http=False) == ""
 
 
 def remote(uri="https://keys.example/jwks", **cluster):
@@ -139,14 +148,14 @@ def remote(uri="https://keys.example/jwks", **cluster):
     ],
 )
 def test_unenforceable_provider_is_omitted_and_reported(entry, words):
-    usable, (problem,) = translated(entry)
-    assert not usable and problem.startswith("jwt-provider login rejects all tokens: ") and words in problem
+    verifiers, (problem,) = translate_provider(entry)
+    assert not verifiers and problem.startswith("jwt-provider login rejects all tokens: ") and words in problem
 
 
 @pytest.mark.parametrize("source", ["Filename", "EnvironmentVariable", "InlineString"])
 def test_jwks_server_name_is_verified(source):
-    usable, problems = translated(provider(remote(TLSCertificates={"TrustedCA": {source: "ca"}})))
-    cluster = usable["login"].cluster
+    verifiers, problems = translate_provider(provider(remote(TLSCertificates={"TrustedCA": {source: "ca"}})))
+    cluster = verifiers["login"].cluster
     tls = cluster["transport_socket"]["typed_config"]
     checks = tls["common_tls_context"]["validation_context"]
     assert (problems, cluster["type"], tls["sni"]) == ([], "STRICT_DNS", "keys.example")
@@ -155,13 +164,13 @@ def test_jwks_server_name_is_verified(source):
 
 
 def test_jwks_server_without_ca_is_used_with_not_verified_warning():
-    usable, (problem,) = translated(provider(remote()))
-    assert "login" in usable and "not verified" in problem
+    verifiers, (problem,) = translate_provider(provider(remote()))
+    assert "login" in verifiers and "not verified" in problem
 
 
 def test_remote_jwks_durations_keep_units():
     keys = {"URI": "http://10.0.0.1/k", "RequestTimeoutMs": 500, "CacheDuration": "5m"}
-    usable, _ = translated(provider({"Remote": keys}))
-    fetch = usable["login"].config["remote_jwks"]
+    verifiers, _ = translate_provider(provider({"Remote": keys}))
+    fetch = verifiers["login"].config["remote_jwks"]
     assert (fetch["http_uri"]["timeout"], fetch["cache_duration"]) == (500_000_000, 300_000_000_000)
-    assert usable["login"].cluster["transport_socket"] is None
+    assert verifiers["login"].cluster["transport_socket"] is None

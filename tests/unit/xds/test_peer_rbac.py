@@ -25,10 +25,10 @@ def trust(peer):
     return PeerTrust((peer,) if peer else (), f"{peer or 'own'}.consul", ("root",))
 
 
-def rules(intentions, *, is_http, default_allow=False, trusts=("shop", "rival")):
-    at_peers = [each for each in intentions if each.source_peer]
+def build_rules(intentions, *, is_http, default_allow=False, trusts=("shop", "rival")):
+    at_peers = [row for row in intentions if row.source_peer]
     callers = PeerCallers(own=trust(""), gateway=GATEWAY, trusts=[*map(trust, trusts)], intentions=at_peers)
-    local = [each for each in intentions if not each.source_peer]
+    local = [row for row in intentions if not row.source_peer]
     destination = Destination("db", "", IssuedCert(), local, default_allow, peers=callers if trusts else None)
     return peer_rbac.rules(destination, is_http=is_http, verifiers={})
 
@@ -46,14 +46,14 @@ def matches(matcher, text):
     ](value)
 
 
-def holds(rule, names, header):
+def rule_matches(rule, names, header):
     """Evaluate as Envoy does, where any name of the certificate may match."""
     ((kind, inner),) = rule.items()
     match kind:
         case "not_id":
-            return not holds(inner, names, header)
+            return not rule_matches(inner, names, header)
         case "and_ids" | "or_ids":
-            return (all if kind == "and_ids" else any)(holds(each, names, header) for each in inner["ids"])
+            return (all if kind == "and_ids" else any)(rule_matches(child, names, header) for child in inner["ids"])
         case "authenticated":
             return any(matches(inner["principal_name"], name) for name in names)
         case "header":
@@ -61,40 +61,42 @@ def holds(rule, names, header):
     return {"any": True}[kind]
 
 
-def admits(made, names, header=""):
-    return any(holds(rule, names, header) for policy in made["policies"].values() for rule in policy["principals"])
+def is_admitted(rbac_rules, names, header=""):
+    return any(
+        rule_matches(rule, names, header) for policy in rbac_rules["policies"].values() for rule in policy["principals"]
+    )
 
 
 def header_for(*uris, subject="", sender=GATEWAY):
     """Return the header after our gateway and the sidecar have each written an entry."""
-    first = f'By={GATEWAY};Hash=0a;Cert="--%0A";Subject="{subject}"' + "".join(f";URI={each}" for each in uris)
+    first = f'By={GATEWAY};Hash=0a;Cert="--%0A";Subject="{subject}"' + "".join(f";URI={san_uri}" for san_uri in uris)
     return f'{first},By={uri("", "db")};Hash=0b;Cert="--%0A";Subject="";URI={sender}'
 
 
-def calls(made, peer, service, *, is_http):
+def can_call(rbac_rules, peer, service, *, is_http):
     if is_http and peer:
-        return admits(made, [GATEWAY], header_for(uri(peer, service)))
-    return admits(made, [uri(peer, service)])
+        return is_admitted(rbac_rules, [GATEWAY], header_for(uri(peer, service)))
+    return is_admitted(rbac_rules, [uri(peer, service)])
 
 
 @pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
 def test_caller_is_authorized_by_intentions_for_its_cluster(default_allow, is_http):
     sources = [(peer, name) for peer in ("", "shop") for name in ("web", "*")]
     for actions in itertools.product(("", "allow", "deny"), repeat=len(sources)):
-        chosen = {source: action for source, action in zip(sources, actions, strict=True) if action}
-        intentions = [intention(*source, action) for source, action in chosen.items()]
-        made = rules(intentions, is_http=is_http, default_allow=default_allow)
+        actions_by_source = {source: action for source, action in zip(sources, actions, strict=True) if action}
+        intentions = [intention(*source, action) for source, action in actions_by_source.items()]
+        rbac_rules = build_rules(intentions, is_http=is_http, default_allow=default_allow)
         for peer, service in itertools.product(ORIGINS, ("web", "db", "cobweb")):
-            action = chosen.get((peer, service)) or chosen.get((peer, "*"))
-            wanted = action == "allow" if action else default_allow
-            assert calls(made, peer, service, is_http=is_http) == wanted, (chosen, peer, service)
+            action = actions_by_source.get((peer, service)) or actions_by_source.get((peer, "*"))
+            expected = action == "allow" if action else default_allow
+            assert can_call(rbac_rules, peer, service, is_http=is_http) == expected, (actions_by_source, peer, service)
 
 
 @pytest.mark.parametrize("claimed", ["", "shop"])
 def test_certificate_with_two_trust_domains_matches_neither(claimed):
-    made = rules([intention(claimed, "web")], is_http=False)
-    assert admits(made, [uri(claimed)])
-    assert not admits(made, [uri("rival"), uri(claimed)])
+    rbac_rules = build_rules([intention(claimed, "web")], is_http=False)
+    assert is_admitted(rbac_rules, [uri(claimed)])
+    assert not is_admitted(rbac_rules, [uri("rival"), uri(claimed)])
 
 
 @pytest.mark.parametrize(
@@ -112,15 +114,15 @@ def test_certificate_with_two_trust_domains_matches_neither(claimed):
     ],
 )
 def test_caller_cannot_spoof_identity_header(names, header):
-    made = rules([intention("shop", "web")], is_http=True)
-    assert admits(made, [GATEWAY], header_for(uri("shop"), subject="O=a\\,b"))
-    assert not admits(made, names, header)
+    rbac_rules = build_rules([intention("shop", "web")], is_http=True)
+    assert is_admitted(rbac_rules, [GATEWAY], header_for(uri("shop"), subject="O=a\\,b"))
+    assert not is_admitted(rbac_rules, names, header)
 
 
 def test_connected_gateway_is_denied_after_unexport():
-    made = rules([intention("", "*")], is_http=True, default_allow=True, trusts=())
-    assert admits(made, [uri("")])
-    assert not admits(made, [GATEWAY], header_for(uri("shop")))
+    rbac_rules = build_rules([intention("", "*")], is_http=True, default_allow=True, trusts=())
+    assert is_admitted(rbac_rules, [uri("")])
+    assert not is_admitted(rbac_rules, [GATEWAY], header_for(uri("shop")))
 
 
 def bundle(peer, domain, *roots):
@@ -136,10 +138,10 @@ def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
         bundle("two", "same.consul", "d"),
         bundle("odd", "own.consul/ns", "e"),
     ]
-    usable, refused = peers.peer_trusts(bundles, "own.consul")
-    assert usable == dict.fromkeys(("east", "west"), PeerTrust(("east", "west"), "shop.consul", ("a",)))
-    assert set(refused) == {"twin", "one", "two", "odd"}
-    assert refused["twin"] == "the peer has the same trust domain as this cluster, so mesh traffic is denied"
+    trusts, rejections = peers.peer_trusts(bundles, "own.consul")
+    assert trusts == dict.fromkeys(("east", "west"), PeerTrust(("east", "west"), "shop.consul", ("a",)))
+    assert set(rejections) == {"twin", "one", "two", "odd"}
+    assert rejections["twin"] == "the peer has the same trust domain as this cluster, so mesh traffic is denied"
 
 
 def test_peer_cannot_claim_names_outside_its_trust_domain():

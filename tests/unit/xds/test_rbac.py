@@ -11,7 +11,7 @@ from pyconsul_agent.xds.rbac import rules
 PRECEDENCES = (("web", "db", 9), ("*", "db", 8), ("web", "*", 6), ("job", "*", 6), ("*", "*", 5))
 
 
-def permissions(*pairs):
+def permission_fields(*pairs):
     rows = (
         IntentionPermission(action=action, http=IntentionHTTPPermission(path_prefix=path)) for action, path in pairs
     )
@@ -22,38 +22,38 @@ CHOICES = (
     None,
     {"action": "allow"},
     {"action": "deny"},
-    permissions(("allow", "/a/b/c"), ("deny", "/a/b"), ("allow", "/a")),
+    permission_fields(("allow", "/a/b/c"), ("deny", "/a/b"), ("allow", "/a")),
 )
 
 
-def holds(rule, uri, path):
+def rule_matches(rule, uri, path):
     kind, inner = next(iter(rule.items()))
     return {
         "any": lambda: inner,
-        "not_id": lambda: not holds(inner, uri, path),
-        "not_rule": lambda: not holds(inner, uri, path),
-        "or_ids": lambda: any(holds(each, uri, path) for each in inner["ids"]),
-        "and_rules": lambda: all(holds(each, uri, path) for each in inner["rules"]),
+        "not_id": lambda: not rule_matches(inner, uri, path),
+        "not_rule": lambda: not rule_matches(inner, uri, path),
+        "or_ids": lambda: any(rule_matches(child, uri, path) for child in inner["ids"]),
+        "and_rules": lambda: all(rule_matches(child, uri, path) for child in inner["rules"]),
         "authenticated": lambda: uri.endswith(inner["principal_name"]["suffix"]),
-        "or_rules": lambda: any(holds(each, uri, path) for each in inner["rules"]),
-        "url_path": lambda: holds(inner["path"], uri, path),
+        "or_rules": lambda: any(rule_matches(child, uri, path) for child in inner["rules"]),
+        "url_path": lambda: rule_matches(inner["path"], uri, path),
         "prefix": lambda: path.startswith(inner),
         "contains": lambda: inner in path,
     }[kind]()
 
 
-def allows(made, source, path="/"):
-    assert made["action"] == "ALLOW"
+def is_call_allowed(rbac_rules, source, path="/"):
+    assert rbac_rules["action"] == "ALLOW"
     uri = f"spiffe://x.consul/ns/default/dc/dc1/svc/{source}"
     return any(
-        all(any(holds(rule, uri, path) for rule in policy[side]) for side in ("principals", "permissions"))
-        for policy in made["policies"].values()
+        all(any(rule_matches(rule, uri, path) for rule in policy[side]) for side in ("principals", "permissions"))
+        for policy in rbac_rules["policies"].values()
     )
 
 
-def intended(intentions, source, path, default_allow, is_http):
-    own = next((each for each in intentions if each.source_name == source), None)
-    if default_allow and own is not None and own.action == "deny":
+def expected_decision(intentions, source, path, default_allow, is_http):
+    exact_match = next((each for each in intentions if each.source_name == source), None)
+    if default_allow and exact_match is not None and exact_match.action == "deny":
         return False
     first = next((each for each in intentions if each.source_name in (source, "*")), None)
     if first is None:
@@ -66,15 +66,18 @@ def intended(intentions, source, path, default_allow, is_http):
 
 @pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
 def test_rbac_matches_intentions_for_all_combinations(default_allow, is_http):
-    for chosen in itertools.product(CHOICES, repeat=len(PRECEDENCES)):
+    for combination in itertools.product(CHOICES, repeat=len(PRECEDENCES)):
         intentions = [
             Intention(source_name=source, destination_name=destination, precedence=precedence, **fields)
-            for (source, destination, precedence), fields in zip(PRECEDENCES, chosen, strict=True)
+            for (source, destination, precedence), fields in zip(PRECEDENCES, combination, strict=True)
             if fields
         ]
-        made = rules(intentions[::-1], default_allow=default_allow, is_http=is_http)
-        for asked in itertools.product(("web", "job", "cobweb"), ("/", "/a", "/a/b", "/a/b/c")):
-            assert allows(made, *asked) == intended(intentions, *asked, default_allow, is_http), (intentions, asked)
+        rbac_rules = rules(intentions[::-1], default_allow=default_allow, is_http=is_http)
+        for call in itertools.product(("web", "job", "cobweb"), ("/", "/a", "/a/b", "/a/b/c")):
+            assert is_call_allowed(rbac_rules, *call) == expected_decision(intentions, *call, default_allow, is_http), (
+                intentions,
+                call,
+            )
 
 
 @pytest.mark.parametrize(
@@ -91,20 +94,20 @@ def test_conflicting_wildcards_allow_no_call_that_consuls_envoy_denies(default_a
         Intention(source_name="*", destination_name="web", action=from_all, precedence=8),
         Intention(source_name="api", destination_name="*", action=to_all, precedence=6),
     ]
-    made = rules(intentions, default_allow=default_allow, is_http=False)
-    assert (allows(made, "api"), allows(made, "job")) == (is_allowed, from_all == "allow")
+    rbac_rules = rules(intentions, default_allow=default_allow, is_http=False)
+    assert (is_call_allowed(rbac_rules, "api"), is_call_allowed(rbac_rules, "job")) == (is_allowed, from_all == "allow")
 
 
 @pytest.mark.parametrize("path", ["//admin", "/%2fadmin", "/x/..%5cadmin"])
 def test_ambiguous_path_cannot_bypass_deny(path):
-    intention = Intention(source_name="web", **permissions(("deny", "/admin")))
-    made = rules([intention], default_allow=True, is_http=True)
-    assert (allows(made, "web", path), allows(made, "web", "/shop")) == (False, True)
+    intention = Intention(source_name="web", **permission_fields(("deny", "/admin")))
+    rbac_rules = rules([intention], default_allow=True, is_http=True)
+    assert (is_call_allowed(rbac_rules, "web", path), is_call_allowed(rbac_rules, "web", "/shop")) == (False, True)
 
 
 def test_source_pattern_matches_certificate_encoding():
-    made = rules([Intention(source_name="a b.c", action="deny")], default_allow=True, is_http=False)
-    assert (allows(made, "a%20b.c"), allows(made, "a%20bxc")) == (False, True)
+    rbac_rules = rules([Intention(source_name="a b.c", action="deny")], default_allow=True, is_http=False)
+    assert (is_call_allowed(rbac_rules, "a%20b.c"), is_call_allowed(rbac_rules, "a%20bxc")) == (False, True)
 
 
 @pytest.mark.parametrize(
@@ -113,10 +116,10 @@ def test_source_pattern_matches_certificate_encoding():
 )
 def test_invalid_regex_denies_only_affected_requests(action, regex, allowed):
     invalid = IntentionPermission(action=action, http=IntentionHTTPPermission(path_regex=regex))
-    web = Intention(source_name="web", permissions=(invalid, *permissions(("allow", "/"))["permissions"]))
-    made = rules([web, Intention(source_name="job", action="allow")], default_allow=False, is_http=True)
-    assert [path for path in ("/admin/a", "/public") if allows(made, "web", path)] == allowed
-    assert allows(made, "job", "/admin/a")
+    web = Intention(source_name="web", permissions=(invalid, *permission_fields(("allow", "/"))["permissions"]))
+    rbac_rules = rules([web, Intention(source_name="job", action="allow")], default_allow=False, is_http=True)
+    assert [path for path in ("/admin/a", "/public") if is_call_allowed(rbac_rules, "web", path)] == allowed
+    assert is_call_allowed(rbac_rules, "job", "/admin/a")
 
 
 @pytest.mark.parametrize("regex", [r"\C*admin", r"/\pL{1,200}"])

@@ -5,7 +5,7 @@ import re
 from pyconsul_agent.xds.stat_tags import name_tags
 
 
-def tags(metric, *, of_1_16):
+def extract_tags(metric, *, of_1_16):
     matches = (
         (rule["tag_name"], re.search(rule["regex"], metric))
         for rule in name_tags(include_deprecated=False, of_1_16=of_1_16)
@@ -15,12 +15,14 @@ def tags(metric, *, of_1_16):
 
 def test_partition_tag_requires_1_16():
     common = {"service": "api", "namespace": "default", "datacenter": "dc1"}
-    assert tags("http.upstream.api.default.dc1.rq_total", of_1_16=False) == common
-    assert tags("http.upstream.api.default.default.dc1.rq_total", of_1_16=True) == common | {"partition": "default"}
+    assert extract_tags("http.upstream.api.default.dc1.rq_total", of_1_16=False) == common
+    assert extract_tags("http.upstream.api.default.default.dc1.rq_total", of_1_16=True) == common | {
+        "partition": "default"
+    }
 
 
 def test_peer_is_not_tagged_as_datacenter_in_1_16():
-    of_filter = tags("tcp.upstream_peered.db.default.office.downstream_cx_total", of_1_16=True)
+    of_filter = extract_tags("tcp.upstream_peered.db.default.office.downstream_cx_total", of_1_16=True)
     assert of_filter == {"service": "db", "namespace": "default", "peer": "office"}
-    of_cluster = tags("cluster.db.default.office.external.1234.consul.upstream_cx_total", of_1_16=True)
+    of_cluster = extract_tags("cluster.db.default.office.external.1234.consul.upstream_cx_total", of_1_16=True)
     assert (of_cluster["peer"], "datacenter" in of_cluster) == ("office", False)

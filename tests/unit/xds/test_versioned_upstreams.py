@@ -15,25 +15,25 @@ from tests.unit.state.versioned_support import Follower
 HTTP = {b"protocol": b"http"}
 
 
-def named(name, peer=b""):
+def peered_service_name(name, peer=b""):
     return {b"ServiceName": {b"Name": name}, b"Peer": peer}
 
 
 def row(name, config, peer=b""):
-    return {b"Upstream": named(name, peer), b"Config": config}
+    return {b"Upstream": peered_service_name(name, peer), b"Config": config}
 
 
 def gateway(mode):
     return {b"mesh_gateway": {b"Mode": mode}}
 
 
-def answer(defaults, **asked):
-    state, body = Follower(), pack({"Name": "web", **asked})
+def answer(defaults, **fields):
+    state, body = Follower(), pack({"Name": "web", **fields})
     state.entry("service-defaults", "db", Protocol="http")
     state.entry("service-defaults", "web", **defaults)
     decode_call(CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG, body)
-    forwarded = encode(decode(ServiceConfigRequest, body))
-    reply = resolve(state.store, WatchSet(), decode(ServiceConfigRequest, forwarded))
+    forwarded_body = encode(decode(ServiceConfigRequest, body))
+    reply = resolve(state.store, WatchSet(), decode(ServiceConfigRequest, forwarded_body))
     return unpack(unpack(encode(reply)))[b"UpstreamConfigs"]
 
 
@@ -41,7 +41,11 @@ def answer(defaults, **asked):
 def test_named_upstreams_come_as_a_list_and_inherit_the_gateway_mode(own, mode):
     overrides = [{"Name": "far", "MeshGateway": {"Mode": "none"}}]
     defaults = {"MeshGateway": {"Mode": "local"}, "UpstreamConfig": {"Overrides": overrides}}
-    assert answer(defaults, UpstreamServiceNames=[named(b"db"), named(b"plain")], MeshGateway={"Mode": own}) == [
+    assert answer(
+        defaults,
+        UpstreamServiceNames=[peered_service_name(b"db"), peered_service_name(b"plain")],
+        MeshGateway={"Mode": own},
+    ) == [
         row(b"db", HTTP | gateway(mode)),
         row(b"far", gateway(b"none")),
         row(b"plain", gateway(mode)),
@@ -57,9 +61,9 @@ def test_transparent_proxy_response_uses_agent_format():
 
 def test_peer_service_is_not_confused_with_local_one():
     defaults = {"UpstreamConfig": {"Overrides": [{"Name": "db", "Peer": "east", "Protocol": "grpc"}]}}
-    at_peer = {b"Upstream": named(b"db", b"east"), b"Config": {b"protocol": b"grpc"}}
-    assert answer(defaults, UpstreamServiceNames=[named(b"db")]) == [row(b"db", HTTP), at_peer]
-    assert answer(defaults, UpstreamServiceNames=[named(b"db", b"east")]) == [at_peer]
+    at_peer = {b"Upstream": peered_service_name(b"db", b"east"), b"Config": {b"protocol": b"grpc"}}
+    assert answer(defaults, UpstreamServiceNames=[peered_service_name(b"db")]) == [row(b"db", HTTP), at_peer]
+    assert answer(defaults, UpstreamServiceNames=[peered_service_name(b"db", b"east")]) == [at_peer]
 
 
 @pytest.mark.parametrize(
@@ -72,7 +76,7 @@ def test_peer_service_is_not_confused_with_local_one():
 )
 def test_agent_sends_and_reads_both_formats(reply):
     proxy = ConnectProxyConfig(upstreams=(Upstream(destination_name="db"),))
-    asked = unpack(encode(request_for(NodeService(proxy=proxy))))
-    assert (asked[b"Upstreams"], asked[b"UpstreamServiceNames"]) == ([b"db"], [named(b"db")])
+    request = unpack(encode(request_for(NodeService(proxy=proxy))))
+    assert (request[b"Upstreams"], request[b"UpstreamServiceNames"]) == ([b"db"], [peered_service_name(b"db")])
     central = decode(ServiceConfigResponse, pack(pack(reply)))
     assert merged_proxy(proxy, central).upstreams[0].config == {"protocol": "http"}

@@ -53,23 +53,23 @@ def first_write(store: Store, servers: Sequence[AgentProcess]) -> float:
 
     Attempts overlap, because a store may delay or drop a request.
     """
-    acknowledged: list[float] = []
+    ack_times: list[float] = []
 
     def attempt(server: AgentProcess) -> None:
         with contextlib.closing(store.connection(server.address, ATTEMPT_TIMEOUT_S)) as connection:
             connection.call(Operation.CREATE, b"probe%d" % time.monotonic_ns())
-            acknowledged.append(time.monotonic())
+            ack_times.append(time.monotonic())
 
     end = time.monotonic() + SETTLE_TIMEOUT_S
     with ThreadPoolExecutor(2 * round(ATTEMPT_TIMEOUT_S / ATTEMPT_EVERY_S)) as threads:
         turns = itertools.cycle(servers)
-        while not acknowledged:
+        while not ack_times:
             server = next(turns)
             last = threads.submit(attempt, server)
             if time.monotonic() > end or not server.runs:
                 sys.exit(f"bench: cannot write to {server.log_path.stem}: {last.exception()!r}\n{server.log()[-2000:]}")
             time.sleep(ATTEMPT_EVERY_S)
-    return min(acknowledged)
+    return min(ack_times)
 
 
 def leader_of(store: Store) -> AgentProcess:
@@ -93,26 +93,26 @@ def settle(store: Store) -> None:
 
 def start_s(store: Store) -> float:
     """Return the seconds from starting three empty servers to the first successful write."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     for server in store.servers:
         server.start()
-    return first_write(store, store.servers) - began
+    return first_write(store, store.servers) - started_at
 
 
 def failover_s(store: Store) -> float:
     """Return the seconds from killing the leader with SIGKILL to the next successful write."""
     leader = leader_of(store)
-    began = time.monotonic()
+    started_at = time.monotonic()
     leader.kill()
-    return first_write(store, [server for server in store.servers if server is not leader]) - began
+    return first_write(store, [server for server in store.servers if server is not leader]) - started_at
 
 
 def load(store: Store, operation: Operation, at_leader: bool, keys: Iterator[bytes], seconds: float) -> Load:
     """Put one kind of load on the store and measure it."""
     leader = leader_of(store)
-    asked = next(server for server in store.servers if (server is leader) == at_leader)
-    measured = generate(partial(store.connection, asked.address), operation, keys, seconds, store.servers)
-    return replace(measured, astray=not store.leads(leader))
+    target = next(server for server in store.servers if (server is leader) == at_leader)
+    result = generate(partial(store.connection, target.address), operation, keys, seconds, store.servers)
+    return replace(result, astray=not store.leads(leader))
 
 
 def memory_mib(store: Store) -> str:
@@ -123,11 +123,11 @@ def memory_mib(store: Store) -> str:
 def measure_weight(stores: dict[str, Store], cells: Cells) -> None:
     """Start each store in turn, and measure its startup time and footprint."""
     for label, store in stores.items():
-        took = start_s(store)
+        elapsed_s = start_s(store)
         settle(store)
         cells["version"][label] = store.version()
         cells["installed, MiB"][label] = store.installed()
-        cells["start to first write, s"][label] = f"{took:.1f}"
+        cells["start to first write, s"][label] = f"{elapsed_s:.1f}"
     time.sleep(REST_S)
     cells["memory of an idle server, MiB"] = {label: memory_mib(store) for label, store in stores.items()}
 
@@ -139,22 +139,22 @@ def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Name
     for store in stores.values():
         load(store, Operation.CREATE, True, iter(names), math.inf)
         settle(store)
-    measured: dict[str, list[Load]] = defaultdict(list)
-    for title, how in LOADS.items():
+    loads_by_label: dict[str, list[Load]] = defaultdict(list)
+    for title, workload in LOADS.items():
 
-        def measure(label: str, seconds: float, how: tuple[Operation, bool] = how) -> Load:
-            return load(stores[label], *how, keys[label], seconds)
+        def measure(label: str, seconds: float, workload: tuple[Operation, bool] = workload) -> Load:
+            return load(stores[label], *workload, keys[label], seconds)
 
         for label, store in reversed(stores.items()):
             measure(label, options.warm * (JIT_WARM_FACTOR if isinstance(store, ZooKeeper) else 1))
         for label, loads in alternate(title, list(stores), options, measure, warm_s=0).loads.items():
             rate, p99_s = median(each.rate for each in loads), median(each.p99_s for each in loads)
-            moved = " LEADER CHANGED" if any(each.astray for each in loads) else ""
-            cells[f"{title} (p99, ms)"][label] = f"{round(rate, -1):,.0f} ({p99_s * 1e3:.1f}){moved}"
-            measured[label] += loads
+            leader_note = " LEADER CHANGED" if any(each.astray for each in loads) else ""
+            cells[f"{title} (p99, ms)"][label] = f"{round(rate, -1):,.0f} ({p99_s * 1e3:.1f}){leader_note}"
+            loads_by_label[label] += loads
     for label, store in stores.items():
         cells["what makes a read current"][label] = store.consistency
-        fastest = max(measured[label], key=lambda each: each.rate)
+        fastest = max(loads_by_label[label], key=lambda each: each.rate)
         cells["limit of the generator, requests/s"][label] = f"{round(fastest.requests / fastest.generator_s, -3):,.0f}"
         cells["memory after the load, MiB"][label] = memory_mib(store)
 
@@ -175,15 +175,17 @@ def measure_failover(stores: dict[str, Store], cells: Cells, rounds: int) -> Non
 
 def main(arguments: list[str]) -> int:
     """Run all measurements and print the table."""
-    wanted = parser(__doc__, rounds=3, seconds=0.7)
-    wanted.add_argument("--keys", type=count, default=10_000)
-    wanted.add_argument("--warm", type=float, default=1, metavar="SECONDS", help="seconds of warm-up for each load (1)")
-    options = wanted.parse_args(arguments)
-    began = time.monotonic()
+    arg_parser = parser(__doc__, rounds=3, seconds=0.7)
+    arg_parser.add_argument("--keys", type=count, default=10_000)
+    arg_parser.add_argument(
+        "--warm", type=float, default=1, metavar="SECONDS", help="seconds of warm-up for each load (1)"
+    )
+    options = arg_parser.parse_args(arguments)
+    started_at = time.monotonic()
     triples = ([f"{options.net}.{first + n}" for n in range(3)] for first in itertools.count(FIRST_ADDRESS, 3))
     cells: Cells = defaultdict(dict)
-    with makes(options) as found, tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
-        stores: dict[str, Store] = {make.label: Consul(make, next(triples), Path(scratch)) for make in found}
+    with makes(options) as builds, tempfile.TemporaryDirectory(prefix="bench-", dir=options.data) as scratch:
+        stores: dict[str, Store] = {make.label: Consul(make, next(triples), Path(scratch)) for make in builds}
         try:
             stores |= {"etcd": Etcd(next(triples), Path(scratch)), "ZooKeeper": ZooKeeper(next(triples), Path(scratch))}
         except Missing as reason:
@@ -196,5 +198,5 @@ def main(arguments: list[str]) -> int:
             for server in (server for store in stores.values() for server in store.servers):
                 server.kill()
     rows = [{"": name} | {HEADINGS.get(label, label): row[label] for label in row} for name, row in cells.items()]
-    print(f"\n{table(rows)}\n\nmeasured in {time.monotonic() - began:.0f} s")
+    print(f"\n{table(rows)}\n\nmeasured in {time.monotonic() - started_at:.0f} s")
     return 0

@@ -69,7 +69,7 @@ class Connection(abc.ABC):
 
     def receive(self) -> bool:
         """Read the available data and return whether the response is complete. A read must return the value."""
-        self._more()
+        self._receive_more()
         answer = self._answer()
         if answer is not None and self._reads and not self._holds_value(answer):
             raise Refused(f"no value in {answer[:200]!r}")
@@ -81,7 +81,7 @@ class Connection(abc.ABC):
         while not self.receive():
             pass
 
-    def _more(self) -> None:
+    def _receive_more(self) -> None:
         if not (data := self.socket.recv(16384)):
             raise ConnectionResetError("the server closed the connection")
         self._unread += data
@@ -116,8 +116,8 @@ class ConsulConnection(Connection):
         return b"GET /v1/kv/%b%b HTTP/1.1\r\nHost: bench\r\n\r\n" % (key, query)
 
     def _answer(self) -> bytes | None:
-        head, whole, body = self._unread.partition(b"\r\n\r\n")
-        if not whole:
+        head, separator, body = self._unread.partition(b"\r\n\r\n")
+        if not separator:
             return None
         if not head.startswith(b"HTTP/1.1 200") or not (length := self.LENGTH.search(head)):
             raise Refused(repr(self._unread))
@@ -145,8 +145,8 @@ def _short(data: bytes) -> bytes:
 
 
 def _call_headers(method: bytes) -> bytes:
-    named = {b":path": method, b":authority": b"bench", b"content-type": b"application/grpc", b"te": b"trailers"}
-    return b"".join(b"\x40" + _short(name) + _short(text) for name, text in named.items())
+    headers = {b":path": method, b":authority": b"bench", b"content-type": b"application/grpc", b"te": b"trailers"}
+    return b"".join(b"\x40" + _short(name) + _short(text) for name, text in headers.items())
 
 
 PREFACE = (
@@ -169,14 +169,14 @@ class EtcdConnection(Connection):
 
     def _request(self, operation: Operation, key: bytes, value: bytes) -> bytes:
         if value:
-            method, more = b"/etcdserverpb.KV/Put", b"\x12" + _short(value)
+            method, extra_fields = b"/etcdserverpb.KV/Put", b"\x12" + _short(value)
         else:
-            method, more = b"/etcdserverpb.KV/Range", b"" if operation is Operation.READ else b"\x38\x01"
+            method, extra_fields = b"/etcdserverpb.KV/Range", b"" if operation is Operation.READ else b"\x38\x01"
         headers = self.LAST_FOUR_HEADERS
         if method != self._method:
             headers = _call_headers(method)
         self._stream, self._method, self._message = self._stream + 2, method, b""
-        message = b"\x0a" + _short(key) + more
+        message = b"\x0a" + _short(key) + extra_fields
         head = _frame(HEADERS, END_HEADERS, self._stream, self.POST_HTTP + headers)
         return head + _frame(DATA, END_STREAM, self._stream, struct.pack(">BI", 0, len(message)) + message)
 
@@ -225,18 +225,18 @@ class ZooKeeperConnection(Connection):
         self._xid = 0
         self.socket.sendall(_sized(struct.pack(">iqiq", 0, 0, self.SESSION_MS, 0) + _sized(bytes(16)) + b"\0"))
         while self._packet() is None:
-            self._more()
+            self._receive_more()
 
     def _request(self, operation: Operation, key: bytes, value: bytes) -> bytes:
         path = _sized(b"/" + key)
         if operation is Operation.CREATE:
-            return self._numbered(self.CREATE, path + _sized(value) + self.OPEN_AND_PERSISTENT)
+            return self._frame_request(self.CREATE, path + _sized(value) + self.OPEN_AND_PERSISTENT)
         if operation is Operation.WRITE:
-            return self._numbered(self.SET_DATA, path + _sized(value) + self.ANY_VERSION)
-        sync = self._numbered(self.SYNC, path) if operation is Operation.READ else b""
-        return sync + self._numbered(self.GET_DATA, path + b"\0")
+            return self._frame_request(self.SET_DATA, path + _sized(value) + self.ANY_VERSION)
+        sync = self._frame_request(self.SYNC, path) if operation is Operation.READ else b""
+        return sync + self._frame_request(self.GET_DATA, path + b"\0")
 
-    def _numbered(self, code: int, body: bytes) -> bytes:
+    def _frame_request(self, code: int, body: bytes) -> bytes:
         self._xid += 1
         return struct.pack(">iii", len(body) + 8, self._xid, code) + body
 
@@ -267,26 +267,26 @@ def generate(
     with contextlib.ExitStack() as stack, select.epoll() as poll:
         connections = [stack.enter_context(contextlib.closing(connect())) for _ in range(CONNECTIONS)]
         cpu, busy = sum(server.cpu_s() for server in servers), Busy()
-        began, own = time.perf_counter(), time.thread_time()
-        waiting, times = {}, []
+        started_at, own_cpu_s = time.perf_counter(), time.thread_time()
+        pending, times = {}, []
         for connection, key in zip(connections, keys, strict=False):
             connection.socket.setblocking(False)
             poll.register(connection.socket, select.EPOLLIN)
-            waiting[connection.socket.fileno()] = connection
+            pending[connection.socket.fileno()] = connection
             connection.ask(operation, key)
-        while waiting:
+        while pending:
             if not (events := poll.poll(TIMEOUT_S)):
                 raise TimeoutError(f"no response within {TIMEOUT_S:g} s")
             for number, _ in events:
-                if (connection := waiting[number]).receive():
+                if (connection := pending[number]).receive():
                     now = time.perf_counter()
                     times.append(now - connection.asked_at)
-                    if now - began < seconds and (key := next(keys, None)):
+                    if now - started_at < seconds and (key := next(keys, None)):
                         connection.ask(operation, key)
                     else:
-                        poll.unregister(waiting.pop(number).socket)
-        duration, own = time.perf_counter() - began, time.thread_time() - own
+                        poll.unregister(pending.pop(number).socket)
+        duration, own_cpu_s = time.perf_counter() - started_at, time.thread_time() - own_cpu_s
         cpu = sum(server.cpu_s() for server in servers) - cpu
     times.sort()
     p50, p99 = times[len(times) // 2], times[len(times) * 99 // 100]
-    return Load(len(times), duration, p50, p99, 0, cpu, busy.others(cpu + own), own)
+    return Load(len(times), duration, p50, p99, 0, cpu, busy.others(cpu + own_cpu_s), own_cpu_s)

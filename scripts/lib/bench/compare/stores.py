@@ -74,7 +74,7 @@ class Consul(Store):
             "-retry-interval=1s", "-disable-host-node-id", "-hcl=performance{raft_multiplier=1}",
             "-hcl=disable_update_check=true",
         ]  # fmt: skip
-        self.servers = [Server(make, f"{make.label}-{n}", at, folder, flags, ()) for n, at in enumerate(addresses)]
+        self.servers = [Server(make, f"{make.label}-{n}", ip, folder, flags, ()) for n, ip in enumerate(addresses)]
 
     def leads(self, server: AgentProcess) -> bool:
         peers = server.call("GET", "/v1/operator/raft/configuration").json()["Servers"]
@@ -163,11 +163,13 @@ class ZooKeeper(Store):
         return "Mode: leader" in self._status(server)
 
     def version(self) -> str:
-        own = re.findall(r"version: ([\d.]+)", self._status(self.servers[0]))[0]
-        return f"{own} on Java {first_line(self._java, '--version').split()[1]}"
+        zookeeper_version = re.findall(r"version: ([\d.]+)", self._status(self.servers[0]))[0]
+        return f"{zookeeper_version} on Java {first_line(self._java, '--version').split()[1]}"
 
     def installed(self) -> str:
-        opened = map(os.path.realpath, Path(f"/proc/{self.servers[0].pid}/fd").iterdir())
+        open_paths = map(os.path.realpath, Path(f"/proc/{self.servers[0].pid}/fd").iterdir())
         runtime = (Path(self._java).resolve().parents[1] / "lib").iterdir()
         without_kit = (path for path in runtime if path.name not in ("src.zip", "ct.sym"))
-        return f"{size_mib(path for path in opened if path.endswith('.jar')):.0f} + Java {size_mib(without_kit):.0f}"
+        return (
+            f"{size_mib(path for path in open_paths if path.endswith('.jar')):.0f} + Java {size_mib(without_kit):.0f}"
+        )
