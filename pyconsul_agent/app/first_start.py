@@ -37,7 +37,7 @@ from pyconsul_agent.runtime.enrollment.renewal import Seeds
 from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME_PATTERN, SERVER, GrantRequest, Identity
-from pyconsul_agent.wire.cloud_join import is_cloud
+from pyconsul_agent.wire.cloud_join import is_cloud_join
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 
 
@@ -253,7 +253,7 @@ def _port_advice(options: Options) -> str:
     """Explain which port enrollment connects to, if a join address includes a port."""
     for text in (*options.retry_join, *options.start_join):
         port = split(text, Ports().serf_lan)[1]
-        if not is_cloud(text) and port.isdecimal() and int(port) != Ports().serf_lan:
+        if not is_cloud_join(text) and port.isdecimal() and int(port) != Ports().serf_lan:
             return (
                 f". The port in {text} is treated as the gossip port, and enrollment uses port "
                 f"{options.ports.server}: if the servers use a different -server-port, give this agent that flag too"

@@ -24,7 +24,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.wire.cloud_join import is_cloud
+from pyconsul_agent.wire.cloud_join import is_cloud_join
 
 ResolveAddresses = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
 """A function that replaces cloud auto-join strings with the addresses that they resolve to. Raises NetError."""
@@ -94,7 +94,7 @@ class Joins:
         rules = RetryRules(options.retry_interval, options.retry_max)
         await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
         # `ServerSearch` retries the static addresses.
-        if clouds := [text for text in options.retry_join if is_cloud(text)]:
+        if clouds := [text for text in options.retry_join if is_cloud_join(text)]:
             await join_when_stranded(self.lan, clouds, self._is_stranded, rules, self._random, self._log)
 
     async def retry_wan(self) -> None:
@@ -121,7 +121,7 @@ def missing_servers_error(options: Options) -> str | None:
 def cloud_warnings(options: Options) -> list[str]:
     """Return warnings about ignored cloud auto-join settings. Raises ConfigError for an invalid string."""
     for key in ("start_join", "start_join_wan"):
-        if any(map(is_cloud, getattr(options, key))):
+        if any(map(is_cloud_join, getattr(options, key))):
             raise ConfigError(
                 f"{key} does not accept provider= or exec=: "
                 f"cloud auto-join works only in {key.replace('start', 'retry')}"
@@ -130,7 +130,7 @@ def cloud_warnings(options: Options) -> list[str]:
 
 
 def _join_warnings(options: Options, key: str) -> Iterator[str]:
-    for text in filter(is_cloud, getattr(options, key)):
+    for text in filter(is_cloud_join, getattr(options, key)):
         from pyconsul_agent.agent.cloud.settings import ignored_settings, parse_settings
 
         try:
@@ -148,7 +148,7 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
     for warning in cloud_warnings(options):
         log.warn(warning)
     join_addresses = (*options.retry_join, *options.retry_join_wan)
-    if not any(map(is_cloud, join_addresses)):
+    if not any(map(is_cloud_join, join_addresses)):
         return _unchanged_addresses
     from pyconsul_agent.agent.cloud.azure import AzureProvider
     from pyconsul_agent.agent.cloud.command import addresses_from_command

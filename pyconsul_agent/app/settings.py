@@ -35,7 +35,7 @@ from pyconsul_agent.structs.operator import AutopilotConfig
 from pyconsul_agent.structs.peering import DEFAULT_PORT
 from pyconsul_agent.swim.config import LAN, WAN, SwimConfig
 from pyconsul_agent.swim.keyring import Keyring
-from pyconsul_agent.wire.cloud_join import is_cloud
+from pyconsul_agent.wire.cloud_join import is_cloud_join
 
 if TYPE_CHECKING:
     from pyconsul_agent.client.auto_encrypt import CertificateRequest
@@ -108,7 +108,7 @@ def grpc_tls_settings(options: Options) -> TLSSettings:
 
 
 def _static_join_addresses(options: Options) -> tuple[str, ...]:
-    return tuple(address for address in options.retry_join + options.start_join if not is_cloud(address))
+    return tuple(address for address in options.retry_join + options.start_join if not is_cloud_join(address))
 
 
 def certificate_request(options: Options) -> CertificateRequest:

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
 from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.version import PRESENTABLE_VERSIONS
-from pyconsul_agent.wire.cloud_join import is_cloud
+from pyconsul_agent.wire.cloud_join import is_cloud_join
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
 LOG_LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
@@ -179,7 +179,7 @@ class _AddressExpander:
 
     def expand_each(self, key: str, addresses: Sequence[str]) -> tuple[str, ...]:
         """Expand each element of a list. Cloud auto-join strings and elements without templates are unchanged."""
-        parts = (self.texts(key, text) if "{{" in text and not is_cloud(text) else (text,) for text in addresses)
+        parts = (self.texts(key, text) if "{{" in text and not is_cloud_join(text) else (text,) for text in addresses)
         return tuple(part for group in parts for part in group)
 
     def listeners(self, key: str, text: str, fallback: tuple[str, ...], *, unix: bool = True) -> tuple[str, ...]:

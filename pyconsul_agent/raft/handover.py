@@ -44,11 +44,11 @@ def step(s: State, now: float) -> None:
     stalled_s = _stalled_s(s, now)
     if _slow_writes_s(s, now) >= max(SLOW_WRITE_THRESHOLD_S, s.config.leader_lease_timeout_s):
         _start_transfer(s, REASON_SLOW_DISK, now)
-    elif s.fitness.has_complaints and _is_unreachable(s, now):
+    elif s.leader_health.has_complaints and _is_unreachable(s, now):
         _start_transfer(s, REASON_UNREACHABLE, now)
     elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
         s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
-        s.fitness.stalled_since = now
+        s.leader_health.stalled_since = now
         _start_transfer(
             s, REASON_NO_COMMITS, now, target=max(_eligible_successors(s, now), key=attrgetter("match")).server.id
         )
@@ -56,17 +56,17 @@ def step(s: State, now: float) -> None:
 
 def _stalled_s(s: State, now: float) -> float:
     """Return how long entries have waited without any commit, while the other voters could have elected a leader."""
-    fitness = s.fitness
-    has_progress = s.committed != fitness.last_commit or s.committed >= s.log.last
-    if has_progress or fitness.stalled_since is None:
-        fitness.last_commit = s.committed
-        fitness.stalled_since = now if s.committed < s.log.last else None
+    health = s.leader_health
+    has_progress = s.committed != health.last_commit or s.committed >= s.log.last
+    if has_progress or health.stalled_since is None:
+        health.last_commit = s.committed
+        health.stalled_since = now if s.committed < s.log.last else None
         return 0.0
-    if now - fitness.stalled_since >= SLOW_WRITE_S and len(_eligible_successors(s, now)) < quorum_size(
+    if now - health.stalled_since >= SLOW_WRITE_S and len(_eligible_successors(s, now)) < quorum_size(
         len(s.current_voters())
     ):
-        fitness.stalled_since = now
-    return now - fitness.stalled_since
+        health.stalled_since = now
+    return now - health.stalled_since
 
 
 def _eligible_successors(s: State, now: float) -> list[Peer]:
@@ -94,19 +94,19 @@ def _recent_stalls(s: State, now: float) -> int:
 
 def _slow_writes_s(s: State, now: float) -> float:
     """Return the total time of the consecutive slow writes up to now."""
-    fitness = s.fitness
-    if not fitness.timed_index:
+    health = s.leader_health
+    if not health.timed_index:
         if s.released > s.log.stable:
-            fitness.timed_index, fitness.timed_since, fitness.quorum_took_s = s.released, now, None
+            health.timed_index, health.timed_since, health.quorum_took_s = s.released, now, None
         return 0.0
-    took_s = now - fitness.timed_since
-    is_durable = s.log.stable >= fitness.timed_index
-    if fitness.quorum_took_s is None and not is_durable and s.commit_index >= fitness.timed_index:
-        fitness.quorum_took_s = took_s
-    is_slow = fitness.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * fitness.quorum_took_s)
-    total_s = fitness.slow_writes_s + took_s if is_slow else 0.0
+    took_s = now - health.timed_since
+    is_durable = s.log.stable >= health.timed_index
+    if health.quorum_took_s is None and not is_durable and s.commit_index >= health.timed_index:
+        health.quorum_took_s = took_s
+    is_slow = health.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * health.quorum_took_s)
+    total_s = health.slow_writes_s + took_s if is_slow else 0.0
     if is_durable:
-        fitness.timed_index, fitness.slow_writes_s = 0, total_s
+        health.timed_index, health.slow_writes_s = 0, total_s
     return total_s
 
 
@@ -116,20 +116,20 @@ def _is_unreachable(s: State, now: float) -> bool:
     complaining = [
         peer for peer in voter_peers if peer.cannot_connect and replication.is_following(s, peer.server.id, now)
     ]
-    s.fitness.has_complaints = bool(complaining)
+    s.leader_health.has_complaints = bool(complaining)
     return len(complaining) >= quorum_size(len(voters))
 
 
 def _may_hand_over(s: State, now: float) -> bool:
-    return s.transfer is None and not s.restoring and now >= s.fitness.retry_at
+    return s.transfer is None and not s.restoring and now >= s.leader_health.retry_at
 
 
 def _start_transfer(s: State, reason: str, now: float, target: str = "") -> None:
     """Start a transfer. A `target` is asked to campaign without the entries that this leader cannot replicate."""
     if not _may_hand_over(s, now):
         return
-    s.fitness.retry_at = now + s.config.election_timeout_s + RETRY_S
-    s.fitness.is_handing_over = True
+    s.leader_health.retry_at = now + s.config.election_timeout_s + RETRY_S
+    s.leader_health.is_handing_over = True
     s.event("raft_handover", reason=reason)
     transfer.start(s, target, now)
     if target and s.transfer is not None:

@@ -46,7 +46,7 @@ def become_leader(s: State, now: float) -> None:
     s.leader_address, s.leader_id = s.me.address, s.me.id
     s.term_start, s.released = s.log.last + 1, s.log.last
     s.peers.clear()
-    s.fitness, s.outranked = LeaderHealth(), False
+    s.leader_health, s.outranked = LeaderHealth(), False
     s.awaited_commit = s.current_at = s.lost_writes = None
     s.complete_log()
     sync_peers(s, now)
@@ -281,7 +281,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
         lease.record_ack(peer, sequence, sent_at)
         peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
         peer.last_log = reply.last_log
-        s.fitness.has_complaints |= reply.cannot_connect
+        s.leader_health.has_complaints |= reply.cannot_connect
         if reply.log_state != LogState.COMPLETE and not peer.appends:
             peer.commit_known = peer.commit_sent = 0  # resend the commit index to find out which entries it lacks
 

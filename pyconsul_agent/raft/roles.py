@@ -70,7 +70,7 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
 def _end_leadership(s: State) -> None:
     s.peers.clear()
     # A committed entry is applied only once it is durable here. Callers must not wait for a disk that may never return.
-    last_kept = min(s.commit_index, s.log.stable) if s.fitness.is_handing_over else s.commit_index
+    last_kept = min(s.commit_index, s.log.stable) if s.leader_health.is_handing_over else s.commit_index
     kept_proposals = [proposal for proposal in s.tickets if proposal.index <= last_kept]
     for proposal in s.tickets:
         if proposal.index > last_kept:

@@ -381,7 +381,7 @@ class State(MutableRecord):
     Only entries from this index onward are committed by counting replicas. Reads and membership changes wait until
     `commit_index >= term_start`.
     """
-    fitness: LeaderHealth = field(default_factory=LeaderHealth)
+    leader_health: LeaderHealth = field(default_factory=LeaderHealth)
     stalls: int = 0
     """How many leaders in a row have handed over because they could not commit, the last one at `stalled_at`."""
     stalled_at: float = float("-inf")

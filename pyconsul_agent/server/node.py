@@ -28,6 +28,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
+from pyconsul_agent.server.availability import LeaderPortWatch, StateWatch
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
@@ -37,7 +38,6 @@ from pyconsul_agent.server.departure import GracefulLeave
 from pyconsul_agent.server.diagnosis import LeaderWatch, collect_inputs
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
-from pyconsul_agent.server.fitness import LeaderPortWatch, StateWatch
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerGauges
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop

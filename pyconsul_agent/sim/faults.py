@@ -26,11 +26,11 @@ class Fault(Record, order=True):
     kind: str
     nodes: tuple[str, ...]
     lasts_s: float
-    strength: float = 0.0
+    magnitude: float = 0.0
 
     def __str__(self) -> str:
-        strength = f" {self.strength:g}" if self.strength else ""
-        return f"{self.at:6.2f} {self.kind}{strength} {','.join(self.nodes)} for {self.lasts_s:.2f} s"
+        magnitude = f" {self.magnitude:g}" if self.magnitude else ""
+        return f"{self.at:6.2f} {self.kind}{magnitude} {','.join(self.nodes)} for {self.lasts_s:.2f} s"
 
 
 FAULT_WEIGHTS: dict[str, int] = {
@@ -100,25 +100,25 @@ def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> lis
     for _ in range(options.count):
         kind = rng.choices(kinds, weights)[0]
         start_s, duration_s = rng.uniform(0, options.span_s), rng.uniform(0.05, options.longest_s)
-        strength = 0.0
+        magnitude = 0.0
         if kind in ("halves", "one_way"):
             nodes = rng.sample(all_nodes, 2)
         elif kind in ("loss", "slow", "bytewise", "power_all"):
             nodes = []
-            strength = round(rng.uniform(0.05, 0.4), 2) if kind == "loss" else round(rng.uniform(0.01, 0.1), 2)
+            magnitude = round(rng.uniform(0.05, 0.4), 2) if kind == "loss" else round(rng.uniform(0.01, 0.1), 2)
         elif kind == "bad_disk":
-            nodes, strength = [rng.choice(servers)], rng.randrange(20)
+            nodes, magnitude = [rng.choice(servers)], rng.randrange(20)
         elif kind == "wall":
-            nodes, strength = [rng.choice(all_nodes)], rng.choice(WALL_JUMPS_S)
+            nodes, magnitude = [rng.choice(all_nodes)], rng.choice(WALL_JUMPS_S)
         elif kind.startswith("all_"):
-            nodes, strength = [], rng.randrange(1000)
+            nodes, magnitude = [], rng.randrange(1000)
         elif kind == "replace":
-            nodes, strength = [rng.choice([name for name in all_nodes if name not in servers])], rng.randrange(1000)
+            nodes, magnitude = [rng.choice([name for name in all_nodes if name not in servers])], rng.randrange(1000)
         elif kind == "leave" and cluster.containers is None:
             nodes = [rng.choice([name for name in all_nodes if name != "server1"])]
         else:
             nodes = [rng.choice((*servers, *all_nodes))]
-        faults.append(Fault(round(start_s, 3), kind, tuple(nodes), round(duration_s, 3), strength))
+        faults.append(Fault(round(start_s, 3), kind, tuple(nodes), round(duration_s, 3), magnitude))
     return sorted(faults)
 
 
@@ -189,7 +189,7 @@ class FaultDriver:
 
         The last server to stop, which has the newest data, may be restarted late.
         """
-        rng = random.Random(fault.strength)  # noqa: S311 - a simulation
+        rng = random.Random(fault.magnitude)  # noqa: S311 - a simulation
         nodes = [node for node in self._cluster.nodes.values() if node.running]
         rng.shuffle(nodes)
         if at_once:
@@ -210,7 +210,7 @@ class FaultDriver:
     async def _replace(self, fault: Fault, node: Node) -> None:
         """Replace a container with a new one that has the same name but an empty disk."""
         node.kill()
-        node.host.disk = SimDisk(random.Random(fault.strength))  # noqa: S311 - a simulation
+        node.host.disk = SimDisk(random.Random(fault.magnitude))  # noqa: S311 - a simulation
         await self._start_again(node, fault.lasts_s)
 
     async def _leave_in_time(self, node: Node) -> None:
@@ -250,10 +250,10 @@ class FaultDriver:
         self._network.uncut(source.host, other.host)
 
     async def _loss(self, fault: Fault) -> None:
-        await self._degrade_all_links(fault.lasts_s, {"loss": fault.strength, "duplicate": 0.05, "reorder": 0.1})
+        await self._degrade_all_links(fault.lasts_s, {"loss": fault.magnitude, "duplicate": 0.05, "reorder": 0.1})
 
     async def _slow(self, fault: Fault) -> None:
-        await self._degrade_all_links(fault.lasts_s, {"spike": fault.strength, "spike_s_max": 1.0})
+        await self._degrade_all_links(fault.lasts_s, {"spike": fault.magnitude, "spike_s_max": 1.0})
 
     async def _bytewise(self, fault: Fault) -> None:
         await self._degrade_all_links(min(fault.lasts_s, 1.0), {"segment_bytes_max": 7})
@@ -273,12 +273,12 @@ class FaultDriver:
         if not isinstance(disk, RaftDisk):
             return
         self.may_exit.add(node.name)
-        disk.fail_in = int(fault.strength)
+        disk.fail_in = int(fault.magnitude)
         await asyncio.sleep(fault.lasts_s)
         disk.repair()
         await self._start_again(node, 0.5)
 
     async def _wall(self, fault: Fault, node: Node) -> None:
-        node.host.wall_offset_s = fault.strength
+        node.host.wall_offset_s = fault.magnitude
         await asyncio.sleep(fault.lasts_s)
         node.host.wall_offset_s = 0.0

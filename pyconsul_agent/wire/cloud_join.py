@@ -38,7 +38,7 @@ compat: Consul looks such an address up in DNS, including its secrets.
 _TOKEN_PATTERN = patterns.pattern(r'(?s)=|"(?:[^"\\]|\\.)*+(?:"|\\?\Z)|[^ =]+')
 
 
-def is_cloud(address: str) -> bool:
+def is_cloud_join(address: str) -> bool:
     """Return whether a join address is, or looks like, a cloud auto-join string.
 
     Misspelled ones contain secrets too.
@@ -54,7 +54,7 @@ def join_address_problem(address: str) -> str | None:
     """Return the reason why `join` rejects an address, or None for a plain address."""
     if address.startswith(EXEC_PREFIX):
         return NOT_FOR_JOIN_EXEC
-    return NOT_FOR_JOIN if is_cloud(address) else None
+    return NOT_FOR_JOIN if is_cloud_join(address) else None
 
 
 def tokenize(text: str) -> list[str]:
@@ -70,7 +70,7 @@ def without_secrets(address: str) -> str:
     >>> without_secrets("exec=/usr/bin/list-servers --token abc")
     'exec=/usr/bin/list-servers hidden'
     """
-    if not is_cloud(address):
+    if not is_cloud_join(address):
         return address
     if address.startswith(EXEC_PREFIX):
         program, *arguments = address.removeprefix(EXEC_PREFIX).split() or [""]

@@ -169,7 +169,7 @@ MUTANTS = (
     Mutant("leader_without_quorum_stays", "raft/replication.py", "    if now >= quorum_contact(s, now) + s.config.leader_lease_timeout_s:\n        s.event(\"raft_lease_lost\")\n        become_follower(s, now)", "    return"),
     Mutant("committed_entry_handed_out_before_fsync", "raft/core.py", "low, high = s.applying_index + 1, min(s.commit_index, s.log.stable)", "low, high = s.applying_index + 1, s.commit_index"),
     Mutant("leader_with_a_hung_disk_stays", "raft/handover.py", "        _start_transfer(s, REASON_SLOW_DISK, now)", "        pass", "stalls"),
-    Mutant("equally_slow_disks_depose_the_leader", "raft/handover.py", "is_slow = fitness.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * fitness.quorum_took_s)", "is_slow = took_s > SLOW_WRITE_S", "stalls"),
+    Mutant("equally_slow_disks_depose_the_leader", "raft/handover.py", "is_slow = health.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * health.quorum_took_s)", "is_slow = took_s > SLOW_WRITE_S", "stalls"),
     Mutant("unreachable_leader_stays", "raft/handover.py", "        _start_transfer(s, REASON_UNREACHABLE, now)", "        pass", "stalls"),
     Mutant("one_follower_deposes_the_leader", "raft/handover.py", "len(complaining) >= quorum_size(len(voters))", "len(complaining) >= 1", "stalls"),
     Mutant("log_id_is_not_compared", "raft/identity.py", "if s.log_id and request.log_id and request.log_id != s.log_id:", "if False:", "foreign"),

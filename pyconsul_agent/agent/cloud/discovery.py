@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.wire.cloud_join import is_cloud, without_secrets
+from pyconsul_agent.wire.cloud_join import is_cloud_join, without_secrets
 
 LOOKUP_TIMEOUT_S = 90.0
 """The timeout for resolving one string, including all pages and retries."""
@@ -28,7 +28,7 @@ class Discovery:
 
     def __init__(self, join_addresses: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
         """Parse the configured strings. Raises ValueError for an invalid one."""
-        self._settings = {text: parse_settings(text) for text in join_addresses if is_cloud(text)}
+        self._settings = {text: parse_settings(text) for text in join_addresses if is_cloud_join(text)}
         self._providers = providers
         self._log = log
 

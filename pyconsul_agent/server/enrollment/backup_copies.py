@@ -43,7 +43,7 @@ class Series(Record):
     retention: Retention
 
 
-class BackupCopies:
+class BackupCopier:
     """Copies the backups whose names contain `owner`. `is_intact` checks a local file."""
 
     def __init__(

@@ -10,7 +10,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, format_os_error
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.enrollment.backup_copies import BackupCopies, Destination, Series
+from pyconsul_agent.server.enrollment.backup_copies import BackupCopier, Destination, Series
 from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, read_chunks
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeys
 from pyconsul_agent.server.enrollment.backup_retention import Retention
@@ -63,10 +63,10 @@ class Backups:
         self._saved_generation = 0
         """The generation of the trust record in the newest backup."""
         self._failure = ""
-        self._copies: BackupCopies | None = None
+        self._copies: BackupCopier | None = None
         if destination is not None:
             before_restore = before_restore_folder(env.files, path, self._owner, "backup")
-            self._copies = BackupCopies(
+            self._copies = BackupCopier(
                 env,
                 core.agreed_time,
                 core.log,

@@ -115,7 +115,7 @@ class CommitRowBuilder:
                 previous = rows.pop(position)
                 old = old or (previous if previous.modify_index < self._index else None)
             if new is not None:
-                self._add_key_set(old, new, expiring)
+                self._add_kv_write(old, new, expiring)
             elif old is not None:
                 deleted_entries.append(old)
         if deleted_entries:
@@ -127,7 +127,7 @@ class CommitRowBuilder:
             )
         return self.rows
 
-    def _add_key_set(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
+    def _add_kv_write(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS_PREFIX):
             return
         should_keep_value = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)

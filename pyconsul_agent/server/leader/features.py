@@ -50,7 +50,7 @@ class FeatureEnabler:
         for feature in self._missing_features():
             versions = {server.id: presented_for_release(server.build) for server in self._servers()}
             complete = all(server.id in versions for server in self._raft_configuration().servers or ())
-            if complete and all(feature in self._features_of(version) for version in versions.values()):
+            if complete and all(feature in self._supported_features(version) for version in versions.values()):
                 await self._enable(feature)
                 self._log.info("enabled a feature that all servers now support", feature=feature)
 
@@ -85,10 +85,10 @@ class FeatureEnabler:
     def _missing_features(self) -> list[str]:
         return [
             feature
-            for feature in self._features_of(self._config.presented)
+            for feature in self._supported_features(self._config.presented)
             if not enabled_at(self._store.tables, feature)
         ]
 
-    def _features_of(self, version: Presented) -> list[str]:
+    def _supported_features(self, version: Presented) -> list[str]:
         mesh = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
         return mesh + ([NODE_INDEXES] if version.node_indexes else [])

@@ -18,7 +18,7 @@ def leader(monkeypatch):
     servers = [SimpleNamespace(id=name) for name in "abc"]
     state = SimpleNamespace(
         config=RaftConfig(),
-        fitness=LeaderHealth(),
+        leader_health=LeaderHealth(),
         me=servers[0],
         current_voters=lambda: servers,
         peers={
@@ -88,7 +88,7 @@ def test_fast_write_resets_the_stall(leader):
 
 
 def complain(leader, *names):
-    leader.fitness.has_complaints = True
+    leader.leader_health.has_complaints = True
     for name in names:
         leader.peers[name].cannot_connect = True
 
