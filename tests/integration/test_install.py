@@ -35,9 +35,11 @@ def healthy(*all_machines):
 
 
 def refusal(machine, line):
+    """Run a command that must fail, and return its one error line. On a slow machine, a notice may come first."""
     done = machine.run(line)
-    assert (done.returncode, done.stdout, done.stderr.count("\n")) == (1, "", 1), done.stderr
-    return done.stderr
+    error = done.stderr.partition("\n")[2] if done.stderr.startswith("Waiting up to ") else done.stderr
+    assert (done.returncode, done.stdout, error.count("\n")) == (1, "", 1), done.stderr
+    return error
 
 
 def test_join_token_is_not_stored(site):
