@@ -33,7 +33,7 @@ def test_nomad_job_survives_rotation_and_failover(lan, version, short):
 
 
 @pytest.mark.long
-def test_consul_template_renders_with_the_token_of_an_application(lan):
+def test_consul_template_renders_with_application_token(lan):
     lan.provide("consul-template", go_program("template", "github.com/hashicorp/consul-template"))
     cluster = EnrolledCluster(lan)
     cluster.application_token()

@@ -357,7 +357,9 @@ class ProxyWatch:
         self, upstream: Upstream, chain: CompiledDiscoveryChain, *, is_needed: bool
     ) -> ResolvedUpstream | None:
         requests = {
-            key: self._instances_request(target) for key, target in (chain.targets or {}).items() if not target.peer
+            target_id: self._instances_request(target)
+            for target_id, target in (chain.targets or {}).items()
+            if not target.peer
         }
         local_instances = self._known_instances(requests, is_needed=is_needed)
         if (resolved_upstream := self._remote_reads.resolve_upstream(upstream, chain, is_needed=is_needed)) is None:

@@ -173,7 +173,7 @@ def record_foreign_server(s: State, server_id: str, address: str, now: float) ->
 
 def foreign_servers(s: State, now: float) -> list[str]:
     """Return the IDs of the servers that were recently found to have the log of another cluster."""
-    return [server_id for server_id, met_at in s.foreign.items() if now - met_at < FOREIGN_REMEMBERED_S]
+    return [server_id for server_id, seen_at in s.foreign.items() if now - seen_at < FOREIGN_REMEMBERED_S]
 
 
 # -- yielding ---------------------------------------------------------------------------------------------------

@@ -55,7 +55,7 @@ async def inspect_open_storage(storage: RaftStorage, log_state: int) -> Recovera
 
     Damaged logs count only until a leader has replaced them.
     """
-    copies = [await storage.current_copy()]
+    copies = [await storage.read_intact_log()]
     if log_state == LogState.LOST:
         copies += await storage.damaged_copies()
     best = max(copies, key=lambda copy: copy.position)

@@ -25,16 +25,16 @@ STARTUP_SEARCH_S = 600.0
 
 
 class Round(Record):
-    """One round of the search: try `places` (`ip:port` of possible pool members), then wait for `pause_s`."""
+    """One round of the search: try `addresses` (`ip:port` of possible pool members), then wait for `pause_s`."""
 
     missing: tuple[KnownServer, ...]
-    places: tuple[str, ...]
+    addresses: tuple[str, ...]
     pause_s: float
     is_stranded: bool = False
     """Whether this agent is isolated: it has no leader, and its joins reached no other server that is still alive."""
 
 
-class Search:
+class SearchPlanner:
     """Plans the rounds of one agent's search in its LAN pool. A client that has a server does not search for more."""
 
     def __init__(self, own_id: str, datacenter: str, memory: KnownServers, now: float, *, is_server: bool) -> None:
@@ -103,10 +103,10 @@ class Search:
         alive_addresses = {
             endpoint(member.address, member.port) for member in members if member.status is MemberStatus.ALIVE
         }
-        places = dict.fromkeys(
+        addresses = dict.fromkeys(
             server.address for server in self._servers.values() if server.address not in alive_addresses
         )
-        return Round(missing, tuple(places), self._next_pause(), is_stranded)
+        return Round(missing, tuple(addresses), self._next_pause(), is_stranded)
 
     def _next_pause(self) -> float:
         pause_s, self._pause_s = self._pause_s, min(self._pause_s * PAUSE_GROWTH, PAUSE_MAX_S)

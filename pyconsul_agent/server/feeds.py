@@ -216,7 +216,7 @@ class Feed:
             raise TooManyFeeds("too many watchers")
         names = _service_names(instances).union(view.hidden_services)
         self._common_service_name = names.pop() if len(names) == 1 and not self._has_gateways() else None
-        return self._replace(sorted(self._rows), instances, index)
+        return self._replace_node_instances(sorted(self._rows), instances, index)
 
     def _reread_changed_nodes(self) -> Iterator[bytes] | None:
         """Update the view by rereading only the changed nodes, and return the differences.
@@ -230,7 +230,7 @@ class Feed:
         instances = health.service_on_nodes(self._store, self._name, nodes, connect=self._is_connect)
         if _service_names(instances) - {self._common_service_name}:
             return None
-        return self._replace(nodes, instances, self._store.index(f"service.{self._common_service_name}"))
+        return self._replace_node_instances(nodes, instances, self._store.index(f"service.{self._common_service_name}"))
 
     def _visible_store(self) -> Store:
         if self._peer:
@@ -241,7 +241,7 @@ class Feed:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._is_connect else ()
         return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
-    def _replace(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
+    def _replace_node_instances(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
         """Replace the view's instances on `nodes` with `found`, and return the differences, encoded lazily."""
         if self.rights is not MANAGE_ALL and not self._peer:
             found = [instance for instance in found if self._is_visible(instance)]

@@ -16,20 +16,20 @@ GATEWAY_EJECTION_MAX_NS = 30_000_000_000
 """The longest ejection of a gateway, unless the upstream sets `BaseEjectionTime`. Envoy's default is five minutes."""
 
 
-def for_instances(passive: Settings) -> Document:
+def for_instances(passive_check: Settings) -> Document:
     """Return the outlier detection that an upstream's `passive_health_check` configures. Raises ValueError."""
     return {
-        "interval": passive.duration_ns("interval") or None,
-        "consecutive_5xx": passive.number("max_failures") or None,
-        "enforcing_consecutive_5xx": passive.number("enforcing_consecutive_5xx", 100),
-        "max_ejection_percent": passive.number("max_ejection_percent", 100),
-        "base_ejection_time": passive.duration_ns("base_ejection_time") or None,
+        "interval": passive_check.duration_ns("interval") or None,
+        "consecutive_5xx": passive_check.number("max_failures") or None,
+        "enforcing_consecutive_5xx": passive_check.number("enforcing_consecutive_5xx", 100),
+        "max_ejection_percent": passive_check.number("max_ejection_percent", 100),
+        "base_ejection_time": passive_check.duration_ns("base_ejection_time") or None,
     }
 
 
-def for_gateways(passive: Settings, gateways: Sequence[Document], *, can_fail_over: bool) -> Document:
+def for_gateways(passive_check: Settings, gateways: Sequence[Document], *, can_fail_over: bool) -> Document:
     """Return the outlier detection for endpoints that are mesh gateways. Explicit settings win. Raises ValueError."""
-    detection = for_instances(passive)
+    detection = for_instances(passive_check)
     if detection["max_ejection_percent"] is None:
         detection["max_ejection_percent"] = 100 if can_fail_over else _all_but_one_percent(gateways)
     if detection["consecutive_5xx"] is None and detection["enforcing_consecutive_5xx"] is None:

@@ -301,7 +301,7 @@ MUTANTS = (
     Mutant("forgotten_values_stay_in_files", "server/history/segments.py", "await self._folder.erase(segment, forgotten_keys)", "pass", "journal"),
     Mutant("forgotten_trees_stay_in_files", "server/history/segments.py", "await self._folder.erase_prefixes(segment, prefixes)", "pass", "journal"),
     Mutant("forgotten_values_stay_in_memory", "server/history/journal.py", "= index\n        self._tail = without_values(self._tail, self.values.allows)", "= index", "I17"),
-    Mutant("new_server_takes_values_from_the_log", "server/history/recorder.py", "self._journal.values.start_recording_after(met_at)", "self._journal.values.start_recording_after(0)", "journal"),
+    Mutant("new_server_takes_values_from_the_log", "server/history/recorder.py", "self._journal.values.start_recording_after(caught_up_index)", "self._journal.values.start_recording_after(0)", "journal"),
     Mutant("journal_serves_values_beyond_their_age", "server/history/selection.py", "return row[TIME_NS] >= self.oldest_ns and self._kept_values", "return self._kept_values", "journal"),
     Mutant("values_push_out_health", "server/history/segments.py", "return max(segment.size - segment.value_bytes +", "return max(segment.size +", "journal"),
     Mutant("plain_write_has_no_actor", "server/write_shortcuts.py", "single_chunk_extensions(actor) if (actor := caller.actor) else None", "None", "journal"),

@@ -18,7 +18,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.pool import GossipPool
-from pyconsul_agent.serf.search import Search
+from pyconsul_agent.serf.search import SearchPlanner
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.member import MemberEvent
 from pyconsul_agent.wire import known_servers, server_search
@@ -75,10 +75,10 @@ class ServerSearch:
         self._answers = (0, 0)
         """The current second, and the number of requests handled in it."""
 
-    def _new_search(self, memory: KnownServers) -> Search:
+    def _new_search(self, memory: KnownServers) -> SearchPlanner:
         options = self._options
         now = self._env.clock.monotonic()
-        return Search(options.own_id, options.datacenter, memory, now, is_server=options.is_server)
+        return SearchPlanner(options.own_id, options.datacenter, memory, now, is_server=options.is_server)
 
     # --- life -----------------------------------------------------------------------------------------------------
 
@@ -159,14 +159,14 @@ class ServerSearch:
             await self._save_known_servers()
             # Before the first successful join, `retry_join` handles a stranded agent.
             if plan.missing or (plan.is_stranded and self._pool.is_joined):
-                await self._run_round(plan.missing, plan.places)
+                await self._run_round(plan.missing, plan.addresses)
             with suppress(TimeoutError):
                 async with timeout(plan.pause_s):
                     await self._change_event.wait()
 
-    async def _run_round(self, missing: Sequence[KnownServer], places: Sequence[str]) -> None:
+    async def _run_round(self, missing: Sequence[KnownServer], addresses: Sequence[str]) -> None:
         """Run one round of the search."""
-        contacts = [self._contact(address) for address in (*places, *self._options.joins)]
+        contacts = [self._contact(address) for address in (*addresses, *self._options.joins)]
         if self._options.on_network and missing:
             contacts += [self._contact_by_name(server.name) for server in missing]
             self._send_query(missing)

@@ -65,7 +65,7 @@ class Persister:
 
         A first configuration proves nothing, because the damage may hide the entries that added the other servers.
         """
-        copy = await self.storage.current_copy()
+        copy = await self.storage.read_intact_log()
         return copy.configuration_index > 1 and [server.id for server in copy.configuration.servers or ()] == [own_id]
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:

@@ -87,7 +87,7 @@ class SimRaftStorage:
         await self._blocking(work)
         return name
 
-    async def current_copy(self) -> LogCopy:
+    async def read_intact_log(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged."""
         return await self._blocking(lambda: _intact_log_prefix("raft", self._disk))
 

@@ -70,7 +70,7 @@ class RaftStorage(Protocol):
         That `load` finds an empty log in the state LOST. `prefix` starts the name of the new directory.
         """
 
-    async def current_copy(self) -> LogCopy:
+    async def read_intact_log(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged. This does not need `load`."""
 
     async def damaged_copies(self) -> list[LogCopy]:
@@ -199,7 +199,7 @@ class SqliteRaftStorage:
         async with self._write_lock:
             return await self._blocking(work)
 
-    async def current_copy(self) -> LogCopy:
+    async def read_intact_log(self) -> LogCopy:
         """Return the good prefix of the log, which may be damaged."""
         async with self._write_lock:
             return await self._blocking(lambda: self._intact_log_prefix(self._directory))

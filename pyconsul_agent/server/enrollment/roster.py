@@ -114,16 +114,16 @@ class Roster:
             machine for machine in self._rows.machines() if machine.role != SERVER and machine.fingerprint not in keys
         ]
 
-    def ephemeral_tokens(self, newest: Trust) -> tuple[StoredJoinToken, ...]:
+    def ephemeral_tokens(self, latest_trust: Trust) -> tuple[StoredJoinToken, ...]:
         """Return the ephemeral tokens that are known not to be revoked. Every revocation creates a new generation."""
-        is_known = self.is_ahead and self._current.generation >= newest.generation
+        is_known = self.is_ahead and self._current.generation >= latest_trust.generation
         return self._current.ephemeral_tokens if is_known else ()
 
-    def missing_machines(self, newest: Trust) -> list[Machine]:
-        """Return the machines that are missing from the state. `newest` is the latest known trust record."""
+    def missing_machines(self, latest_trust: Trust) -> list[Machine]:
+        """Return the machines that are missing from the state."""
         if self._age_of_state() > self._current.age:
             return []
-        removed_keys = set(newest.removed)
+        removed_keys = set(latest_trust.removed)
         stored_machines = {machine.fingerprint: machine for machine in self._rows.machines()}
         lost_machines = []
         for machine in self._current.machines:

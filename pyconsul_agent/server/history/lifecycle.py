@@ -79,7 +79,7 @@ class JournalLifecycle:
                 config.history,
                 machine.store,
                 log,
-                met_at=self._caught_up_index,
+                caught_up_index=self._caught_up_index,
                 wall_ns=env.clock.wall_ns,
             )
             machine.observe(self._recorder)

@@ -51,8 +51,8 @@ def _appended_at_ns(entry: LogEntry) -> int:
 class JournalRecorder:
     """Records each commit in a journal. Implements `fsm.machine.Observer`.
 
-    `met_at` returns where the cluster's log ended when this server caught up after starting, or None until that is
-    known.
+    `caught_up_index` returns where the cluster's log ended when this server caught up after starting, or None until
+    that is known.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class JournalRecorder:
         store: Store,
         log: Log,
         *,
-        met_at: Callable[[], int | None],
+        caught_up_index: Callable[[], int | None],
         wall_ns: Callable[[], int],
     ) -> None:
         self._journal = journal
@@ -70,7 +70,7 @@ class JournalRecorder:
         self._wall_ns = wall_ns
         self._log = log
         self._store = store
-        self._caught_up_index = met_at
+        self._caught_up_index = caught_up_index
         self._entry, self._actor = LogEntry(), ""
         self._is_replaying = True
         """Whether the current entry may predate this server's start."""
@@ -111,9 +111,9 @@ class JournalRecorder:
         The raft log still contains values that no journal kept, or that every journal has forgotten. Replaying it must
         not bring them back.
         """
-        if (met_at := self._caught_up_index()) is not None:
-            self._journal.values.start_recording_after(met_at)
-            self._is_replaying = index <= max([met_at, *self._journal.values.floors.values()])
+        if (caught_up_index := self._caught_up_index()) is not None:
+            self._journal.values.start_recording_after(caught_up_index)
+            self._is_replaying = index <= max([caught_up_index, *self._journal.values.floors.values()])
         self._is_entry_expired = self._is_replaying and self._entry_time_ns() < self._journal.oldest_ns
         self._recorded_prefixes = () if self._is_entry_expired else self._journal.values.recorded_at(index)
         if self._is_entry_expired and index > self._journal.recorded_index and not self._journal.has_rows():

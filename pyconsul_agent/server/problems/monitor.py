@@ -207,9 +207,7 @@ class ProblemMonitor(RPCService):
                 if not self._expectations.lost_server_count():
                     raise NothingToDismiss("the cluster does not report lost servers")
                 await self._expectations.dismiss_servers(self.raft)
-            elif any(
-                service.name.lower() == request.service.lower() for service in self._expectations.missing_services()
-            ):
+            elif any(loss.name.lower() == request.service.lower() for loss in self._expectations.missing_services()):
                 await self._expectations.dismiss_service(self.raft, request.service)
             else:
                 raise NothingToDismiss(f"the service {quote(request.service)} is not reported as missing")

@@ -154,7 +154,7 @@ def test_crash_looping_server_notifies_once_and_resolves_when_stable():
 
 
 @pytest.mark.heavy
-def test_failed_machine_that_is_forced_to_leave_is_still_reported_as_failed():
+def test_failed_machine_is_still_reported_after_force_leave():
     async def scenario(office):
         office.n4.kill()
         await office.until_sent(1)

@@ -149,7 +149,7 @@ def test_newer_versions_support_config_entry_cas_delete(version, later):
 
 
 @pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.22", True)])
-def test_empty_responses_depend_on_version(version, later):
+def test_http_edge_cases_match_presented_version(version, later):
     async def scenario(run):
         for family in ("catalog", "health"):
             assert len(await run.json("client1", f"/v1/{family}/service/consul?peer=p")) == (0 if later else 1)

@@ -271,7 +271,7 @@ def test_docs_list_only_existing_keys():
 
 
 @pytest.mark.parametrize("key", KEYS_OF_CONSUL)
-def test_every_key_of_consul_is_known(key):
+def test_all_consul_config_keys_are_recognized(key):
     """What Consul's files may hold is no "invalid config key" here, even where it has no effect."""
     try:
         build.check(nest_key(key, sample_value(key)) if key in TABLE else nest_key(key, {}))

@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.serf import search
-from pyconsul_agent.serf.search import Search
+from pyconsul_agent.serf.search import SearchPlanner
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.wire import known_servers
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers
@@ -24,7 +24,7 @@ def known_server(number, at=None):
 
 def started(*servers, own=1, left=False, is_server=True):
     """An agent that remembers these."""
-    return Search(f"id-{own}", "dc1", KnownServers(servers, left), 0.0, is_server=is_server)
+    return SearchPlanner(f"id-{own}", "dc1", KnownServers(servers, left), 0.0, is_server=is_server)
 
 
 def look(agent, *members, now=1.0, is_settled=False):
@@ -39,12 +39,12 @@ def test_search_tries_vacant_former_server_addresses():
     """Containers exchange their addresses: the second may be where we, or the third, were."""
     result = look(started(known_server(1), known_server(2), known_server(3)), member(1, at=9), member(3))
     assert missing_names(result) == ["server2"]
-    assert result.places == ("10.0.0.1:8301", "10.0.0.2:8301")
+    assert result.addresses == ("10.0.0.1:8301", "10.0.0.2:8301")
 
 
 def test_no_search_when_all_servers_are_visible():
     result = look(started(known_server(1), known_server(2)), member(1), member(2, LEFT))
-    assert (result.missing, result.places) == ((), ())
+    assert (result.missing, result.addresses) == ((), ())
 
 
 def test_left_servers_are_searched_after_restart():

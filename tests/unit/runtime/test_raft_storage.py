@@ -309,7 +309,7 @@ def test_files_are_private(tmp_path):
         assert path.stat().st_mode & 0o777 == (0o700 if path.is_dir() else 0o600), path
 
 
-def test_damaged_snapshot_is_skipped_for_the_older_one(tmp_path):
+def test_load_falls_back_to_older_snapshot_if_newest_is_damaged(tmp_path):
     async def scenario():
         await fill_storage(tmp_path)
         newest = snapshot_dirs(tmp_path)[-1]

@@ -63,7 +63,7 @@ class Server:
             config, JournalFiles(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
         )
         self.recorder = JournalRecorder(
-            self.journal, config, self.machine.store, self.log, met_at=lambda: 0, wall_ns=lambda: NOW_NS
+            self.journal, config, self.machine.store, self.log, caught_up_index=lambda: 0, wall_ns=lambda: NOW_NS
         )
         self.machine.observe(self.recorder)
 

@@ -185,7 +185,7 @@ def test_fragmented_body_is_framed(messages, step):
     ("data", "status"),
     [(b"\x01\0\0\0\0", Status.UNIMPLEMENTED), (b"\0\xff\xff\xff\xff", Status.RESOURCE_EXHAUSTED)],
 )
-def test_compressed_and_giant_messages_are_refused(data, status):
+def test_compressed_and_oversized_messages_are_rejected(data, status):
     with pytest.raises(GRPCError) as refusal:
         MessageSplitter().feed(data)
     assert refusal.value.status == status
