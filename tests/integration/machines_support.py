@@ -25,7 +25,13 @@ RELEASE_COMMIT = "5589e9d6"
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
 CHECKOUT = "/srv/checkout"
 ENVIRON = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
-HIERARCHIES = ("/sys/fs/cgroup/systemd", "/sys/fs/cgroup/unified", "/sys/fs/cgroup")
+HIERARCHIES = ("/sys/fs/cgroup/systemd", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup/unified", "/sys/fs/cgroup")
+CPU_WEIGHTS = {"cpu.shares": 8 * 1024, "cpu.weight": 8 * 100}
+"""Eight times the default weight, in cgroup v1 and v2.
+
+Gossip marks an agent as failed if its restart takes more than about four seconds. A real machine has its own
+processor, but these share two with other tests, which can make a restart slower than that.
+"""
 BOOT_S = 120.0
 COMMAND_S = 900.0
 
@@ -80,6 +86,9 @@ class Machine:
         for group in self._groups:
             group.mkdir()
             stack.callback(_remove_group, group)
+            for name, weight in CPU_WEIGHTS.items():
+                if (group / name).exists():
+                    (group / name).write_text(str(weight))
         stack.callback(self.power_off)
 
     def _write_host_files(self) -> None:
