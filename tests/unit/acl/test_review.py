@@ -77,7 +77,7 @@ def test_stored_invalid_policy_still_works_and_can_be_renamed(monkeypatch):
     async def scenario(site):
         api = await site.server()
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr(policies, "lint_policy", lambda text, stored: [])
+            earlier_version.setattr(policies, "lint_policy", lambda text, is_stored: [])
             secret = await api.token(TWO_LEVELS)
         await api.ok("PUT /v1/snapshot", (await api.ask("GET /v1/snapshot")).body)
         assert await api.ok("PUT /v1/kv/a", token=secret) is True
