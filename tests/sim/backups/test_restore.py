@@ -7,6 +7,7 @@ import json
 
 import pytest
 
+from pyconsul_agent.app.findings import INTERVAL_S
 from pyconsul_agent.recovery.restore import SETTLE_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys
@@ -198,6 +199,7 @@ def test_removal_of_lost_servers_propagates_to_client():
         for server in lost_servers:
             await site.ok(f"DELETE {ROUTES}machines", {"Subject": server.name})
             await site.settled()
+        await asyncio.sleep(INTERVAL_S)  # the client shows the result of the leader's last self-check
         assert (await site.ok("GET /v1/status/diagnosis", at=client))["Findings"] == []
         await site.join(await site.token("server"), name="n2", retry_join=[new.ip])
 
