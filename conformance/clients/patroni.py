@@ -43,7 +43,7 @@ LEADER_KEY = f"/v1/kv/service/{SCOPE}/leader?raw"
 class Times:
     """Patroni's timing settings in seconds, and the number of members."""
 
-    create_members: int
+    members: int
     ttl: int
     loop_wait: int
     retry_timeout: int
