@@ -99,6 +99,11 @@ class Enrollment:
         """The gossip keys."""
         return _build_keyring(self._identity_store.trust)
 
+    @property
+    def last_recovery(self) -> int:
+        """The generation of the trust record at which the cluster was last restored or recovered, or 0."""
+        return self._identity_store.trust.restored
+
     def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
         """Create the server's side of enrollment."""
         self._backups = make_backups(self._options, core, self._identity_store)

@@ -14,6 +14,7 @@ from pyconsul_agent.agent.antientropy import AntiEntropy
 from pyconsul_agent.agent.findings.kinds import KINDS
 from pyconsul_agent.agent.findings.ledger import FindingTracker
 from pyconsul_agent.agent.findings.overload import OverloadTracker
+from pyconsul_agent.agent.findings.revert_detector import RevertDetector
 from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.disk_probe import DiskProbe
 from pyconsul_agent.capabilities import (
@@ -128,6 +129,7 @@ class Findings:
         self._backup_status = sources.enrollment.backup_status if sources.enrollment else BackupStatus
         self._disk = DiskProbe(options, env, log) if options.data_dir else None
         self._tracker = FindingTracker()
+        self._reverts = RevertDetector()
         self._poll_lock = asyncio.Lock()
         self._interval_scale = 1
         self._reused_until = self._wide_until = self._retry_due = self._requested_at = -math.inf
@@ -231,18 +233,35 @@ class Findings:
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
         )
+        if not options.server:
+            observations = self._with_lost_index(observations)
         self._tracker.evaluate(observations, clock.monotonic())
-        node.reports.publish(
+        self._publish_report(observations)
+        self._update_gauges()
+        if observations.backups.age_s is not None:
+            self._registry.gauge("backup.age_seconds", observations.backups.age_s)
+
+    def _with_lost_index(self, observations: Observations) -> Observations:
+        now = self._env.clock.monotonic()
+        for peer in observations.peers:
+            # `leads` is false in a report that was requested by an earlier poll, which may have been overtaken.
+            if peer.report and peer.report.leads and peer.report.position:
+                self._reverts.observe(peer.report.position, now)
+        return replace(observations, lost_index=self._reverts.lost_index(now))
+
+    def _publish_report(self, observations: Observations) -> None:
+        position, enrollment = observations.server.position, self._sources.enrollment
+        if position and enrollment:
+            position = replace(position, recovery=enrollment.last_recovery)
+        self._node.reports.publish(
             self._tracker.reported_faults,
             is_leader=observations.server.leads,
+            position=position,
             acls=observations.acls,
             notifications=observations.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
             valid_s=DIAGNOSIS_VALID_INTERVALS * INTERVAL_S * self._interval_scale,
         )
-        self._update_gauges()
-        if observations.backups.age_s is not None:
-            self._registry.gauge("backup.age_seconds", observations.backups.age_s)
 
     async def _retry_silent_members(self, members: Sequence[Member], asked_at: float) -> None:
         """Repeat the request to members that have just stopped responding, so that one lost packet is no finding."""

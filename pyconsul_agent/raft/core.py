@@ -465,6 +465,16 @@ class Raft:
         return self._s.commit_index
 
     @property
+    def committed_term_start(self) -> int:
+        """The index of this leader's first entry, once it is committed. Until then, and in other roles, 0."""
+        return self._s.term_start if lease.own_entry_committed(self._s) else 0
+
+    @property
+    def log_id(self) -> bytes:
+        """The ID of the log, or empty if it has none yet."""
+        return self._s.log_id
+
+    @property
     def durably_committed(self) -> int:
         """The highest index that is both committed and durable here, or 0 while a snapshot may be reverted."""
         s = self._s

@@ -67,6 +67,7 @@ class ServerObserver:
         peerings = tuple(self._peering.peerings()) if is_leader else ()
         return ServerObservations(
             leads=is_leader,
+            position=core.raft.leader_position(),
             judged=tuple(
                 EvaluatedServer(_display_name(state), state.has_vote, state.no_response_reason, state.lag)
                 for state in states

@@ -25,6 +25,17 @@ class ReportedFault(GoStruct):
     age_s: int = wire("Age", default=0)
 
 
+class LeaderPosition(GoStruct):
+    """How far a leader has committed its log. `term_start` is the index of the first entry of its term."""
+
+    log_id: str = wire("Log", default="")
+    recovery: int = wire("Recovery", default=0)
+    """Identifies the last recovery of an enrolled cluster, which keeps the log's ID."""
+    term: int = wire("Term", default=0)
+    term_start: int = wire("TermStart", default=0)
+    commit_index: int = wire("Committed", default=0)
+
+
 class Report(GoStruct):
     """A request for an agent's findings, or the response. `stamp` is the requester's monotonic time, and is echoed."""
 
@@ -46,6 +57,8 @@ class Report(GoStruct):
     """A digest of a server's receivers and heartbeat. Omitted by clients and by earlier releases."""
     has_orders: bool = newer_field("Orders", default=False)
     """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
+    position: LeaderPosition | None = newer_field("Position", default=None)
+    """Sent only by a leader that has committed an entry of its term. Earlier releases omit it."""
 
 
 class Peer(Record, kw_only=True):
@@ -137,6 +150,7 @@ class ServerObservations(Record, kw_only=True):
     """The observations that only a server can make."""
 
     leads: bool = False
+    position: LeaderPosition | None = None
     judged: tuple[EvaluatedServer, ...] = ()
     """The leader's view of the servers. Empty unless this server is the leader and has polled them."""
     expected_servers: int = 0
@@ -233,6 +247,8 @@ class Observations(Record, kw_only=True):
     """The directories with the damaged Raft logs that this server has set aside."""
     diverged_logs: tuple[str, ...] = ()
     """The directories in which this server keeps committed writes that the cluster has lost."""
+    lost_index: int = 0
+    """A log index that this client agent saw committed, and that the cluster has recently lost. Otherwise 0."""
     is_trial: bool = False
     set_aside: tuple[str, ...] = ()
     """The directories that hold a server's data from before a restore."""

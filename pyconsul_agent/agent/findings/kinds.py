@@ -110,7 +110,11 @@ KINDS: Mapping[str, FindingKind] = {
     "join-failed": FindingKind("Check the join address, the datacenter, and that port 8301 is open for TCP and UDP."),
     "writes-lost": FindingKind(
         'Find out whether servers were reverted to older disks. Copy the data that you need (see "Lost writes" on the '
-        "manual's troubleshooting page), then move the directory with the copy out of the data directory."
+        "manual's recovery page), then move the directory with the copy out of the data directory."
+    ),
+    "log-reverted": FindingKind(
+        'Find out whether the servers were reverted to older disks, and follow "Lost writes" on the manual\'s '
+        "recovery page. This finding clears after 24 hours, or when the client agents restart."
     ),
     "stray-server": _REJOIN_KIND,
     "foreign-log": _REJOIN_KIND,

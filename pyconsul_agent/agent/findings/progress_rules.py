@@ -38,7 +38,7 @@ def commit_faults(observations: Observations) -> Iterator[Fault]:
 
 
 def raft_log_faults(observations: Observations) -> Iterator[Fault]:
-    """Report servers whose Raft log belongs to another cluster, and damaged logs that were moved aside.
+    """Report servers whose Raft log belongs to another cluster, lost writes, and logs that were moved aside.
 
     When logs do not match, each side considers the other foreign. A side with a leader blames the other side, and a
     side without a leader blames itself, so that the operator is not sent to a healthy server.
@@ -70,6 +70,12 @@ def raft_log_faults(observations: Observations) -> Iterator[Fault]:
     for directory in observations.diverged_logs:
         summary = f"The cluster has lost writes that were committed. This server keeps a copy in {directory}."
         yield Fault("writes-lost", CRITICAL, observations.node, summary, directory)
+    if observations.lost_index:
+        summary = (
+            f"The cluster has returned to an older Raft log, so its latest writes may be lost: {observations.node} "
+            f"saw index {observations.lost_index} committed, and the leader lacks that entry."
+        )
+        yield Fault("log-reverted", WARNING, "", summary)
     for directory in observations.damaged_logs:
         summary = f"The server's Raft log was damaged, and was moved to {directory}."
         yield Fault("log-set-aside", WARNING, observations.node, summary, directory)

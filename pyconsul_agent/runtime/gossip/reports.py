@@ -20,7 +20,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.observations import Report, ReportedFault
+from pyconsul_agent.structs.observations import LeaderPosition, Report, ReportedFault
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.gossip import Address
 
@@ -81,6 +81,7 @@ class Reports:
         faults: Sequence[ReportedFault],
         *,
         is_leader: bool,
+        position: LeaderPosition | None = None,
         acls: str = "",
         notifications: str = "",
         certificate_ends: int = 0,
@@ -98,6 +99,7 @@ class Reports:
             sender=self._name,
             is_answer=True,
             leads=is_leader,
+            position=position,
             acls=acls,
             notifications=notifications,
             faults=tuple(faults),

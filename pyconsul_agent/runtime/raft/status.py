@@ -14,6 +14,7 @@ from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import Peers
 from pyconsul_agent.runtime.raft.stats import format_last_contact, raft_stats
 from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.structs.observations import LeaderPosition
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.raft import (
     Configuration,
@@ -196,6 +197,18 @@ class RaftStatus:
         index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
         contact = format_last_contact(self._raft.last_contact(self._clock.boottime()), self.is_leader)
         return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
+
+    def leader_position(self) -> LeaderPosition | None:
+        """Return how far this leader has committed, or None if it cannot say that for the whole cluster."""
+        raft = self._raft
+        if not (self.is_leader and raft.log_id and raft.committed_term_start):
+            return None
+        return LeaderPosition(
+            log_id=raft.log_id.hex(),
+            term=raft.term,
+            term_start=raft.committed_term_start,
+            commit_index=raft.commit_index,
+        )
 
     def stats(self) -> dict[str, str]:
         """Return the Raft section of `consul info`."""
