@@ -177,6 +177,10 @@ class ExpectationTracker:
         """Return the services that have gone without being stopped on purpose, or that are in a crash loop."""
         return [service for service in self._missing_services.all().values() if not self._is_service_over(service)]
 
+    def is_at_limit(self) -> bool:
+        """Return whether so many services are missing that earlier ones may have been forgotten."""
+        return len(self.missing_services()) >= LOSSES_MAX
+
     def lost_server_count(self) -> int:
         """Return the number of servers that a cluster with only one server left used to have, or else 0."""
         return int(SERVER_COUNT.get(self._store.tables) or 0) if self._server_count() == 1 else 0

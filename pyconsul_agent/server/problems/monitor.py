@@ -192,6 +192,10 @@ class ProblemMonitor(RPCService):
         elif older := servers_lacking(self._servers(), Capability.PROBLEMS):
             summary = f"Missing services are not remembered while one of these servers leads: {', '.join(older)}."
             yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace those servers.")
+        if self._expectations.is_at_limit():
+            summary = "So many services are missing that the servers forget the oldest of them."
+            action = "Run `pyconsul notify dismiss` for the services that are no longer needed."
+            yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action=action)
         if self.raft.leader_id and self.raft.has_caught_up:
             return
         cause = "has not caught up with the leader" if self.raft.leader_id else "has no leader"

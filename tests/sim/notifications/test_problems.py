@@ -496,6 +496,22 @@ def test_short_lived_instance_is_reported_with_check_output():
     simulate(scenario)
 
 
+def test_problem_list_says_when_missing_services_are_being_forgotten(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.server.problems.expected.LOSSES_MAX", 1)
+
+    async def scenario(site):
+        await site.found()
+        await register_job(site, "critical")
+        await asyncio.sleep(5)
+        assert await problem_names(site) == ["job"]
+        await deregister_job(site)
+        await asyncio.sleep(2)
+        _, limit = (await site.ok("GET /v1/status/problems"))["Problems"]
+        assert limit["Severity"] == "unknown" and "forget the oldest" in limit["Summary"]
+
+    simulate(scenario)
+
+
 def test_server_unable_to_track_missing_services_is_listed_as_problem(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
 
