@@ -27,6 +27,11 @@ class Plan(Record, kw_only=True):
     lost_entries: int = 0
     """How many entries after `source` a reachable server is known to have had. Missing servers may have more."""
 
+    @property
+    def may_lose_writes(self) -> bool:
+        """Whether the recovered cluster may lack writes that were committed."""
+        return self.state is ClusterState.UNCONFIRMED or bool(self.lost_entries or self.missing)
+
 
 def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
     """Return the plan for a cluster whose reachable servers sent these reports."""

@@ -99,7 +99,8 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
     await operation.confirm(plan)
     context.print_line(f"{plan.server.name} is the leader, and has committed a write. Waiting for the other machines.")
     context.out.flush()
-    _show_absent(context, await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait")))))
+    absent = await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait"))))
+    _show_absent(context, plan, absent)
 
 
 def _show_servers(context: Context, plan: Plan) -> None:
@@ -157,7 +158,7 @@ def _show_plan(context: Context, plan: Plan) -> None:
         context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
         context.print_line(f"Kept: all writes up to {_describe_extent(plan.source)}.")
         context.print_line(_describe_loss(plan))
-    if plan.state is ClusterState.UNCONFIRMED or plan.lost_entries or plan.missing:
+    if plan.may_lose_writes:
         context.print_line(UNDONE_REMOVALS_NOTICE)
     context.print_line(f"The other servers set their data aside and join {name}, and so do the clients.")
     context.print_line("The cluster gets a new CA. Join tokens and the files from `cluster credentials` stop working.")
@@ -175,7 +176,7 @@ def _describe_loss(plan: Plan) -> str:
     return f"Lost: all later writes, at least {plan.lost_entries} log {entries}."
 
 
-def _show_absent(context: Context, absent: Sequence[MachineProgress] | None) -> None:
+def _show_absent(context: Context, plan: Plan, absent: Sequence[MachineProgress] | None) -> None:
     if absent is None:
         context.print_line("The leader did not list the machines. Run `cluster machines` to see which have returned.")
         return
@@ -190,6 +191,8 @@ def _show_absent(context: Context, absent: Sequence[MachineProgress] | None) -> 
         )
     if not absent:
         context.print_line("All machines have returned.")
+    if plan.may_lose_writes:
+        context.print_line("Machines whose enrollment is among the lost writes are not counted: check them yourself.")
 
 
 RECOVER = Command(

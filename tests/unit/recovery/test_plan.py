@@ -5,7 +5,7 @@ import io
 import pytest
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.cluster_recover import _show_plan
+from pyconsul_agent.cli.commands.cluster_recover import _show_absent, _show_plan
 from pyconsul_agent.recovery.plan import make_plan
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.structs.enrollment import MachineProgress
@@ -110,7 +110,10 @@ def test_plan_classifies_non_recoverable_cluster_states(reports, state):
         ([leader("a", restored=7), intact("b", 100)], {}, True),
     ],
 )
-def test_plan_warns_of_undone_removals_if_writes_may_be_lost(reports, missing, may_lose_writes):
+def test_plan_warns_of_undone_removals_and_enrollments_if_writes_may_be_lost(reports, missing, may_lose_writes):
     out = io.StringIO()
-    _show_plan(Context(out, out, io.BytesIO(), {}, object), make_plan(reports, missing))
+    context, plan = Context(out, out, io.BytesIO(), {}, object), make_plan(reports, missing)
+    _show_plan(context, plan)
+    _show_absent(context, plan, ())
+    assert ("are not counted" in out.getvalue()) == may_lose_writes
     assert ("among the lost writes is undone" in out.getvalue()) == may_lose_writes
