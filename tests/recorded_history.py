@@ -226,4 +226,4 @@ class Recording:
 
 def record_history(seed: int) -> list[Operation]:
     """All operations that ended, in the order of their beginning."""
-    return sorted(Recording(seed).operations, key=lambda each: each.begin)
+    return sorted(Recording(seed).operations, key=lambda operation: operation.begin)

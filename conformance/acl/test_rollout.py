@@ -99,7 +99,7 @@ class Operator:
         """One at a time with a new acl.hcl, the leader last."""
         (self._folder / "acl.hcl").write_text(settings)
         leader, application = leader_known(agents[0]), self._application
-        for agent in sorted(agents, key=lambda each: f"{each.address}:{SERVER_PORT}" == leader):
+        for agent in sorted(agents, key=lambda member: f"{member.address}:{SERVER_PORT}" == leader):
             application.agents = [other for other in application.agents if other is not agent]
             agent.stop()
             application.wait_until_served()

@@ -69,7 +69,7 @@ def test_web_servers_survive_outages_without_failed_requests(site):
         return site.admin.send("GET", "/v1/health/state/critical").json()
 
     def are_passing():
-        passing_ports = [each.port for name in ("stock", "shop", "web") for each in site.admin.instances(name)]
+        passing_ports = [instance.port for name in ("stock", "shop", "web") for instance in site.admin.instances(name)]
         return sorted(passing_ports) == sorted(ports.values())
 
     ports = dict(zip(SERVERS, itertools.count(9000)))
@@ -96,10 +96,11 @@ def test_web_servers_survive_outages_without_failed_requests(site):
             wait_for(lambda: all(b"changed" in get(server).body for server in http_servers), "the new settings")
         finally:
             is_over.set()
-    for each in loads:
-        each.result()
+    for future in loads:
+        future.result()
     started = {
-        each.name: len(re.findall("Booting worker|Started server process", site.log(each.name))) for each in SERVERS
+        app_server.name: len(re.findall("Booting worker|Started server process", site.log(app_server.name)))
+        for app_server in SERVERS
     }
     print(f"workers started: {started}\noutcomes: {Counter(outcomes)}")
     assert [server.name for server, process in processes.items() if process.poll() is not None] == []

@@ -108,11 +108,16 @@ def _listener(listener: Json, routes: dict[str, Json]) -> Json:
     A transparent proxy's chains are keyed by their match, so a missing chain does not shift the others.
     """
     distinct = _distinct_chains(listener)
-    chains = [_chain(each, routes) for each in distinct if not _dialed_destination(each)]
-    dialed_chains = {_dialed_destination(each): _chain(each, routes) for each in distinct if _dialed_destination(each)}
+    chains = [_chain(chain, routes) for chain in distinct if not _dialed_destination(chain)]
+    dialed_chains = {
+        _dialed_destination(chain): _chain(chain, routes) for chain in distinct if _dialed_destination(chain)
+    }
     if default := listener.get("default_filter_chain"):
         dialed_chains["other"] = _chain(default, routes)
-    fields = {"Address": _format_address(listener["address"]), "Chains": sorted(chains, key=lambda each: each["Names"])}
+    fields = {
+        "Address": _format_address(listener["address"]),
+        "Chains": sorted(chains, key=lambda chain_summary: chain_summary["Names"]),
+    }
     return fields | ({"Dialed": dialed_chains} if dialed_chains else {})
 
 
@@ -140,7 +145,7 @@ def _distinct_chains(listener: Json) -> list[Json]:
 
 
 def _chain(chain: Json, routes: dict[str, Json]) -> Json:
-    filters = [each.get("typed_config") or {} for each in chain.get("filters", ())]
+    filters = [network_filter.get("typed_config") or {} for network_filter in chain.get("filters", ())]
     last = filters[-1] if filters else {}
     name = _get_nested(last, "rds", "route_config_name")
     hosts = (last.get("route_config") or routes.get(name, {})).get("virtual_hosts", ())
@@ -149,24 +154,26 @@ def _chain(chain: Json, routes: dict[str, Json]) -> Json:
         _get_nested(route, "typed_per_filter_config", HTTP_RBAC, "rbac") for host in hosts for route in host["routes"]
     ]
     filters += list(filter(None, per_route)) or [
-        each.get("typed_config") or {} for each in last.get("http_filters", ())
+        http_filter.get("typed_config") or {} for http_filter in last.get("http_filters", ())
     ]
-    rules = [each["rules"] for each in filters if "rules" in each and "providers" not in each]
+    rules = [config["rules"] for config in filters if "rules" in config and "providers" not in config]
     ranges = _get_nested(chain, "filter_chain_match", "source_prefix_ranges") or ()
-    sources = [each for each in ranges if each["address_prefix"] != "::1"]  # Consul's depends on the machine's kernel
-    callers = {each: envoy_sites.peer_caller(chain, each, is_http=bool(hosts)) for each, _ in CALLS}
+    sources = [cidr for cidr in ranges if cidr["address_prefix"] != "::1"]  # Consul's depends on the machine's kernel
+    callers = {source: envoy_sites.peer_caller(chain, source, is_http=bool(hosts)) for source, _ in CALLS}
     from_peer = [
         source + path
         for source, path in CALLS
-        if (caller := callers[source]) and rules and all(_is_admitted(each, Call(*caller, path)) for each in rules)
+        if (caller := callers[source])
+        and rules
+        and all(_is_admitted(rule_set, Call(*caller, path)) for rule_set in rules)
     ]
     return {
         **({"FromPeer": " ".join(from_peer)} if from_peer else {}),
         "Names": sorted(_get_nested(chain, "filter_chain_match", "server_names") or ()),
-        "Sources": sorted(f"{each['address_prefix']}/{each.get('prefix_len')}" for each in sources),
+        "Sources": sorted(f"{source['address_prefix']}/{source.get('prefix_len')}" for source in sources),
         "Mutual": bool(_get_nested(chain, "transport_socket", "typed_config", "require_client_certificate")),
         "Cluster": last.get("cluster"),
-        "Hosts": sorted(map(_host, hosts), key=lambda each: each["Domains"]),
+        "Hosts": sorted(map(_host, hosts), key=lambda host: host["Domains"]),
         "Denied": _denied_calls(tokens.with_metadata(rules, {})),
         **tokens.summary(last.get("http_filters", ()), rules, _denied_calls),
     }

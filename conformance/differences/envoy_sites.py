@@ -41,10 +41,12 @@ def gateway_routes(listener: Json, clusters: dict[str, Json], summarize: Callabl
         chain = _chain_for(listener, name)
         chain_summary = summarize(chain) | ({"Cluster": name} if _is_by_name(chain) else {})
         routes = [route for host in chain_summary["Hosts"] for route in host["Routes"]]
-        weighted_names = (each for route in routes for each, _ in route["Weights"])
+        weighted_names = (cluster_name for route in routes for cluster_name, _ in route["Weights"])
         used_names = {chain_summary["Cluster"], *(route["Cluster"] for route in routes), *weighted_names}
-        reached_clusters = {each: clusters[each] for each in sorted(used_names & clusters.keys())}
-        if any(each["Endpoints"] for each in reached_clusters.values()):
+        reached_clusters = {
+            cluster_name: clusters[cluster_name] for cluster_name in sorted(used_names & clusters.keys())
+        }
+        if any(cluster["Endpoints"] for cluster in reached_clusters.values()):
             routes_by_name[name] = {
                 "Mutual": chain_summary["Mutual"],
                 "Hosts": chain_summary["Hosts"],

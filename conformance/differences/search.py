@@ -99,9 +99,13 @@ class Search:
         self.counts.update(
             {f"{each.page}: {each.line}" for difference in found if (each := explanation(difference, steps))}
         )
-        if any(each.harm == "shared" for each in found):
+        if any(difference.harm == "shared" for difference in found):
             self.counts["writes that a blocking query or cache of both misses"] += 1
-        return [each for each in filter_unexplained(found, steps) if each.harm not in ("shared", "deadlock")]
+        return [
+            difference
+            for difference in filter_unexplained(found, steps)
+            if difference.harm not in ("shared", "deadlock")
+        ]
 
     def _examine_finding(self, candidate: Finding) -> Finding | None:
         first, steps = candidate.difference, candidate.steps

@@ -19,7 +19,7 @@ def register(**members):
     return Request("PUT", "/v1/catalog/register", {"Node": "n1", "Address": "10.0.0.1"} | members)
 
 
-@pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda each: each.line[:40])
+@pytest.mark.parametrize("exception", EXCEPTIONS, ids=lambda exception: exception.line[:40])
 def test_known_difference_quote_appears_once_in_manual(exception):
     """It ends when its line does."""
     assert (ROOT / "docs" / exception.page).read_text().count(exception.line) == 1

@@ -27,13 +27,15 @@ def with_processes(version, name, switch):
 
 
 @BOTH_PATHS
-@pytest.mark.parametrize(("version", "name"), [each for each in RECORDINGS if each[1] not in RUN_PROGRAMS])
+@pytest.mark.parametrize(
+    ("version", "name"), [recording for recording in RECORDINGS if recording[1] not in RUN_PROGRAMS]
+)
 def test_simulated_agent_responses_match_recording(version, name, switch):
     assert differences(version, name, Simulation(version, {shortcuts.ENV_VAR: switch})) == []
 
 
 @pytest.mark.parametrize(
-    ("version", "name", "switch"), [with_processes(*each, switch) for each in RECORDINGS for switch in "10"]
+    ("version", "name", "switch"), [with_processes(*recording, switch) for recording in RECORDINGS for switch in "10"]
 )
 def test_agent_process_responses_match_recording(version, name, switch, monkeypatch):
     monkeypatch.setenv(PRESENT_VERSION_VARIABLE, version)

@@ -112,7 +112,7 @@ class EnrolledCluster:
     def restart_servers(self, page: Recipe) -> None:
         """Restart the servers by following the rolling restart guide."""
         leader = self.leader()
-        for server in sorted(self.servers, key=lambda each: each is leader):
+        for server in sorted(self.servers, key=lambda member: member is leader):
             page.run("list-peers", server)
             if server is self.leader():
                 page.run("transfer-leader", server)

@@ -14,7 +14,10 @@ AREAS = {
     "ipc": (check_ipc,),
 }
 CASES = [
-    (area, case) for area, sources in AREAS.items() for each in sources for case in each.cases(DEFAULT_FOLDER / area)
+    (area, case)
+    for area, sources in AREAS.items()
+    for source in sources
+    for case in source.cases(DEFAULT_FOLDER / area)
 ]
 
 

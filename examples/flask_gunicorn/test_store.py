@@ -43,7 +43,7 @@ def serve(client, tmp_path):
             )
         servers.append(server)
         requests.get(f"http://127.0.0.1:{port}/", timeout=PATIENCE_S)
-        until(client, client.instances, name, lambda found: port in [each.port for each in found])
+        until(client, client.instances, name, lambda found: port in [instance.port for instance in found])
         return server
 
     yield serve

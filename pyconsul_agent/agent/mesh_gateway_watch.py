@@ -205,7 +205,7 @@ class MeshGatewayWatch:
             self._report_problem(
                 'this cluster cannot dial its peers through the gateway: its token needs peering = "read"'
             )
-        for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda each: each.modify_index):
+        for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda row: row.modify_index):
             if addresses := _parse_addresses(peering.dial_addresses):
                 servers_by_name[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
         local_addresses = [

@@ -132,7 +132,7 @@ class Destinations:
             (first,) = random.choices(self._all, cum_weights=self._cumulative_weights)  # noqa: S311
             yield first
             others = (destination for destination in self._all if destination != first)
-            yield from sorted(others, key=lambda each: random.expovariate(self._weights[each]))
+            yield from sorted(others, key=lambda destination: random.expovariate(self._weights[destination]))
 
     def pick(self, preferred: Destination | None) -> Destination:
         """Return the preferred instance, or choose another if it is gone or being avoided."""

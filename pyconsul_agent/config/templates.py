@@ -92,7 +92,7 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
 def _group_by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate]:
     """Return the addresses grouped by interface."""
     names = [address.interface for address in addresses]
-    return [Candidate(address) for address in sorted(addresses, key=lambda each: names.index(each.interface))]
+    return [Candidate(address) for address in sorted(addresses, key=lambda address: names.index(address.interface))]
 
 
 def _evaluate(expression: str, addresses: list[Candidate]) -> str:
@@ -233,13 +233,13 @@ def _exclude(addresses: list[Candidate], selector: str, pattern: str) -> list[Ca
 
 
 _SORT_KEYS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
-    "name": lambda each: (each.given.interface,),
-    "address": lambda each: (each.ip.version, int(each.ip.ip)),
-    "default": lambda each: (not each.given.is_default_route,),
-    "private": lambda each: (not each.is_in(NETWORKS_BY_RFC["6890"]),),
-    "port": lambda each: (),
-    "size": lambda each: (-each.ip.network.num_addresses,),
-    "type": lambda each: (each.ip.version,),
+    "name": lambda candidate: (candidate.given.interface,),
+    "address": lambda candidate: (candidate.ip.version, int(candidate.ip.ip)),
+    "default": lambda candidate: (not candidate.given.is_default_route,),
+    "private": lambda candidate: (not candidate.is_in(NETWORKS_BY_RFC["6890"]),),
+    "port": lambda candidate: (),
+    "size": lambda candidate: (-candidate.ip.network.num_addresses,),
+    "type": lambda candidate: (candidate.ip.version,),
 }
 """The sort keys that `sort` supports. The largest network has the smallest `size`."""
 

@@ -104,8 +104,8 @@ class TokenSource:
         copies = self._replicated_copies
         return effective_policies(
             token,
-            role=lambda each: (copies.role(each) if copies else None) or links.roles.get(each),
-            policy=lambda each: (copies.policy(each) if copies else None) or links.policies.get(each),
+            role=lambda role_id: (copies.role(role_id) if copies else None) or links.roles.get(role_id),
+            policy=lambda policy_id: (copies.policy(policy_id) if copies else None) or links.policies.get(policy_id),
             datacenter=self._datacenter,
         )
 
@@ -125,7 +125,7 @@ class TokenSource:
         copies = self._replicated_copies
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
-        copied_role = copies.role if copies and copies.has_policies() else lambda each: None
+        copied_role = copies.role if copies and copies.has_policies() else lambda role_id: None
         ids_to_fetch = [link.id for link in token.roles or () if not copied_role(link.id)]
         roles = await self._rows(self._roles, ids_to_fetch, ask_roles)
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]

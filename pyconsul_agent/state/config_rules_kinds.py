@@ -44,7 +44,7 @@ def _normalize_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderCon
 
 
 def _normalize_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
-    return replace(entry, services=_map_optional(entry.services, lambda each: replace(each, namespace="")))
+    return replace(entry, services=_map_optional(entry.services, lambda service: replace(service, namespace="")))
 
 
 def _map_optional(items: tuple[Any, ...] | None, change: Callable[[Any], Any]) -> Any:
@@ -52,7 +52,7 @@ def _map_optional(items: tuple[Any, ...] | None, change: Callable[[Any], Any]) -
 
 
 def _with_default_kind(references: tuple[api.ResourceReference, ...] | None, kind: str) -> Any:
-    return _map_optional(references, lambda each: replace(each, kind=each.kind or kind))
+    return _map_optional(references, lambda reference: replace(reference, kind=reference.kind or kind))
 
 
 def _normalize_listener(listener: api.APIGatewayListener) -> api.APIGatewayListener:

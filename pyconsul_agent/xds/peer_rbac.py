@@ -61,7 +61,7 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
         peer_intentions = [
             intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers
         ]
-        peer_intentions.sort(key=lambda each: each.action != "deny")
+        peer_intentions.sort(key=lambda intention: intention.action != "deny")
         if is_http:
             of_peer = _restrict_policies(
                 policies(peer_intentions, _match_forwarded), _gateway_conditions(trust, callers)

@@ -87,7 +87,7 @@ def _sort_by_precedence(intentions: Sequence[Intention], default_allow: bool) ->
             return False
         return intention.destination_name != WILDCARD or (default_allow and intention.action == "deny")
 
-    return sorted(intentions, key=lambda each: (not overrides_wildcard_source(each), -each.precedence))
+    return sorted(intentions, key=lambda intention: (not overrides_wildcard_source(intention), -intention.precedence))
 
 
 def _granted_permissions(intention: Intention, default_allow: bool, verifiers: jwt.Verifiers) -> list[Document]:

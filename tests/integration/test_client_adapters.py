@@ -55,7 +55,7 @@ def instance(client, monkeypatch):
     monkeypatch.setattr(
         discovery.Destinations,
         "_weighted_order",
-        lambda found: sorted(found._all, key=lambda each: ports.index(each[1])),
+        lambda found: sorted(found._all, key=lambda destination: ports.index(destination[1])),
     )
     with ExitStack() as stack:
 

@@ -321,7 +321,9 @@ async def test_refusing_instance_is_avoided(consul, calling, port, monkeypatch):
         Destinations, "avoid", lambda found, place: (avoided_ports.append(place[1]), avoid(found, place))
     )
     monkeypatch.setattr(
-        Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] == port)
+        Destinations,
+        "_weighted_order",
+        lambda found: sorted(found._all, key=lambda destination: destination[1] == port),
     )
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))

@@ -302,7 +302,7 @@ def agent():
         yield started
 
 
-@pytest.mark.parametrize(("kind", "transport", "fault"), TABLE, ids=lambda each: getattr(each, "__name__", each))
+@pytest.mark.parametrize(("kind", "transport", "fault"), TABLE, ids=lambda value: getattr(value, "__name__", value))
 async def test_faults_cause_no_duplicate_writes_or_leftovers(agent, kind, transport, fault):
     runs = []
     for number in itertools.count():

@@ -346,7 +346,9 @@ async def empty(request):
 async def test_hung_instance_is_reported_and_avoided(consul, silent, stack, monkeypatch, library):
     first = port = await serve(stack, empty)
     monkeypatch.setattr(
-        Destinations, "_weighted_order", lambda found: sorted(found._all, key=lambda each: each[1] != first)
+        Destinations,
+        "_weighted_order",
+        lambda found: sorted(found._all, key=lambda destination: destination[1] != first),
     )
     await consul.service("stock", id="hangs", address="127.0.0.1", port=silent)
     await consul.service("stock", address="127.0.0.1", port=port)

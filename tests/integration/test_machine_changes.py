@@ -73,15 +73,17 @@ class Site:
         took_s = time.time() - started_at
         time.sleep(AFTERMATH_S)
         self.until_well()
-        other_machines = [each for each in self.members if each is not changed_machine]
-        lookups = [line for each in other_machines for line in read_results(each, "lookup", started_at)]
-        writes = [line for each in other_machines for line in read_results(each, "write", started_at)]
+        other_machines = [machine for machine in self.members if machine is not changed_machine]
+        lookups = [line for machine in other_machines for line in read_results(machine, "lookup", started_at)]
+        writes = [line for machine in other_machines for line in read_results(machine, "write", started_at)]
         bad_lookups = Counter(
-            str(each["error"] or each["result"]) for each in lookups if each["result"] != self.instances
+            str(lookup["error"] or lookup["result"]) for lookup in lookups if lookup["result"] != self.instances
         )
-        bad_writes = Counter(each["error"] for each in writes if each["error"])
+        bad_writes = Counter(write["error"] for write in writes if write["error"])
         own_failures = [
-            each for each in read_results(changed_machine, "lookup", started_at) if each["result"] != self.instances
+            lookup
+            for lookup in read_results(changed_machine, "lookup", started_at)
+            if lookup["result"] != self.instances
         ]
         away_s = own_failures[-1]["ended"] - own_failures[0]["began"] if own_failures else 0.0
         print(
@@ -95,7 +97,7 @@ class Site:
             f"only a write that is under way at a stop may fail: {bad_writes}"
         )
         stored_keys = self.first.ok(f"{ADMIN} pyconsul kv get -keys load/").split()
-        assert {each["result"] for each in writes if not each["error"]} <= set(stored_keys)
+        assert {write["result"] for write in writes if not write["error"]} <= set(stored_keys)
 
 
 def read_results(machine, kind, since=0.0):

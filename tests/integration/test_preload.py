@@ -43,7 +43,7 @@ for name, module in list(sys.modules.items()):
             if isinstance(node, ast.ImportFrom) and node.module not in sys.modules:
                 print(node.module)
             elif isinstance(node, ast.Import):
-                print(*(each.name for each in node.names if each.name not in sys.modules))
+                print(*(alias.name for alias in node.names if alias.name not in sys.modules))
 """
 """Prints what a function of a loaded module imports, and `preload` does not."""
 CHECKS = [

@@ -128,10 +128,10 @@ class Oracle:
         if not health or not health["FailureTolerance"]:
             self.note("no failure tolerance")
             return []
-        voters = [each for each in health["Servers"] if each["Voter"]]
+        voters = [server for server in health["Servers"] if server["Voter"]]
         self._draw.shuffle(voters)
-        voters.sort(key=lambda each: not (leader_first and each["Leader"]))
-        addresses = {each["Address"].partition(":")[0] for each in voters[: health["FailureTolerance"]]}
+        voters.sort(key=lambda voter: not (leader_first and voter["Leader"]))
+        addresses = {voter["Address"].partition(":")[0] for voter in voters[: health["FailureTolerance"]]}
         victims = [node for node in self._site.cluster.nodes.values() if node.ip in addresses]
         self.note(f"failure tolerance {health['FailureTolerance']}: stopping {victims}")
         for node in victims:

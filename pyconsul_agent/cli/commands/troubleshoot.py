@@ -422,7 +422,7 @@ def _print_json(context: Context, outcome: Outcome) -> int:
         _make_finding("not-in-cluster" if observations else "no-answer", CRITICAL, name, fault)
         for fault in outcome.faults
     ]
-    findings = sorted([*outcome.findings, *fault_findings], key=lambda each: each["Severity"] != CRITICAL)
+    findings = sorted([*outcome.findings, *fault_findings], key=lambda finding: finding["Severity"] != CRITICAL)
     releases = dict(observations.releases) if observations else {}
     document = {
         "Node": name,

@@ -67,7 +67,7 @@ def _authority_tags(succession: tuple[str, ...]) -> frozenset[str]:
 def _summarize_errors(failures: Mapping[str, ConsulError]) -> str:
     """Describe each distinct error once. Network errors come last, because they say least and findings are cut off."""
     servers: dict[str, list[str]] = {}
-    for server in sorted(failures, key=lambda each: (isinstance(failures[each], NetError), each)):
+    for server in sorted(failures, key=lambda name: (isinstance(failures[name], NetError), name)):
         servers.setdefault(str(failures[server]), []).append(server)
     return "; ".join(f"{', '.join(names)}: {error}" for error, names in servers.items()) or "no server is known"
 

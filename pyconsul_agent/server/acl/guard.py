@@ -164,7 +164,7 @@ def _as_actor(run: RequestHandler, actor: str) -> RequestHandler:
 
 def _filter_in_slices(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
     """Apply `hide` to a large reply, one slice of its longest list at a time."""
-    name = max((field.name for field in fields(reply)), key=lambda each: count_rows(getattr(reply, each)))
+    name = max((field.name for field in fields(reply)), key=lambda field_name: count_rows(getattr(reply, field_name)))
     if type(getattr(reply, name)) is not tuple:
         return hide(reply, rights)
     rows: list[Any] = []

@@ -157,7 +157,7 @@ class MachineList:
                 await rows.put(join_token)
         # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
         # neither the file nor the state has that generation, and only `_published_trust` preserves its removals.
-        newest = max(identity_store.trust, self._published_trust, key=lambda each: each.generation)
+        newest = max(identity_store.trust, self._published_trust, key=lambda candidate: candidate.generation)
         ephemeral_tokens = self._roster.ephemeral_tokens(newest)
         await self._undo_restore(newest, ephemeral_tokens)
         if rows.trust().generation < newest.generation:  # a new cluster, or a restored state

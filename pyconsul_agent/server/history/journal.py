@@ -342,7 +342,7 @@ class Journal:
                 self.drop_damaged(segment.segment)
         # While the worker was reading, the journal may have dropped segments or started over. Blocks from such a
         # segment may belong to another history, so the result ends before the first segment that is gone.
-        return [*takewhile(lambda each: each.segment in self.segments.live, results)]
+        return [*takewhile(lambda result: result.segment in self.segments.live, results)]
 
     def drop_damaged(self, segment: Segment) -> None:
         """Drop an unreadable segment and all segments before it."""

@@ -186,7 +186,9 @@ class Reader:
                 try:
                     if page.behind:
                         del blocks[
-                            : bisect_left(blocks, True, key=lambda each: _extends_past_key(each, high, page.behind))
+                            : bisect_left(
+                                blocks, True, key=lambda candidate: _extends_past_key(candidate, high, page.behind)
+                            )
                         ]
                     for block in reversed(blocks) if newest else blocks:
                         if block.last > low and block.forms & page.selection.forms and not page.is_closed:

@@ -41,7 +41,7 @@ def _check_deletes(history: History, truth: AppliedLog) -> None:
     ok_deletes = [
         operation for operation in history.operations if operation.f == "delete" and operation.outcome == "ok"
     ]
-    for operation in sorted(ok_deletes, key=lambda each: each.applied_after):
+    for operation in sorted(ok_deletes, key=lambda delete: delete.applied_after):
         candidates = entries.get(operation.key, [])
         for index in candidates:
             if operation.applied_before < index <= operation.applied_after:

@@ -155,21 +155,21 @@ def main(arguments: list[str]) -> int:
             status, _ = server.request("PUT", f"/v1/kv/{KEY.decode()}", b"x" * 64)
             assert status == 200
             pairs.append((make, server, client))
-        busy, cpu_before = Busy(), sum(each.cpu_s() for _, *pair in pairs for each in pair) + time.process_time()
+        busy, cpu_before = Busy(), sum(agent.cpu_s() for _, *pair in pairs for agent in pair) + time.process_time()
         for number in range(args.rounds):
             for make, server, client in pairs if number % 2 else pairs[::-1]:
                 rounds.setdefault(make.label, []).append(measure(server, client, args.calls))
-        own_cpu_s = sum(each.cpu_s() for _, *pair in pairs for each in pair) + time.process_time() - cpu_before
+        own_cpu_s = sum(agent.cpu_s() for _, *pair in pairs for agent in pair) + time.process_time() - cpu_before
         others_share = busy.others(own_cpu_s)
     limit_missed = False
     for name in rounds[OURS][0]:
         for label, results in rounds.items():
-            p50, p99 = ([each[name].part(part) for each in results] for part in (50, 99))
-            cpu = statistics.median(each[name].cpu_s for each in results)
+            p50, p99 = ([result[name].part(part) for result in results] for part in (50, 99))
+            cpu = statistics.median(result[name].cpu_s for result in results)
             line = f"rpc {name:<18} {label:<8} p50 {statistics.median(p50) * 1e6:6.0f} us p99 " \
                    f"{statistics.median(p99) * 1e6:6.0f} us cpu {cpu * 1e6:4.0f} us"  # fmt: skip
             if label != OURS:
-                our_medians = [each[name].part(50) for each in rounds[OURS]]
+                our_medians = [result[name].part(50) for result in rounds[OURS]]
                 ratios = [our_median / their_median for our_median, their_median in zip(our_medians, p50, strict=True)]
                 line += f"  ours/{label} {spread(ratios)}"
                 limit_missed = limit_missed or (label == "consul" and statistics.median(ratios) > LIMIT)

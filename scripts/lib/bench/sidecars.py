@@ -90,27 +90,29 @@ async def change(server: Server, sidecars: list[Sidecar], number: int) -> float:
 async def follow(server: Server, client: Server, number: int, changes: int) -> list[tuple[str, float]]:
     """Connect the sidecars, apply the changes and return one implementation's results."""
     sidecars = []
-    for name in (f"app-{each}" for each in range(number)):
+    for name in (f"app-{index}" for index in range(number)):
         proxy = {"Upstreams": [{"DestinationName": "db", "LocalBindPort": 5432}]}
         sidecar = {"Port": 21000, "Proxy": proxy, "Check": {"TTL": "1h", "Status": "passing"}}
         service = {"Name": name, "Port": 80, "Connect": {"SidecarService": sidecar}}
         client.put("/v1/agent/service/register", json.dumps(service).encode())
         sidecars.append(Sidecar(f"{name}-sidecar-proxy"))
-    for each in sidecars:
-        await asyncio.get_running_loop().create_connection(lambda each=each: each, client.address, GRPC_PORT)
+    for protocol in sidecars:
+        await asyncio.get_running_loop().create_connection(
+            lambda protocol=protocol: protocol, client.address, GRPC_PORT
+        )
     await change(server, sidecars, 0)
     delays, used_s = [], client.cpu_s()
-    for each in range(1, changes + 1):
+    for change_number in range(1, changes + 1):
         await asyncio.sleep(PAUSE_S)
-        delays.append(await change(server, sidecars, each))
+        delays.append(await change(server, sidecars, change_number))
     rows = [
         ("last notified, p50 ms", statistics.median(delays) * 1000),
         ("last notified, max ms", max(delays) * 1000),
         ("agent CPU ms each", (client.cpu_s() - used_s) / changes * 1000),
         ("agent MiB", client.memory_kib() / 1024),
     ]
-    for each in sidecars:
-        each.transport.abort()
+    for protocol in sidecars:
+        protocol.transport.abort()
     return rows
 
 

@@ -72,26 +72,29 @@ def main(arguments: list[str]) -> int:
             with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
                 sock.settimeout(REPLY_S)
                 sock.connect((second.address, DNS_PORT))
-                times = [visible_after(register, sock, f"vis-{number}-{each}") for each in range(args.services)]
+                times = [visible_after(register, sock, f"vis-{number}-{index}") for index in range(args.services)]
             register.close()
             if number:
                 times_by_label.setdefault(make.label, []).append(sorted(times))
 
-        busy, cpu_before = Busy(), sum(each.cpu_s() for _, members in sets for each in members) + time.process_time()
+        busy, cpu_before = (
+            Busy(),
+            sum(member.cpu_s() for _, members in sets for member in members) + time.process_time(),
+        )
         for number in range(args.rounds + 1):  # the first round is a warm-up
             for make, members in sets if number % 2 else sets[::-1]:
                 measure(make, members, number)
-        own_cpu_s = sum(each.cpu_s() for _, members in sets for each in members) + time.process_time() - cpu_before
+        own_cpu_s = sum(member.cpu_s() for _, members in sets for member in members) + time.process_time() - cpu_before
         others_share = busy.others(own_cpu_s)
     for label, rounds in times_by_label.items():
         all_times, middles = (
-            sorted(each for round_times in rounds for each in round_times),
+            sorted(seconds for round_times in rounds for seconds in round_times),
             [statistics.median(round_times) * 1e3 for round_times in rounds],
         )
         print(f"visibility {label:<8} median {statistics.median(all_times) * 1e3:7.1f} ms (rounds "
               f"{spread(middles)}), p90 {all_times[len(all_times) * 9 // 10] * 1e3:.1f} "
               f"ms, worst {all_times[-1] * 1e3:.1f} ms of {len(all_times)}", flush=True)  # fmt: skip
-    our_median = statistics.median(each for round_times in times_by_label[OURS] for each in round_times)
+    our_median = statistics.median(seconds for round_times in times_by_label[OURS] for seconds in round_times)
     if CONSUL in times_by_label:
         ratios = [
             statistics.median(a) / statistics.median(b)

@@ -97,9 +97,9 @@ async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
     loop = asyncio.get_running_loop()
     watchers: list[Watch] = []
     for begin in range(0, len(wanted), DIALS_AT_ONCE):
-        part = [Watch(server.address, *each) for each in wanted[begin : begin + DIALS_AT_ONCE]]
+        part = [Watch(server.address, *query) for query in wanted[begin : begin + DIALS_AT_ONCE]]
         await asyncio.gather(
-            *(loop.create_connection(lambda each=each: each, server.address, HTTP_PORT) for each in part)
+            *(loop.create_connection(lambda watcher=watcher: watcher, server.address, HTTP_PORT) for watcher in part)
         )
         watchers += part
     return watchers

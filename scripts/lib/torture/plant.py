@@ -25,11 +25,11 @@ def _strong_reads(operations: Sequence[Operation]) -> list[Operation]:
 
 def stale_read(operations: list[Operation], rng: random.Random) -> bool:
     """Make a consistent read return an old value after another consistent read has seen a newer one."""
-    reads = sorted(_strong_reads(operations), key=lambda each: each.begin)
+    reads = sorted(_strong_reads(operations), key=lambda read: read.begin)
     for last in rng.sample(reads, len(reads)):
-        before = [each for each in reads if each.key == last.key and each.end < last.begin and each.read is not None]
+        before = [read for read in reads if read.key == last.key and read.end < last.begin and read.read is not None]
         for old in before:
-            if any(old.end < each.begin and each.end < last.begin and each.index > old.index for each in before):
+            if any(old.end < newer.begin and newer.end < last.begin and newer.index > old.index for newer in before):
                 last.read, last.index, last.header = old.read, old.index, max(last.header, old.header)
                 return True
     return False
@@ -37,20 +37,23 @@ def stale_read(operations: list[Operation], rng: random.Random) -> bool:
 
 def lost_write(operations: list[Operation], rng: random.Random) -> bool:
     """Hide an acknowledged write, so that its readers see the previous value."""
-    reads = sorted(_strong_reads(operations), key=lambda each: each.begin)
+    reads = sorted(_strong_reads(operations), key=lambda operation: operation.begin)
     for read in rng.sample(reads, len(reads)):
         if read.read is None:
             continue
-        write = next((each for each in operations if each.f in ("put", "cas") and each.value == read.read), None)
+        write = next(
+            (candidate for candidate in operations if candidate.f in ("put", "cas") and candidate.value == read.read),
+            None,
+        )
         before = [
-            each for each in reads
-            if each.key == read.key and each.read is not None and write is not None and each.end < write.begin
+            earlier for earlier in reads
+            if earlier.key == read.key and earlier.read is not None and write is not None and earlier.end < write.begin
         ]  # fmt: skip
         if write is None or write.outcome != "ok" or not before or write.end > read.begin:
             continue
-        for each in operations:
-            if each.f == "get" and each.key == read.key and each.read == read.read:
-                each.read, each.index = before[-1].read, before[-1].index
+        for reader in operations:
+            if reader.f == "get" and reader.key == read.key and reader.read == read.read:
+                reader.read, reader.index = before[-1].read, before[-1].index
         return True
     return False
 

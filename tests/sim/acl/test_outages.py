@@ -250,8 +250,8 @@ def test_replication_handles_swapped_names_and_recreated_token():
         new = await primary.ok("PUT /v1/acl/token", {"AccessorID": old["AccessorID"], "Policies": [{"ID": a}]})
         secondary.node.start()
         await asyncio.sleep(20)
-        assert [(await secondary.ok(f"GET /v1/acl/policy/{each}"))["Name"] for each in (a, b)] == ["b", "a"]
-        assert [await request_status(secondary, each["SecretID"]) for each in (old, new)] == [403, 200]
+        assert [(await secondary.ok(f"GET /v1/acl/policy/{policy_id}"))["Name"] for policy_id in (a, b)] == ["b", "a"]
+        assert [await request_status(secondary, token["SecretID"]) for token in (old, new)] == [403, 200]
 
     simulate(scenario)
 

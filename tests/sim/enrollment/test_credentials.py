@@ -54,10 +54,13 @@ def test_agent_credentials_grant_client_access_until_removed():
             node = {"Node": name, "Address": "10.0.0.9"}
             assert (await site.said("PUT /v1/catalog/register", node, token=credentials["AgentToken"]))[0] == status
         renewed_credentials = await issue(site, "real", "consul", credentials["Key"])
-        connections = [await at_server_port(site, server, each) for each in (credentials, renewed_credentials)]
-        assert [await is_cut(each) for each in connections] == [False, False]
+        connections = [
+            await at_server_port(site, server, issued_credentials)
+            for issued_credentials in (credentials, renewed_credentials)
+        ]
+        assert [await is_cut(connection) for connection in connections] == [False, False]
         await remove(site, "real")
-        assert [await is_cut(each) for each in connections] == [True, True]
+        assert [await is_cut(connection) for connection in connections] == [True, True]
         assert (await site.said("GET /v1/acl/token/self", token=credentials["AgentToken"]))[0] == 403
         await site.settled()
         assert (
@@ -74,14 +77,14 @@ def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
         nodes = [await site.found(), await site.join(await site.token())]
         await issue(site, "real", "consul")
         credentials = await issue(site, "ann", "https")
-        assert [credentials[each] for each in ("GossipKey", "AgentToken", "DNSToken")] == ["", "", ""]
+        assert [credentials[field] for field in ("GossipKey", "AgentToken", "DNSToken")] == ["", "", ""]
         assert "agent of ann" not in (await site.said("GET /v1/acl/tokens"))[1]
         assert await is_cut(await at_server_port(site, nodes[0], credentials))
         connections = [await connect_https(site, node, credentials) for node in nodes]
-        assert [await is_cut(each) for each in connections] == [False, False]
+        assert [await is_cut(connection) for connection in connections] == [False, False]
         assert (await remove(site, "ann"))["Stage"] == ""
         connections += [await connect_https(site, node, credentials) for node in nodes]
-        assert [await is_cut(each) for each in connections] == [True] * 4
+        assert [await is_cut(connection) for connection in connections] == [True] * 4
         assert [await is_cut(await connect_https(site, node, credentials)) for node in nodes] == [True, True]
         assert await current(site) == {"real": True}
 

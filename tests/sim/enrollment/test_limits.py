@@ -78,13 +78,13 @@ def test_client_impersonating_server_is_rejected():
         await lan.set_tags({**server.agent.delegate.lan.local_member().tags, "id": lan.local_member().tags["id"]})
         await asyncio.sleep(2)
         router = client.agent.delegate._router
-        assert router._list.set_order(sorted(router.servers, key=lambda each: each.name != stolen.name))
+        assert router._list.set_order(sorted(router.servers, key=lambda candidate: candidate.name != stolen.name))
         await site.ok("PUT /v1/kv/a", "1", at=client)
         await asyncio.sleep(70)
         assert bytes([FirstByte.TLS]) in first_bytes
-        assert [each for each in received if each and not each.endswith(b"Enrollment.Greet\x80")] == []
+        assert [data for data in received if data and not data.endswith(b"Enrollment.Greet\x80")] == []
         assert len(server.raft.configuration()[0].servers) == 1
-        assert [each["Node"] for each in await site.ok("GET /v1/catalog/service/consul")] == ["n1"]
+        assert [instance["Node"] for instance in await site.ok("GET /v1/catalog/service/consul")] == ["n1"]
         await listener.close()
 
     simulate(scenario)

@@ -228,10 +228,10 @@ def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
             (old.trust, certificates.sign(old.trust, role, key.public_key(), old.ends), issuing.key_pem(key))
             for role in ("server", "client")
         ]
-        connections = [await connect(site, second, *each) for each in forged_credentials]
+        connections = [await connect(site, second, *forgery) for forgery in forged_credentials]
         removal = await remove(site, "n1", at=second)
         assert removal["ExposedTokens"] == {operator_token["AccessorID"]: "of the operator"}
-        assert [await is_cut(each) for each in connections] == [True, True]
+        assert [await is_cut(connection) for connection in connections] == [True, True]
         assert len(site.cluster.leader.raft.configuration()[0].servers) == 2
         assert "being replaced" in (await site.said(f"POST {ROUTES}tokens", {"Subject": "client", "TTL": 9}))[1]
         await site.settled(20)
@@ -243,7 +243,9 @@ def test_removed_leader_gets_no_new_secret_and_loses_ca(stubborn):
             row.value for row in first.server._core.store.tables.system_metadata.scan()
         )
         assert [
-            each for each in (*new.gossip_keys, *new.seeds, new.authorities[0].key[40:80]) if each in leaked_text
+            new_secret
+            for new_secret in (*new.gossip_keys, *new.seeds, new.authorities[0].key[40:80])
+            if new_secret in leaked_text
         ] == []
         for _, certificate, pem in forged_credentials:
             assert await is_cut(await connect(site, second, new, certificate, pem))

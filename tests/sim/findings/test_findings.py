@@ -351,7 +351,7 @@ async def assert_reported(site, observer, row, victim, deadline):
     code, text = await site.troubleshoot(observer)
     assert f": {kind} since " in text, text
     assert "all is well" not in text
-    assert code == any(each["Severity"] == "critical" for each in findings), text
+    assert code == any(finding["Severity"] == "critical" for finding in findings), text
 
 
 @pytest.mark.heavy

@@ -68,7 +68,7 @@ async def woken(run, node, path, secrets, change):
         finally:
             writer.close()
 
-    watching = asyncio.gather(*(run.load.process.call(lambda each=each: watch(each)) for each in secrets))
+    watching = asyncio.gather(*(run.load.process.call(lambda secret=secret: watch(secret)) for secret in secrets))
     await asyncio.sleep(1)
     await change()
     return [json.loads(gzip.decompress(answer.body)) for answer in await watching]

@@ -107,7 +107,9 @@ def test_outage_is_reported_only_after_delay():
         await asyncio.sleep(20)  # an interval of the metrics
         gauges = (await monitored.site.ok("GET /v1/agent/metrics"))["Gauges"]
         gauges = [gauge for gauge in gauges if gauge["Name"].endswith("health.instances")]
-        counts = {each["Labels"]["status"]: each["Value"] for each in gauges if each["Labels"].get("service") == "web"}
+        counts = {
+            gauge["Labels"]["status"]: gauge["Value"] for gauge in gauges if gauge["Labels"].get("service") == "web"
+        }
         assert counts == {"healthy": 0, "failing": 1, "maintenance": 0}
         await monitored.set("pass")
         await monitored.until("service", "web", ["firing", "resolved"], within_s=AFTER_S + 4)
@@ -124,7 +126,7 @@ def test_outage_is_reported_only_after_delay():
         monitored.client.kill()
         await monitored.until("node", "n4", ["firing"])
         await asyncio.sleep(AFTER_S)
-        assert [each["Services"] for each in monitored.receiver.accepted[3:]] == [["db", "web"]]
+        assert [notification["Services"] for notification in monitored.receiver.accepted[3:]] == [["db", "web"]]
 
     run(scenario)
 
@@ -137,7 +139,7 @@ def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
         await monitored.set("fail")
         await asyncio.sleep(AFTER_S + 15)
         findings = (await site.ok("GET /v1/status/diagnosis", at=monitored.client))["Findings"]
-        assert [each["Summary"] for each in findings] == [
+        assert [finding["Summary"] for finding in findings] == [
             "Notifications to notifications[0] (10.0.9.9) are failing (status 500)."
         ]
 
@@ -150,7 +152,7 @@ def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
             node.start()
         await monitored.until("finding", "no-leader", ["firing", "resolved"])
         await monitored.until("service", "web", ["firing"])
-        assert {each["Sender"] for each in receiver.about("finding", "no-leader")} == {survivor.name}
+        assert {notification["Sender"] for notification in receiver.about("finding", "no-leader")} == {survivor.name}
 
     run(scenario)
 

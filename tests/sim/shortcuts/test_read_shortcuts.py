@@ -156,14 +156,14 @@ def question(name, kind=dns.A):
 @pytest.mark.parametrize("stale", [True, False])
 def test_dns_shortcut_matches_general_path_and_tracks_catalog(place, stale, counts):
     def records(reply):
-        return reply.flags, set(reply.answers), [each.type for each in reply.authority], set(reply.additional)
+        return reply.flags, set(reply.answers), [record.type for record in reply.authority], set(reply.additional)
 
     async def answers(site, api, status):
         await site.register(2, status)
         await asyncio.sleep(1)
         names = ("WEB.service", "n1.node", "none.service", "alias.service", "web.service.dc9")
         questions = [question(f"{name}.consul.", kind) for name in names for kind in (dns.A, dns.SRV, dns.AAAA)]
-        return [[records(await api.resolve(each)) for _ in range(3)] for each in questions]
+        return [[records(await api.resolve(query)) for _ in range(3)] for query in questions]
 
     async def scenario(site):
         await site.register(1, name="alias", address="n2.node.consul")

@@ -78,7 +78,7 @@ def test_newer_routes_require_documented_permissions():
         version = await run.json("client1", "/v1/agent/version")
         assert (version["HumanVersion"], version["PyconsulVersion"]) == ("1.22.0", VERSION)
         for path in ("/v1/peerings", "/v1/exported-services", "/v1/operator/usage"):
-            assert [(await run.ask("client1", "GET", f"{path}?token={each}")).status for each in ("", reader)] == [
+            assert [(await run.ask("client1", "GET", f"{path}?token={secret}")).status for secret in ("", reader)] == [
                 403,
                 200,
             ]
@@ -88,11 +88,11 @@ def test_newer_routes_require_documented_permissions():
         await run.put("server1", "secret?token=root", "v")
         read_ops = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("secret", "absent", "open")]
         results = json.loads((await send(run, f"/v1/txn?token={reader}", read_ops))[1])["Results"]
-        assert [each["KV"]["Key"] for each in results] == ["open"]
+        assert [result["KV"]["Key"] for result in results] == ["open"]
 
         services_token = await token("services", 'service_prefix "" { policy = "read" }')
         path = "/v1/catalog/services?filter=Node==server1&token="
-        assert [await run.json("client1", path + each) for each in ("root", services_token)] == [{"consul": []}, {}]
+        assert [await run.json("client1", path + secret) for secret in ("root", services_token)] == [{"consul": []}, {}]
 
     tokens = {"initial_management": "root", "agent": "root"}
     with_agents(scenario, "1.22", acl={"enabled": True, "default_policy": "deny", "tokens": tokens})

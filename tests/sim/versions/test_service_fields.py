@@ -36,10 +36,12 @@ def test_locality_and_ports_are_returned_and_persisted():
             (row,) = await run.json("client1", f"/v1/health/service/{path}")
             assert row["Node"].get("Locality") == (LOCALITY if path.startswith("db") else None)
             services.append(row["Service"])
-        assert [(each["Port"], each["Ports"], each["Locality"]) for each in services] == [(80, PORTS, LOCALITY)] * 5
+        assert [(service["Port"], service["Ports"], service["Locality"]) for service in services] == [
+            (80, PORTS, LOCALITY)
+        ] * 5
         (row,) = await run.json("client1", "/v1/catalog/service/web")
         assert (row["ServicePorts"], row["ServiceLocality"]) == (PORTS, LOCALITY)
-        assert [each["Node"] for each in await run.json("client1", "/v1/catalog/nodes?filter=Locality.Region==eu")] == [
+        assert [node["Node"] for node in await run.json("client1", "/v1/catalog/nodes?filter=Locality.Region==eu")] == [
             "ext"
         ]
         names = {
@@ -50,7 +52,7 @@ def test_locality_and_ports_are_returned_and_persisted():
         }
         for name, ports in names.items():
             reply = await query_dns(run, "server1", f"{name}.consul.", "SRV")
-            assert [int.from_bytes(each.data[0][4:], "big") for each in reply.answers] == ports, name
+            assert [int.from_bytes(answer.data[0][4:], "big") for answer in reply.answers] == ports, name
 
     with_agents(scenario, "1.22", ports={"dns": DNS_PORT})
 

@@ -93,12 +93,12 @@ def test_remote_failover_targets_have_own_sni_and_health():
         await add_service(east, "api", at=remote_server)
         await add_service(east, "web", {"DestinationName": "db"}, remote)
         domain, _ = await get_root(east)
-        local_sni, other = (f"fit.db.default.{each}.internal.{domain}" for each in ("dc1", "dc2"))
+        local_sni, other = (f"fit.db.default.{datacenter}.internal.{domain}" for datacenter in ("dc1", "dc2"))
 
         sidecar = await fetch_site_resources(east, "web-sidecar-proxy")
         members = sidecar[xds.CLUSTERS][local_sni]["cluster_type"]["typed_config"]["clusters"]
-        assert [tls_context(sidecar[xds.CLUSTERS][each])["sni"] for each in members] == [local_sni, other]
-        assert [healthy_endpoints(sidecar, each) for each in members] == [[], [f"{local_server.ip}:8443"]]
+        assert [tls_context(sidecar[xds.CLUSTERS][member])["sni"] for member in members] == [local_sni, other]
+        assert [healthy_endpoints(sidecar, member) for member in members] == [[], [f"{local_server.ip}:8443"]]
         (api,) = (name for name in sidecar[xds.CLUSTERS] if "api." in name)
         assert (sidecar[xds.CLUSTERS][api]["type"], healthy_endpoints(sidecar, api)) == ("STRICT_DNS", ["far.test:443"])
         gateway = await fetch_site_resources(east, "gw")

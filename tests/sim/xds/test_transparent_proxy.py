@@ -135,9 +135,11 @@ def test_default_allow_makes_all_readable_services_upstreams():
         expected_ips = {await virtual_ip(api, name) for name in ("api", "db")}
         async with connect_proxy(site, api, token=token) as proxy:
             chains = (await proxy.listener("outbound_listener:127.0.0.1:15002"))["filter_chains"]
-            assert {ip for each in chains for ip in match_values(each, "prefix_ranges")} == expected_ips | {"127.0.0.1"}
-            targets = [each["filters"][0]["typed_config"]["cluster"] for each in chains[:2]]
-            assert [proxy.cluster(each)["connect_timeout"] for each in targets] == [7, 9]
+            assert {ip for chain in chains for ip in match_values(chain, "prefix_ranges")} == expected_ips | {
+                "127.0.0.1"
+            }
+            targets = [chain["filters"][0]["typed_config"]["cluster"] for chain in chains[:2]]
+            assert [proxy.cluster(target)["connect_timeout"] for target in targets] == [7, 9]
             assert await proxy.listener("listed:127.0.0.1:9191")
 
     simulate(scenario)

@@ -76,16 +76,16 @@ def check(
 
 def _collect_sessions(operations: Sequence[Operation]) -> dict[str, _Session]:
     sessions: dict[str, _Session] = {}
-    for each in sorted(operations, key=lambda each: each.begin):
-        if each.f == "session" and each.outcome == "ok":
-            sessions[each.session] = _Session(Terms.of(each.detail), each.begin)
-        elif each.session in sessions and each.f == "renew" and each.outcome == "ok":
-            sessions[each.session].touched = max(sessions[each.session].touched, each.begin)
-        elif each.session in sessions and each.f == "destroy" and _may_have_happened(each):
-            session = sessions[each.session]
-            session.asked_to_end = min(session.asked_to_end, each.begin)
-            if each.outcome == "ok":
-                session.told_of_end = min(session.told_of_end, each.end)
+    for operation in sorted(operations, key=lambda event: event.begin):
+        if operation.f == "session" and operation.outcome == "ok":
+            sessions[operation.session] = _Session(Terms.of(operation.detail), operation.begin)
+        elif operation.session in sessions and operation.f == "renew" and operation.outcome == "ok":
+            sessions[operation.session].touched = max(sessions[operation.session].touched, operation.begin)
+        elif operation.session in sessions and operation.f == "destroy" and _may_have_happened(operation):
+            session = sessions[operation.session]
+            session.asked_to_end = min(session.asked_to_end, operation.begin)
+            if operation.outcome == "ok":
+                session.told_of_end = min(session.told_of_end, operation.end)
     return sessions
 
 
@@ -119,14 +119,14 @@ def _without_late_renewals(operations: Sequence[Operation]) -> list[Operation]:
     """Filter out a session's renewals that may have raced with its expiry, two TTLs after the previous renewal."""
     remaining: list[Operation] = []
     touched_at, ttl_s = math.inf, 0.0
-    for each in sorted(operations, key=lambda each: each.begin):
-        if each.f == "renew" and each.outcome == "ok" and each.end >= touched_at + 2 * ttl_s:
+    for operation in sorted(operations, key=lambda event: event.begin):
+        if operation.f == "renew" and operation.outcome == "ok" and operation.end >= touched_at + 2 * ttl_s:
             continue
-        if each.f == "session" and each.outcome == "ok":
-            ttl_s = Terms.of(each.detail).ttl_s
-        if each.f in ("session", "renew") and each.outcome == "ok":
-            touched_at = each.begin
-        remaining.append(each)
+        if operation.f == "session" and operation.outcome == "ok":
+            ttl_s = Terms.of(operation.detail).ttl_s
+        if operation.f in ("session", "renew") and operation.outcome == "ok":
+            touched_at = operation.begin
+        remaining.append(operation)
     return remaining
 
 
@@ -171,20 +171,30 @@ def _check_fencing(operations: Sequence[Operation], sessions: Mapping[str, _Sess
 
     It must never decrease, must increase with each new holder, and must not exceed the number of acquire attempts.
     """
-    if any(each.f == "delete" for each in operations):
+    if any(operation.f == "delete" for operation in operations):
         return
-    if any(each.session in sessions and sessions[each.session].terms.deletes for each in operations):
+    if any(operation.session in sessions and sessions[operation.session].terms.deletes for operation in operations):
         return
-    attempt_times = sorted(each.begin for each in operations if each.f == "acquire" and each.outcome in ("ok", "info"))
-    holders = {each.session for each in operations if each.f == "acquire" and each.outcome in ("ok", "info")}
-    reads = [each for each in operations if each.f == "get" and each.outcome == "ok" and each.read is not None]
-    reads.sort(key=lambda each: each.end)
+    attempt_times = sorted(
+        operation.begin for operation in operations if operation.f == "acquire" and operation.outcome in ("ok", "info")
+    )
+    holders = {
+        operation.session
+        for operation in operations
+        if operation.f == "acquire" and operation.outcome in ("ok", "info")
+    }
+    reads = [
+        operation
+        for operation in operations
+        if operation.f == "get" and operation.outcome == "ok" and operation.read is not None
+    ]
+    reads.sort(key=lambda operation: operation.end)
     for number, read in enumerate(reads):
         if read.lock_index > sum(begin < read.end for begin in attempt_times):
             raise Violation(f"I12 LockIndex {read.lock_index} of {len(attempt_times)} acquisitions: {read}")
         if read.session and read.session not in holders:
             raise Violation(f"I12 holder who never asked: {read}")
-        before = [each for each in reads[:number] if each.end < read.begin]
+        before = [other for other in reads[:number] if other.end < read.begin]
         for earlier in before:
             index_grew = read.lock_index > earlier.lock_index
             holder_changed = bool(read.session and earlier.session) and read.session != earlier.session

@@ -74,7 +74,7 @@ def _check_stale(operations: Sequence[Operation], indexes: dict[str, int]) -> No
 
 def _build_steps(operations: Sequence[Operation], indexes: dict[str, int]) -> list[_Step]:
     steps: list[_Step] = []
-    for operation in sorted(operations, key=lambda each: each.begin):
+    for operation in sorted(operations, key=lambda event: event.begin):
         is_refused = operation.outcome == "fail" and operation.detail == "refused"
         if operation.f == "get":
             if operation.outcome != "ok" or operation.mode == "stale":
@@ -124,7 +124,7 @@ def _search(steps: Sequence[_Step]) -> bool:
             after = _apply(key, step, known_indexes)
             if after is not None:
                 ready.append((step.needed, -step.end, placed_mask | step.bit, after))
-        ready.sort(key=lambda each: each[:2])  # the last step is tried first: the most urgent of the required steps
+        ready.sort(key=lambda entry: entry[:2])  # the last step is tried first: the most urgent of the required steps
         stack.extend((bits, after) for _, _, bits, after in ready)
     return False
 

@@ -26,11 +26,11 @@ def check(
     operations: Iterable[Operation], start_times: StartTimes, calm_periods: Sequence[tuple[float, float]]
 ) -> None:
     """Check all operations on one key. Watches are `get` operations with the `detail` "wait N". Raises Violation."""
-    done = sorted(operations, key=lambda each: each.begin)
+    done = sorted(operations, key=lambda event: event.begin)
     chains: dict[int, list[Operation]] = defaultdict(list)
-    for each in done:
-        if each.f == "get" and each.detail.startswith("wait") and each.outcome == "ok":
-            chains[each.worker].append(each)
+    for operation in done:
+        if operation.f == "get" and operation.detail.startswith("wait") and operation.outcome == "ok":
+            chains[operation.worker].append(operation)
     writes = _indexed_writes(done)
     for chain in chains.values():
         for answer in chain:

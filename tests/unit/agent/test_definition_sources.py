@@ -90,7 +90,7 @@ EXPOSE_PATHS = block(
 PROXIES = block(
     {"config": OPAQUE},
     expose=optional_fields(checks=st.booleans(), paths=st.lists(EXPOSE_PATHS, min_size=1, max_size=1)),
-    upstreams=st.lists(UPSTREAMS, min_size=1, max_size=2, unique_by=lambda each: each["local_bind_port"]),
+    upstreams=st.lists(UPSTREAMS, min_size=1, max_size=2, unique_by=lambda upstream: upstream["local_bind_port"]),
 )  # fmt: skip
 
 

@@ -35,8 +35,13 @@ def test_stubs_are_current():
 
 @pytest.mark.parametrize("form", FORMS)
 def test_stubs_match_runtime_signatures(form):
-    classes = [each for each in ast.parse(signatures.stub(form)).body if isinstance(each, ast.ClassDef)]
-    declared = {(kind.name, each.name): each for kind in classes for each in kind.body if hasattr(each, "returns")}
+    classes = [node for node in ast.parse(signatures.stub(form)).body if isinstance(node, ast.ClassDef)]
+    declared = {
+        (kind.name, definition.name): definition
+        for kind in classes
+        for definition in kind.body
+        if hasattr(definition, "returns")
+    }
     operations = operations_of(form)
     assert declared.keys() == operations.keys() and len(operations) > 100
     for name, method in operations.items():

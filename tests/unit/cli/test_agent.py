@@ -367,7 +367,7 @@ def test_startup_stays_within_module_and_dataclass_budget():
     script = (
         "import sys, dataclasses, pyconsul_agent.app.process, pyconsul_agent.server.node; "
         "ours = [module for name, module in sys.modules.items() if name.startswith('pyconsul_agent')]; "
-        "classes = {each for module in ours for each in vars(module).values() if isinstance(each, type)}; "
+        "classes = {value for module in ours for value in vars(module).values() if isinstance(value, type)}; "
         "print(len(ours), sum(map(dataclasses.is_dataclass, classes)))"
     )
     stdout = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout

@@ -47,7 +47,7 @@ CLUSTERS = [
 ADMIN = {
     "/config_dump": {
         "configs": [
-            {"dynamic_active_clusters": [{"cluster": each} for each in CLUSTERS]},
+            {"dynamic_active_clusters": [{"cluster": cluster} for cluster in CLUSTERS]},
             {"dynamic_listeners": LISTENERS},
             {"dynamic_route_configs": [{"route_config": {"name": "split", "virtual_hosts": [{"routes": [SPLIT]}]}}]},
         ]
@@ -144,7 +144,7 @@ GATEWAYS = {
         [SHOP, SICK, "dc2.internal.x.consul"],
     ),
     "terminating": gateway_responses(
-        [listener("default", *(by_server_name(each, cluster=each) for each in (SHOP, SICK)), {}, direction="INBOUND")],
+        [listener("default", *(by_server_name(name, cluster=name) for name in (SHOP, SICK)), {}, direction="INBOUND")],
         [SHOP, SICK],
     ),
 }

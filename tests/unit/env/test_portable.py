@@ -24,7 +24,7 @@ with Agent(enable_script_checks=True, data_dir="data") as agent, Cluster(servers
     agent.service("job", status="critical", check={"Args": ["true"], "Interval": "1s"}).until("passing")
     cluster.partition(cluster.leader)
     cluster.until_leader().kv.put("a", "b")
-    print(*{each.http.host for each in (agent, *cluster.agents)})
+    print(*{member.http.host for member in (agent, *cluster.agents)})
 """
 
 

@@ -32,7 +32,7 @@ from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
 from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
-NEWER_VERSION = max(PRESENTABLE_VERSIONS.values(), key=lambda each: each.node_indexes)
+NEWER_VERSION = max(PRESENTABLE_VERSIONS.values(), key=lambda version: version.node_indexes)
 LIMITED_RIGHTS = AuthorizerCache(default_allow=True).authorizer_for(
     [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
 )
@@ -256,13 +256,13 @@ class Watcher:
         problems = []
         if self._answer is not None and answer != self._answer:
             self.changes, self.outdated = self.changes + 1, self.highest
-            if not isinstance(self._answer, str) and not any(each.touches(self._watch) for each in commits):
+            if not isinstance(self._answer, str) and not any(commit.touches(self._watch) for commit in commits):
                 problems.append("sleeps")
         if not isinstance(answer, str) and self.index <= self.outdated:
             problems.append("has an old index")
             self.outdated = 0
         self._answer, self._watch, self.highest = answer, self._server.probe.watch, max(self.highest, self.index)
-        return [f"{self.name} {self._fields} {each}" for each in problems]
+        return [f"{self.name} {self._fields} {problem}" for problem in problems]
 
 
 def test_every_read_method_is_covered_or_exempt(monkeypatch):

@@ -24,14 +24,14 @@ def exchange(delta, rejected_version=None):
         assert delta.take_responses() == []
         assert len(rounds) < 10
         for response in responses:
-            versions = [each.version for each in response.resources.values()]
+            versions = [resource.version for resource in response.resources.values()]
             rounds[-1] += versions + [f"-{name}" for name in response.removed]
             delta.receive(
                 DeltaRequest(
                     response.type_url, nonce=response.nonce, error="" if rejected_version in versions else None
                 )
             )
-    return [" ".join(each) for each in rounds]
+    return [" ".join(updates) for updates in rounds]
 
 
 def make_delta(text):

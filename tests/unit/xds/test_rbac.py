@@ -52,15 +52,17 @@ def is_call_allowed(rbac_rules, source, path="/"):
 
 
 def expected_decision(intentions, source, path, default_allow, is_http):
-    exact_match = next((each for each in intentions if each.source_name == source), None)
+    exact_match = next((intention for intention in intentions if intention.source_name == source), None)
     if default_allow and exact_match is not None and exact_match.action == "deny":
         return False
-    first = next((each for each in intentions if each.source_name in (source, "*")), None)
+    first = next((intention for intention in intentions if intention.source_name in (source, "*")), None)
     if first is None:
         return default_allow
     if not first.permissions:
         return first.action == "allow"
-    matching = (each.action == "allow" for each in first.permissions if path.startswith(each.http.path_prefix))
+    matching = (
+        permission.action == "allow" for permission in first.permissions if path.startswith(permission.http.path_prefix)
+    )
     return is_http and next(matching, default_allow)
 
 

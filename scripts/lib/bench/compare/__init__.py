@@ -148,13 +148,13 @@ def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Name
         for label, store in reversed(stores.items()):
             measure(label, options.warm * (JIT_WARM_FACTOR if isinstance(store, ZooKeeper) else 1))
         for label, loads in alternate(title, list(stores), options, measure, warm_s=0).loads.items():
-            rate, p99_s = median(each.rate for each in loads), median(each.p99_s for each in loads)
-            leader_note = " LEADER CHANGED" if any(each.astray for each in loads) else ""
+            rate, p99_s = median(result.rate for result in loads), median(result.p99_s for result in loads)
+            leader_note = " LEADER CHANGED" if any(result.astray for result in loads) else ""
             cells[f"{title} (p99, ms)"][label] = f"{round(rate, -1):,.0f} ({p99_s * 1e3:.1f}){leader_note}"
             loads_by_label[label] += loads
     for label, store in stores.items():
         cells["what makes a read current"][label] = store.consistency
-        fastest = max(loads_by_label[label], key=lambda each: each.rate)
+        fastest = max(loads_by_label[label], key=lambda result: result.rate)
         cells["limit of the generator, requests/s"][label] = f"{round(fastest.requests / fastest.generator_s, -3):,.0f}"
         cells["memory after the load, MiB"][label] = memory_mib(store)
 

@@ -26,9 +26,11 @@ ZOOKEEPER_JAR = Path("/usr/share/java/zookeeper.jar")
 _PYTHON_FILES = """
 import importlib.metadata, json, pathlib, sys, sysconfig
 library = pathlib.Path(sysconfig.get_path("stdlib"))
-runtime = [each for each in library.iterdir() if not each.name.startswith(("site-packages", "test", "config-"))]
-wanted = [each for name in sys.argv[1:] for each in importlib.metadata.distributions(name=name)]
-print(json.dumps([[file.locate() for each in wanted for file in each.files], [sys.executable, *runtime]], default=str))
+runtime = [path for path in library.iterdir() if not path.name.startswith(("site-packages", "test", "config-"))]
+wanted = [distribution for name in sys.argv[1:] for distribution in importlib.metadata.distributions(name=name)]
+print(json.dumps(
+    [[file.locate() for distribution in wanted for file in distribution.files], [sys.executable, *runtime]], default=str
+))
 """
 
 
