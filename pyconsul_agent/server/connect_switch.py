@@ -33,6 +33,10 @@ class ConnectSwitch:
         """Return the leader duty that maintains the CA, or None while Connect is disabled."""
         return self._duty if self.is_on() else None
 
+    def maintenance_error(self) -> str:
+        """Return `CADuty.maintenance_error`, or "" while Connect is disabled."""
+        return ca.maintenance_error if (ca := self.ca()) else ""
+
     @cached_property
     def _duty(self) -> CADuty:
         return self._make_ca()

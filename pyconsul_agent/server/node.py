@@ -166,7 +166,15 @@ class ServerNode(ServerDelegate):
         diverging = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
-        self.observer = ServerObserver(core, server_states, diverging, self._enrolling, self.peering, quota.status)
+        self.observer = ServerObserver(
+            core,
+            server_states,
+            diverging,
+            self._enrolling,
+            self.peering,
+            quota.status,
+            methods.connect.maintenance_error,
+        )
         super().__init__(
             core,
             dispatcher,

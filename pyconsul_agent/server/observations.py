@@ -42,7 +42,9 @@ class ServerObserver:
         enrolling: ServerEnrollment | None,
         peering: PeeringSwitch,
         quota_status: Callable[[], QuotaStatus | None],
+        ca_error: Callable[[], str],
     ) -> None:
+        self._ca_error = ca_error
         self._quota_status = quota_status
         self._peering = peering
         self._enrolling = enrolling
@@ -86,6 +88,7 @@ class ServerObserver:
             quota=self._quota_status() if is_leader else None,
             journal_fails=bool(core.history.write_error),
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
+            connect_ca_error=self._ca_error() if is_leader else "",
             lifetimes=self._certificate_lifetimes,
             unattended=self._unattended_nodes,
             peerings=peerings,

@@ -177,6 +177,8 @@ class ServerObservations(Record, kw_only=True):
     journal_fails: bool = False
     quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False
+    connect_ca_error: str = ""
+    """Why this leader cannot maintain Connect's CA, for example because Vault is sealed."""
     lifetimes: tuple[Lifetime, ...] = ()
     unattended: Mapping[str, str] = field(default_factory=dict)
     """The nodes with checks that no agent runs, and the reasons."""

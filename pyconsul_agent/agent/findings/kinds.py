@@ -167,6 +167,11 @@ KINDS: Mapping[str, FindingKind] = {
         "The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
     ),
     "connect-ca-missing": FindingKind("Read the leader's log, and repair the CA's provider.", HOLD_S),
+    "connect-ca-failing": FindingKind(
+        "Read the leader's log, and repair the CA's provider or the link to the primary datacenter.",
+        RENEWAL_HOLD_S,
+        public="The leader cannot maintain Connect's CA, so proxies may get no new certificates.",
+    ),
     "connect-ca-expired": _ROTATE_CA_KIND,
     "connect-ca-not-yet-valid": FindingKind(
         "Correct the machine's clock. If the root was created with a clock that was ahead, rotate it with "

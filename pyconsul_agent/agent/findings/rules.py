@@ -358,6 +358,9 @@ def _check_takeover(observations: Observations) -> Iterator[Fault]:
 def _check_state(observations: Observations) -> Iterator[Fault]:
     if observations.server.lacks_connect_ca:
         yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
+    if error := observations.server.connect_ca_error:
+        summary = f"The leader cannot maintain Connect's CA, so proxies may get no new certificates ({error})."
+        yield Fault("connect-ca-failing", WARNING, "", summary)
     for line in observations.server.divergence[:LISTED_ITEMS_MAX]:
         yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
     for node, reason in list(observations.server.unattended.items())[:LISTED_ITEMS_MAX]:

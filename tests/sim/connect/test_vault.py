@@ -239,6 +239,21 @@ def test_vault_outage_and_recovery_are_each_logged_once():
     simulate(scenario)
 
 
+@pytest.mark.heavy
+def test_sealed_vault_is_a_finding_until_it_is_unsealed():
+    async def scenario(site):
+        vault, api = await start_vault(site), await site.server(connect=ON_VAULT)
+        await active(api)
+        for is_sealed in (True, False):
+            vault.sealed = is_sealed
+            await asyncio.sleep(90)
+            findings = (await api.ok("GET /v1/status/diagnosis"))["Findings"] or ()
+            summaries = [finding["Summary"] for finding in findings if finding["Kind"] == "connect-ca-failing"]
+            assert ["Vault is sealed" in summary for summary in summaries] == [True] * is_sealed
+
+    simulate(scenario)
+
+
 def test_configured_cluster_id_sets_trust_domain():
     cluster_id = "11111111-2222-3333-4444-555555555555"
 
