@@ -288,6 +288,8 @@ def _tally_votes(s: State, now: float) -> None:
         s.votes.clear()
         s.vote_requests.clear()
         s.event("raft_election_won", tally=tally)
+        if len(s.weak_votes) + (s.log_state != LogState.COMPLETE) >= quorum_size(len(_voters(s))):
+            s.event("raft_elected_by_empty_logs", last_index=s.log.last)
         s.event("raft_leader", address=s.me.address)
         replication.become_leader(s, now)
 

@@ -312,6 +312,13 @@ _EVENT_TEMPLATES: dict[str, Template] = {
         _RAFT_LOGGER,
         "failed to contact quorum of nodes, stepping down",
     ),
+    "raft_elected_by_empty_logs": _simple_template(
+        WARN,
+        "A majority of the servers started without a log, so any writes after index {last_index} are lost",
+        _RAFT_LOGGER,
+        "a majority of the servers started without a log, so any writes that this server lacks are lost",
+        pairs={"last_index": "last_index"},
+    ),
     "raft_handover": _simple_template(
         WARN,
         "Handing leadership to another server: {reason}",

@@ -169,6 +169,26 @@ def test_server_with_lost_log_cannot_elect_outdated_candidate(lose):
     run_example(scenario)
 
 
+@pytest.mark.heavy
+def test_leader_warns_only_if_a_majority_started_without_a_log():
+    async def scenario(run):
+        log_lines = []
+        run.cluster._verbose = log_lines.append
+        for wiped_count, warnings in ((1, 0), (2, 1)):
+            await run.equal()
+            for node in run.cluster.servers:
+                node.kill()
+            await asyncio.sleep(1)
+            for node in run.cluster.servers[:wiped_count]:
+                wipe(node)
+            for node in run.cluster.servers:
+                node.start()
+            await run.cluster.ready()
+            assert sum("started without a log" in line for line in log_lines) == warnings
+
+    run_example(scenario)
+
+
 def test_damaged_follower_of_idle_cluster_recovers_automatically():
     async def scenario(run):
         await run.put("client1", "key", "value")
