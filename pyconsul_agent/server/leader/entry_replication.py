@@ -11,7 +11,7 @@ from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import LegacyIDRefused, RPCError, UnknownEntryKind
+from pyconsul_agent.errors import Forbidden, LegacyIDRefused, RPCError, UnknownEntryKind
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.endpoints.config_entry import DELETE, UPSERT
@@ -37,11 +37,12 @@ from pyconsul_agent.structs.config_kinds import (
 )
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryListAllRequest,
+    ConfigEntryQuery,
     ConfigEntryRequest,
     IndexedGenericConfigEntries,
 )
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
-from pyconsul_agent.structs.methods import CONFIG_ENTRY_LIST_ALL
+from pyconsul_agent.structs.methods import CONFIG_ENTRY_GET, CONFIG_ENTRY_LIST_ALL
 
 PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
@@ -105,6 +106,8 @@ class EntryReplication:
                 row for row in self._store.tables.config_entries.scan() if entry_kind(row) in kinds
             )
 
+        if self._config.acl:
+            await self._warn_of_hidden([entry for key, entry in here().items() if key not in remote_entries])
         if await self._apply_all(config_order.differences(here(), remote_entries)):
             # Commit in one batch, so that no reader sees an intermediate step.
             writes = await run_paced(config_order.plan_indirect_writes(here(), remote_entries))
@@ -126,6 +129,20 @@ class EntryReplication:
             # Older pyconsul releases reject kinds that they do not know.
             reference_kinds = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
             return await self._call_remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=reference_kinds))
+
+    async def _warn_of_hidden(self, unlisted_entries: Iterable[ConfigEntry]) -> None:
+        """Log the entries that the token may not read. In the primary's list, they look like deleted ones."""
+        for entry in unlisted_entries:
+            kind, name = entry_kind(entry), entry_name(entry)
+            request = ConfigEntryQuery(
+                datacenter=self._config.primary_datacenter, kind=kind, name=name, token=self._token()
+            )
+            try:
+                await self._call_remote(CONFIG_ENTRY_GET, request)
+            except Forbidden:
+                self._log.warn("deleting a config entry that the replication token may not read", kind=kind, name=name)
+            except RPCError as error:  # this check must not hold up the replication
+                self._log.debug("cannot tell why a config entry is not listed", kind=kind, name=name, error=str(error))
 
     def _storable_entries(self, entries: Iterable[ConfigEntry]) -> list[ConfigEntry]:
         """Return the entries that every local server can store.

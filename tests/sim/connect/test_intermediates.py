@@ -168,6 +168,28 @@ def test_ca_initializes_after_vault_unseals_and_rejects_invalid_config():
 
 
 @pytest.mark.heavy
+def test_secondary_warns_of_an_entry_that_is_hidden_but_not_of_a_deleted_one():
+    async def scenario(site):
+        primary = await site.server(connect=ON)
+        for name in ("db", "web"):
+            await primary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": name})
+        api = await start_secondary(site, primary)
+        await asyncio.sleep(5)
+        await primary.ok("DELETE /v1/config/service-defaults/web")
+        await asyncio.sleep(5)
+        assert [entry["Name"] for entry in await api.ok("GET /v1/config/service-defaults")] == ["db"]
+        await api.ok(
+            "PUT /v1/agent/token/replication", {"Token": await primary.token('operator = "write" acl = "write"')}
+        )
+        await asyncio.sleep(140)  # two blocking queries
+        assert await api.ok("GET /v1/config/service-defaults") == []
+        (warning,) = [line for line in site.log if "may not read" in line]
+        assert "name=db" in warning
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_intentions_and_entries_replicate_to_secondary():
     async def scenario(site):
         primary = await site.server(connect=ON)
