@@ -89,10 +89,15 @@ class FakeEngine:
         self.running[f"id-{name}"]["State"]["Restarting"] = True
         self._emit_event("die", f"id-{name}")
 
+    def change_state(self, name: str, action: str, **state: Any) -> None:
+        """Change fields of a container's `State`, and send the event `action`."""
+        self.running[f"id-{name}"]["State"].update(state)
+        self._emit_event(action, f"id-{name}")
+
     def _emit_event(self, action: str, identity: str, *, kind: str = "container") -> None:
         actor = {"ID": "bridge", "Attributes": {"container": identity}} if kind == "network" else {"ID": identity}
         for writer, filters in self._watchers.items():
-            if kind in filters["type"] and action in filters["event"]:
+            if kind in filters["type"] and action.partition(":")[0] in filters["event"]:
                 writer.write(json.dumps({"Type": kind, "Action": action, "Actor": actor}).encode() + b"\n")
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

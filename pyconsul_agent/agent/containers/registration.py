@@ -14,7 +14,13 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from pyconsul_agent.agent.containers.description import SOURCE_META, AddressMode, ContainerService, container_services
+from pyconsul_agent.agent.containers.description import (
+    SOURCE_META,
+    AddressMode,
+    ContainerService,
+    container_services,
+    failing_state,
+)
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -22,7 +28,7 @@ from pyconsul_agent.errors import NetError, PermissionDenied, RPCError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
-CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect")
+CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect", "pause", "unpause", "health_status")
 EVENTS_PATH = (
     f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CONTAINER_EVENTS)}))}"
 )
@@ -129,6 +135,8 @@ class ContainerRegistrar:
         """The engine's last response for each running container."""
         self._last_errors: dict[str, str] = {}
         """The last error for each container, so that it is logged only once."""
+        self._failing_states: dict[str, str] = {}
+        """The logged state of each running container that is paused or unhealthy."""
 
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
@@ -183,6 +191,7 @@ class ContainerRegistrar:
         """
         services_by_id: dict[str, ContainerService] = {}
         refusals: dict[str, str] = {}
+        unchecked_ids: dict[str, list[str]] = {}
         self._container_details = await self._inspect_containers(changed_ids)
         for identity, container in self._container_details.items():
             try:
@@ -190,12 +199,14 @@ class ContainerRegistrar:
             except (ValueError, LookupError, TypeError) as error:
                 refusals[identity] = f"{container.get('Name', '')}: {error}"
                 continue
+            unchecked_ids[identity] = [service.service.id for service in services if not service.checks]
             for service in services:
                 if (name := service.service.id) in services_by_id:
                     refusals[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
                 services_by_id[name] = service
         self._log_refusals(refusals)
         await self._sync_services(services_by_id)
+        self._log_failing_containers(unchecked_ids)
 
     async def _inspect_containers(self, changed_ids: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
@@ -269,6 +280,23 @@ class ContainerRegistrar:
             raise PermissionDenied(reason)
 
         return refuse
+
+    def _log_failing_containers(self, unchecked_ids: Mapping[str, list[str]]) -> None:
+        """Warn when a container becomes paused or unhealthy. `unchecked_ids` has its services that lack a check."""
+        logged_states, self._failing_states = self._failing_states, {}
+        for identity, service_ids in unchecked_ids.items():
+            container = self._container_details[identity]
+            registered_ids = [name for name in service_ids if name in self._known_services]
+            if registered_ids and (state := failing_state(container)):
+                self._failing_states[identity] = state
+                if logged_states.get(identity) != state:
+                    self._log.warn(
+                        "container is paused or unhealthy, but its services have no check and still count as healthy; "
+                        "add a SERVICE_CHECK_* label",
+                        container=container["Name"].lstrip("/"),
+                        state=state,
+                        services=" ".join(registered_ids),
+                    )
 
     def _log_refusals(self, refusals: Mapping[str, str]) -> None:
         for name, text in refusals.items():

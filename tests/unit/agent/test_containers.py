@@ -362,3 +362,26 @@ def test_ipv6_only_container_uses_ipv6_address(others, address):
     inspection["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
     (registration,) = container_services(inspection, "internal", node="n1", address="10.0.0.1")
     assert (registration.service.address, registration.service.port) == (address, 80)
+
+
+def test_paused_or_unhealthy_container_without_check_is_logged_once_per_transition(tmp_path):
+    async def scenario(engine, registry, log):
+        engine.run("checked", ports={"81/tcp": 81}, labels={"SERVICE_CHECK_TCP": "true"})
+        engine.run("portless")
+        await until(lambda: len(registry.services) == 2)
+        for name in ("checked", "portless", "web.0"):
+            engine.change_state(name, "pause", Paused=True)
+        await until(lambda: log.lines)
+        engine.change_state("web.0", "unpause", Paused=False)
+        engine.run("db", ports={"5432/tcp": 5432})
+        await until(lambda: len(registry.services) == 3)
+        engine.change_state("web.0", "pause", Paused=True)
+        await until(lambda: len(log.lines) == 2)
+        engine.change_state("db", "health_status: unhealthy", Health={"Status": "unhealthy"})
+        await until(lambda: len(log.lines) >= 3)
+        paused = {"container": "web.0", "state": "paused", "services": "n1:web.0:80"}
+        unhealthy = {"container": "db", "state": "unhealthy", "services": "n1:db:5432"}
+        assert [pairs for _, _, pairs in log.lines] == [paused, paused, unhealthy]
+        assert len(registry.services) == 3
+
+    run_with_registrar(tmp_path, scenario, Registry())
