@@ -60,7 +60,7 @@ class Port(Record):
 
 
 class ContainerService(Record):
-    """A service with its checks. `ignored` lists the check labels that have no effect."""
+    """A service with its checks. `ignored` lists the labels that have no effect."""
 
     service: NodeService
     checks: tuple[CheckType, ...]
@@ -184,6 +184,21 @@ def _port_settings(settings: Mapping[str, str], port: Port, *, several: bool) ->
     return {**shared_settings, **port_settings}
 
 
+def _labels_of_unknown_ports(container: Mapping[str, Any], settings: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the `SERVICE_<n>_*` labels whose number is none of the container's ports, such as a host port."""
+    port_maps = (
+        container["Config"].get("ExposedPorts"),
+        container["HostConfig"].get("PortBindings"),
+        container["NetworkSettings"].get("Ports"),
+    )
+    numbers = {number for port_map in port_maps for number, _ in _port_numbers(port_map)}
+    return tuple(
+        LABEL_PREFIX + key
+        for key, text in sorted(settings.items())
+        if text and (match := PORT_KEY_PATTERN.fullmatch(key)) and int(match[1]) not in numbers
+    )
+
+
 def _describe_service(
     container: Mapping[str, Any], settings: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
 ) -> ContainerService:
@@ -216,6 +231,7 @@ def _describe_service(
             f"{', '.join(LABEL_PREFIX + kind for kind in CHECKS)}"
         )
     check = _build_check(words, kind, port.address or address, port.host_port)
+    ignored_labels += _labels_of_unknown_ports(container, settings)
     return ContainerService(service, (check,) if check else (), ignored_labels)
 
 

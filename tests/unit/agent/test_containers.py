@@ -83,6 +83,16 @@ def test_unsupported_check_label_is_error_only_without_another_check():
     assert registration.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
 
 
+def test_label_for_port_that_container_lacks_is_logged(tmp_path):
+    async def scenario(engine, registry, log):
+        labels = {"SERVICE_8001_CHECK_HTTP": "/", "SERVICE_80_NAME": "shop", "SERVICE_443_NAME": "unpublished"}
+        engine.run("shop", ports={"80/tcp": 8001, "443/tcp": None}, labels=labels)
+        await until(lambda: "n1:shop:80" in registry.services)
+        assert [pairs for _, _, pairs in log.lines] == [{"service": "n1:shop:80", "labels": "SERVICE_8001_CHECK_HTTP"}]
+
+    run_with_registrar(tmp_path, scenario, Registry())
+
+
 def test_ignored_container_has_no_services():
     assert derive_services(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
 
