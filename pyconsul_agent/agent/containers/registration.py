@@ -152,9 +152,16 @@ class ContainerRegistrar:
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
-                self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
-                if not was_there:
-                    await self._sync_services({})
+                if was_there:
+                    self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
+                else:
+                    self._log.warn("cannot list containers", error=str(error))
+                    if removed_count := await self._sync_services({}):
+                        self._log.warn(
+                            "removed the restored services of containers, because the Docker engine has not responded "
+                            "since the agent started; running containers are registered again when it responds",
+                            services=removed_count,
+                        )
             await sleep(backoff_s(failures, RETRY_MIN_S, RETRY_MAX_S))
             failures += 1
 
@@ -223,8 +230,11 @@ class ContainerRegistrar:
                     details_by_id[identity] = self._container_details[identity]
         return details_by_id
 
-    async def _sync_services(self, desired_services: Mapping[str, ContainerService]) -> None:
-        """Make the registry's container services match `desired_services`, as far as the token permits."""
+    async def _sync_services(self, desired_services: Mapping[str, ContainerService]) -> int:
+        """Make the registry's container services match `desired_services`, as far as the token permits.
+
+        Return the number of services that were removed.
+        """
         token = self._token()
         judge = await self._authorizer(token)
         registered_services = {
@@ -236,7 +246,7 @@ class ContainerRegistrar:
             name: service for name, service in self._known_services.items() if name in registered_services
         }
         refusals: dict[str, str] = {}
-        lacks_right = False
+        lacks_right, removed_count = False, 0
         for name in [*sorted(registered_services.keys() - desired_services.keys()), *desired_services]:
             desired_service = desired_services.get(name)
             try:
@@ -247,6 +257,7 @@ class ContainerRegistrar:
                     ):
                         judge(registered_services[name], ())  # any client could have set this metadata on a service
                     self._registry.remove_service(name)
+                    removed_count += 1
                 elif known_services.get(name) != desired_service or token != self._tokens_used.get(name):
                     judge(desired_service.service, desired_service.checks)
                     self._registry.add_service(
@@ -268,6 +279,7 @@ class ContainerRegistrar:
             {name: self._tokens_used[name] for name in known_services},
         )
         self._denied_scan_count = self._denied_scan_count + 1 if lacks_right else 0
+        return removed_count
 
     async def _authorizer(self, token: str) -> ServiceAuthorizer:
         """Return the token's authorization function, which denies everything if the token cannot be resolved."""

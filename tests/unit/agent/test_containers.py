@@ -211,6 +211,8 @@ def test_unavailable_engine_at_startup_clears_old_services(tmp_path):
         engine = make_engine(f"unix://{tmp_path}/none.sock")
         task = asyncio.create_task(ContainerRegistrar(engine, registry, log, "published", node="n", address="a").run())
         await until(lambda: registry.services.keys() == {"mine"})
+        assert "unchanged" not in str(log.lines)
+        assert [pairs for _, message, pairs in log.lines if message.startswith("removed")] == [{"services": 1}]
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
