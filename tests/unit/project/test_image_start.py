@@ -100,6 +100,17 @@ def test_agent_command_finds_older_release_data():
     assert "-config-dir=/consul/config" in argv
 
 
+def test_agent_command_warns_when_its_state_goes_to_the_older_directory():
+    def warning(line, **environ):
+        return start.command_of(line.split(), Host(environ, configs={"/config": {"web.json": "{}"}})).warning
+
+    assert "state goes to /data, not to /consul/data" in warning("agent -server")
+    assert "state goes to /data, not to /srv/state" in warning("agent -server", CONSUL_DATA_DIR="/srv/state")
+    assert warning("agent -server", CONSUL_DATA_DIR="/data/") == ""
+    assert warning("agent -dev") == warning("agent -data-dir=/consul/data") == warning("-server") == ""
+    assert start.command_of(["agent", "-server"], Host()).warning == ""
+
+
 def test_mounted_config_still_gets_data_dir():
     assert "-data-dir=/data" in command("-server", configs={"/config": {"a.json": '{"server": true}'}})
     assert "-data-dir=/data" not in command("-server", configs={"/config": {"a.hcl": 'data_dir = "/data/x"'}})
