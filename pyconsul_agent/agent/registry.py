@@ -43,6 +43,7 @@ from pyconsul_agent.structs.checks import (
     check_kinds,
     check_problem,
     check_type_name,
+    ignored_kinds,
     runs_code,
 )
 from pyconsul_agent.structs.health import HealthCheck
@@ -317,6 +318,13 @@ class Registry:
         if check is not None:
             if 0 < check.interval < definitions.INTERVAL_MIN:
                 self._log.warn("check has interval below minimum", check=identity, minimum_interval="1s")
+            if probe_task is None and (ignored := ignored_kinds(check)):
+                self._log.warn(
+                    "check has several kinds, but only one is run; define a separate check for each kind",
+                    check=identity,
+                    runs=check_kinds(check)[0].name,
+                    ignored=" ".join(ignored),
+                )
             self._definitions[identity] = check
             self.exposed.refresh(row.service_id)
             if probe_task is not None:

@@ -166,6 +166,14 @@ def check_kinds(check: CheckType) -> list[CheckKind]:
     return [kind for kind in KINDS if kind.is_selected_by(check)]
 
 
+def ignored_kinds(check: CheckType) -> list[str]:
+    """Return the names of the kinds that a definition selects, but that are not run."""
+    names = [kind.name for kind in check_kinds(check)]
+    if "docker" in names and "script" in names:
+        names.remove("script")  # the script is part of the Docker check
+    return names[1:]
+
+
 def check_type_name(check: CheckType) -> str:
     """Return the `Type` value for a check's catalog row."""
     return min(check_kinds(check), key=lambda kind: kind.type_rank, default=CheckKind("", ())).name

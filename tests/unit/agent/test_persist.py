@@ -391,6 +391,20 @@ def test_subsecond_check_interval_logs_below_minimum_warning(folder):
     run_with_registry(folder, scenario, log=log)
 
 
+def test_check_with_several_kinds_logs_the_ignored_ones_once(folder, monkeypatch):
+    log = Recorder()
+
+    def scenario(registry):
+        script = {"script_args": ("true",), "interval": MINUTE}
+        registry.add_check(CheckType(check_id="d", name="d", docker_container_id="web", **script))
+        for _ in range(2):
+            registry.add_check(CheckType(check_id="c", name="c", http="http://h", tcp="h:1", **script))
+        assert [pairs for _, _, pairs in log.lines] == [{"check": "c", "runs": "http", "ignored": "tcp script"}]
+
+    monkeypatch.setattr("pyconsul_agent.agent.registry.create_probe", lambda *arguments: None)
+    run_with_registry(folder, scenario, log=log, scripts_remote=True)
+
+
 def test_critical_services_are_reaped_except_by_alias_checks(folder):
     async def whole(world):
         state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
