@@ -1,7 +1,8 @@
-"""Opens the agent's gRPC ports, which serve xDS. The xDS code is loaded when the first proxy connects."""
+"""Opens the agent's gRPC ports, which serve xDS. The xDS code is loaded when it is first needed."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.cache import Cache
@@ -18,6 +19,7 @@ from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.http.connect_ca import LeafSource
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_port import CONNECTIONS_MAX, GRPCPort, TLSContextGetter
+from pyconsul_agent.structs.config_kinds import API_GATEWAY
 from pyconsul_agent.structs.observations import ProxyFault
 
 if TYPE_CHECKING:
@@ -26,13 +28,17 @@ if TYPE_CHECKING:
 
 
 class Proxies:
-    """Gives the findings access to the xDS service, which exists only after the first proxy has connected."""
+    """Gives the findings access to the xDS service, which exists only after a proxy has connected or is expected."""
 
     def __init__(self) -> None:
         self.discovery: Discovery | None = None
+        self.load_if_expected: Callable[[], None] = lambda: None
+        """Creates `discovery` if an API gateway is registered, so that it is reported even if it never connects."""
 
     def faults(self) -> tuple[ProxyFault, ...]:
         """Return the current problems with this agent's proxies."""
+        if self.discovery is None:
+            self.load_if_expected()
         return () if self.discovery is None else self.discovery.faults()
 
 
@@ -48,11 +54,9 @@ def make_grpc_port(
 ) -> GRPCPort:
     """Create the gRPC port, without listening yet."""
 
-    def make_server() -> GRPCServer:
+    def make_discovery() -> Discovery:
         from pyconsul_agent.agent.proxy_watch import ProxySources
         from pyconsul_agent.interfaces.xds import Discovery
-        from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
-        from pyconsul_agent.wire.xds import PATH
 
         # Do not derive this from a token's permissions: during an outage they follow acl.down_policy, which must not
         # open up the mesh. As in Consul, acl.default_policy applies to proxies even if ACLs are disabled.
@@ -70,9 +74,20 @@ def make_grpc_port(
             domains=tuple(filter(None, (options.domain, options.alt_domain))),
             default_allow=policy == "allow",
         )
-        proxies.discovery = discovery = Discovery(registry.state, registry.central, node.tokens, sources, log)
+        return Discovery(registry.state, registry.central, node.tokens, sources, log)
+
+    def load_if_expected() -> None:
+        if any(service.kind == API_GATEWAY for service in registry.state.live_services().values()):
+            proxies.discovery = make_discovery()
+
+    def make_server() -> GRPCServer:
+        from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+        from pyconsul_agent.wire.xds import PATH
+
+        proxies.discovery = discovery = proxies.discovery or make_discovery()
         return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, calls_max=CONNECTIONS_MAX)
 
+    proxies.load_if_expected = load_if_expected
     return GRPCPort(env.user_net, env.clock, log, make_server)
 
 

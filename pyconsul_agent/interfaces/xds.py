@@ -18,6 +18,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_kinds import API_GATEWAY
 from pyconsul_agent.structs.observations import ProxyFault
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.unsupported import SUPPORTED_PROXY_KINDS, Unsupported
@@ -46,6 +47,8 @@ REFUSAL_SHOWN_S = 60.0
 
 A running Envoy reconnects within 30 s, so a longer silence means that it was stopped.
 """
+NO_STREAM_GRACE_S = 60.0
+"""How long an API gateway without a check may have no stream before this is reported as a finding."""
 ENVOY_ERROR_CHARS_MAX = 240
 """The maximum length of Envoy's error in a finding, whose summary also has a length limit."""
 
@@ -71,9 +74,11 @@ class Discovery:
         self._streams: list[_ProxyStream] = []
         self._last_refusals: dict[str, tuple[float, str]] = {}
         """The time and reason of the last refusal by proxy ID. Only registered IDs are kept, which bounds it."""
+        self._no_stream_since: dict[str, float] = {}
+        """The time since which each registered API gateway without a check has had no stream."""
 
     def faults(self) -> tuple[ProxyFault, ...]:
-        """Return what is wrong with the registered proxies that are connected, or were refused recently."""
+        """Return what is wrong with the registered proxies that are connected, recently refused, or missing."""
         now = self._now()
         served_ids = {stream.proxy_id for stream in self._streams if stream.is_authorized}
         self._last_refusals = {
@@ -88,7 +93,21 @@ class Discovery:
         for stream in self._streams:
             if self.state.service(stream.proxy_id) is not None:
                 faults += stream.faults()
-        return tuple(dict.fromkeys(faults))
+        return tuple(dict.fromkeys([*faults, *self._missing_gateway_faults(now)]))
+
+    def _missing_gateway_faults(self, now: float) -> list[ProxyFault]:
+        """Report the API gateways that have no stream, unless they have a check, which shows whether they run."""
+        connected_ids = {stream.proxy_id for stream in self._streams}
+        self._no_stream_since = {
+            proxy: self._no_stream_since.get(proxy, now)
+            for proxy, service in self.state.live_services().items()
+            if service.kind == API_GATEWAY and proxy not in connected_ids and not self.state.checks_of(proxy)
+        }
+        return [
+            ProxyFault("proxy-not-served", proxy, "no Envoy has been connected for a minute")
+            for proxy, since in self._no_stream_since.items()
+            if now - since >= NO_STREAM_GRACE_S
+        ]
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
         """Serve one ADS stream. Raises GRPCError or DecodeError."""
@@ -113,6 +132,7 @@ class Discovery:
             raise
         finally:
             self._streams.remove(stream)
+            self._no_stream_since.pop(stream.proxy_id, None)
 
     async def authorize_proxy(self, proxy_id: str, token: str) -> NodeService | None:
         """Authorize the token and return the proxy, or None if its ID is not registered. Raises GRPCError."""

@@ -254,8 +254,8 @@ KINDS: Mapping[str, FindingKind] = {
         "Some external checks are not being run by any agent. Run `troubleshoot` on a server to see which nodes.",
     ),
     "proxy-not-served": FindingKind(
-        "Check Envoy's token and version, and that the Connect CA can sign certificates. "
-        "The agent's log has the details. A running Envoy keeps its last configuration, including its intentions.",
+        "Check that Envoy is running with a valid token and version, and that the Connect CA can sign certificates. "
+        "The agent's log shows any errors. A running Envoy keeps its last configuration, including its intentions.",
         public="A proxy is not receiving any configuration. "
         "Run `troubleshoot` on its machine to see which proxy and why.",
     ),

@@ -77,3 +77,22 @@ def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
             assert "waiting for the CA roots (" in (await proxy_findings(api, 30))["proxy-not-served"]
 
     simulate(scenario)
+
+
+def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, {"Name": "checked", "Kind": "api-gateway", "Check": {"TTL": "1h"}})
+        await api.ok(REGISTER, {"Name": "ingress", "Kind": "ingress-gateway"})
+        assert await proxy_findings(api, 80) == {}
+        await api.ok(REGISTER, {"Name": "edge", "Kind": "api-gateway"})
+        summary = "The proxy edge is not receiving any configuration: no Envoy has been connected for a minute"
+        for _ in range(2):  # before any proxy has connected to the agent, and after the gateway's Envoy has stopped
+            assert await proxy_findings(api, 50) == {}
+            assert await proxy_findings(api, 30) == {"proxy-not-served": summary}
+            async with open_subscription(site, api, proxy="edge"):
+                assert summary not in (await proxy_findings(api, 80)).values()
+        await api.ok("PUT /v1/agent/service/deregister/edge")
+        assert await proxy_findings(api, 80) == {}
+
+    simulate(scenario)
