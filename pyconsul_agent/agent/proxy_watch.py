@@ -209,6 +209,11 @@ class ProxyWatch:
             except ValueError as error:
                 self._problems.append(f"service {link.service.name}: {error}")
         leaves = [self._leaf(link.service.name) for link in links]
+        self._problems += [
+            f"service {link.service.name}: omitted until the gateway's token has service:write on it"
+            for link, leaf in zip(links, leaves, strict=True)
+            if leaf.value is None and leaf.is_denied
+        ]
         self._has_served |= any(destinations)
         if not self._has_served and any(leaf.value is None and not leaf.is_denied for leaf in leaves):
             return None  # the CA is unavailable, so Envoy keeps its configuration from before the agent restarted

@@ -6,7 +6,7 @@ import base64
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, open_subscription, web
-from tests.support.acl_cluster import simulate
+from tests.support.acl_cluster import rule, simulate
 
 CONFIG = "PUT /v1/config"
 FILTER = "jwt_authn/web"
@@ -94,5 +94,22 @@ def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
                 assert summary not in (await proxy_findings(api, 80)).values()
         await api.ok("PUT /v1/agent/service/deregister/edge")
         assert await proxy_findings(api, 80) == {}
+
+    simulate(scenario)
+
+
+def test_service_that_terminating_gateway_may_not_represent_is_reported_until_unlinked():
+    async def scenario(site):
+        api = await site.server(**ON)
+        gateway = {"Name": "egress", "Kind": "terminating-gateway"}
+        await api.ok(REGISTER, gateway | {"Port": 8443})
+        await api.ok(CONFIG, gateway | {"Services": [{"Name": "db"}, {"Name": "bank"}]})
+        rules = rule("service", "egress", "write") + rule("service", "db", "write") + rule("service", "bank", "read")
+        async with open_subscription(site, api, proxy="egress", token=await api.token(rules)):
+            summary = (await proxy_findings(api, 120))["proxy-config-incomplete"]
+            assert "service bank: " in summary and "service:write" in summary
+            await api.ok(CONFIG, gateway | {"Services": [{"Name": "db"}]})
+            assert await proxy_findings(api) == {}
+        assert sum("service bank: " in line and "left out" in line for line in site.log) == 1
 
     simulate(scenario)
