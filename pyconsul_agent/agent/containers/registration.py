@@ -14,7 +14,13 @@ from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Protocol
 from urllib.parse import quote
 
-from pyconsul_agent.agent.containers.description import SOURCE_META, AddressMode, ContainerService, container_services
+from pyconsul_agent.agent.containers.description import (
+    SOURCE_META,
+    AddressMode,
+    ContainerService,
+    container_services,
+    failing_state,
+)
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -22,7 +28,7 @@ from pyconsul_agent.errors import NetError, PermissionDenied, RPCError
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
-CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect")
+CONTAINER_EVENTS = ("start", "die", "rename", "connect", "disconnect", "pause", "unpause", "health_status")
 EVENTS_PATH = (
     f"/events?filters={quote(json.dumps({'type': ['container', 'network'], 'event': list(CONTAINER_EVENTS)}))}"
 )
@@ -129,6 +135,8 @@ class ContainerRegistrar:
         """The engine's last response for each running container."""
         self._last_errors: dict[str, str] = {}
         """The last error for each container, so that it is logged only once."""
+        self._failing_states: dict[str, str] = {}
+        """The logged state of each running container that is paused or unhealthy."""
 
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
@@ -144,9 +152,16 @@ class ContainerRegistrar:
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
-                self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
-                if not was_there:
-                    await self._sync_services({})
+                if was_there:
+                    self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
+                else:
+                    self._log.warn("cannot list containers", error=str(error))
+                    if removed_count := await self._sync_services({}):
+                        self._log.warn(
+                            "removed the restored services of containers, because the Docker engine has not responded "
+                            "since the agent started; running containers are registered again when it responds",
+                            services=removed_count,
+                        )
             await sleep(backoff_s(failures, RETRY_MIN_S, RETRY_MAX_S))
             failures += 1
 
@@ -183,6 +198,7 @@ class ContainerRegistrar:
         """
         services_by_id: dict[str, ContainerService] = {}
         refusals: dict[str, str] = {}
+        unchecked_ids: dict[str, list[str]] = {}
         self._container_details = await self._inspect_containers(changed_ids)
         for identity, container in self._container_details.items():
             try:
@@ -190,12 +206,14 @@ class ContainerRegistrar:
             except (ValueError, LookupError, TypeError) as error:
                 refusals[identity] = f"{container.get('Name', '')}: {error}"
                 continue
+            unchecked_ids[identity] = [service.service.id for service in services if not service.checks]
             for service in services:
                 if (name := service.service.id) in services_by_id:
                     refusals[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
                 services_by_id[name] = service
         self._log_refusals(refusals)
         await self._sync_services(services_by_id)
+        self._log_failing_containers(unchecked_ids)
 
     async def _inspect_containers(self, changed_ids: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""
@@ -212,8 +230,11 @@ class ContainerRegistrar:
                     details_by_id[identity] = self._container_details[identity]
         return details_by_id
 
-    async def _sync_services(self, desired_services: Mapping[str, ContainerService]) -> None:
-        """Make the registry's container services match `desired_services`, as far as the token permits."""
+    async def _sync_services(self, desired_services: Mapping[str, ContainerService]) -> int:
+        """Make the registry's container services match `desired_services`, as far as the token permits.
+
+        Return the number of services that were removed.
+        """
         token = self._token()
         judge = await self._authorizer(token)
         registered_services = {
@@ -225,7 +246,7 @@ class ContainerRegistrar:
             name: service for name, service in self._known_services.items() if name in registered_services
         }
         refusals: dict[str, str] = {}
-        lacks_right = False
+        lacks_right, removed_count = False, 0
         for name in [*sorted(registered_services.keys() - desired_services.keys()), *desired_services]:
             desired_service = desired_services.get(name)
             try:
@@ -236,6 +257,7 @@ class ContainerRegistrar:
                     ):
                         judge(registered_services[name], ())  # any client could have set this metadata on a service
                     self._registry.remove_service(name)
+                    removed_count += 1
                 elif known_services.get(name) != desired_service or token != self._tokens_used.get(name):
                     judge(desired_service.service, desired_service.checks)
                     self._registry.add_service(
@@ -257,6 +279,7 @@ class ContainerRegistrar:
             {name: self._tokens_used[name] for name in known_services},
         )
         self._denied_scan_count = self._denied_scan_count + 1 if lacks_right else 0
+        return removed_count
 
     async def _authorizer(self, token: str) -> ServiceAuthorizer:
         """Return the token's authorization function, which denies everything if the token cannot be resolved."""
@@ -269,6 +292,23 @@ class ContainerRegistrar:
             raise PermissionDenied(reason)
 
         return refuse
+
+    def _log_failing_containers(self, unchecked_ids: Mapping[str, list[str]]) -> None:
+        """Warn when a container becomes paused or unhealthy. `unchecked_ids` has its services that lack a check."""
+        logged_states, self._failing_states = self._failing_states, {}
+        for identity, service_ids in unchecked_ids.items():
+            container = self._container_details[identity]
+            registered_ids = [name for name in service_ids if name in self._known_services]
+            if registered_ids and (state := failing_state(container)):
+                self._failing_states[identity] = state
+                if logged_states.get(identity) != state:
+                    self._log.warn(
+                        "container is paused or unhealthy, but its services have no check and still count as healthy; "
+                        "add a SERVICE_CHECK_* label",
+                        container=container["Name"].lstrip("/"),
+                        state=state,
+                        services=" ".join(registered_ids),
+                    )
 
     def _log_refusals(self, refusals: Mapping[str, str]) -> None:
         for name, text in refusals.items():

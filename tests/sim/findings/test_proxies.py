@@ -6,7 +6,7 @@ import base64
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, open_subscription, web
-from tests.support.acl_cluster import simulate
+from tests.support.acl_cluster import rule, simulate
 
 CONFIG = "PUT /v1/config"
 FILTER = "jwt_authn/web"
@@ -75,5 +75,41 @@ def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
         async with open_subscription(site, api):
             assert await proxy_findings(api, 1) == {}
             assert "waiting for the CA roots (" in (await proxy_findings(api, 30))["proxy-not-served"]
+
+    simulate(scenario)
+
+
+def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, {"Name": "checked", "Kind": "api-gateway", "Check": {"TTL": "1h"}})
+        await api.ok(REGISTER, {"Name": "ingress", "Kind": "ingress-gateway"})
+        assert await proxy_findings(api, 80) == {}
+        await api.ok(REGISTER, {"Name": "edge", "Kind": "api-gateway"})
+        summary = "The proxy edge is not receiving any configuration: no Envoy has been connected for a minute"
+        for _ in range(2):  # before any proxy has connected to the agent, and after the gateway's Envoy has stopped
+            assert await proxy_findings(api, 50) == {}
+            assert await proxy_findings(api, 30) == {"proxy-not-served": summary}
+            async with open_subscription(site, api, proxy="edge"):
+                assert summary not in (await proxy_findings(api, 80)).values()
+        await api.ok("PUT /v1/agent/service/deregister/edge")
+        assert await proxy_findings(api, 80) == {}
+
+    simulate(scenario)
+
+
+def test_service_that_terminating_gateway_may_not_represent_is_reported_until_unlinked():
+    async def scenario(site):
+        api = await site.server(**ON)
+        gateway = {"Name": "egress", "Kind": "terminating-gateway"}
+        await api.ok(REGISTER, gateway | {"Port": 8443})
+        await api.ok(CONFIG, gateway | {"Services": [{"Name": "db"}, {"Name": "bank"}]})
+        rules = rule("service", "egress", "write") + rule("service", "db", "write") + rule("service", "bank", "read")
+        async with open_subscription(site, api, proxy="egress", token=await api.token(rules)):
+            summary = (await proxy_findings(api, 120))["proxy-config-incomplete"]
+            assert "service bank: " in summary and "service:write" in summary
+            await api.ok(CONFIG, gateway | {"Services": [{"Name": "db"}]})
+            assert await proxy_findings(api) == {}
+        assert sum("service bank: " in line and "left out" in line for line in site.log) == 1
 
     simulate(scenario)

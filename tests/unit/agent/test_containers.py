@@ -83,6 +83,16 @@ def test_unsupported_check_label_is_error_only_without_another_check():
     assert registration.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
 
 
+def test_label_for_port_that_container_lacks_is_logged(tmp_path):
+    async def scenario(engine, registry, log):
+        labels = {"SERVICE_8001_CHECK_HTTP": "/", "SERVICE_80_NAME": "shop", "SERVICE_443_NAME": "unpublished"}
+        engine.run("shop", ports={"80/tcp": 8001, "443/tcp": None}, labels=labels)
+        await until(lambda: "n1:shop:80" in registry.services)
+        assert [pairs for _, _, pairs in log.lines] == [{"service": "n1:shop:80", "labels": "SERVICE_8001_CHECK_HTTP"}]
+
+    run_with_registrar(tmp_path, scenario, Registry())
+
+
 def test_ignored_container_has_no_services():
     assert derive_services(ports={"80/tcp": 8000}, environ={"SERVICE_IGNORE": "yes"}) == []
 
@@ -201,6 +211,8 @@ def test_unavailable_engine_at_startup_clears_old_services(tmp_path):
         engine = make_engine(f"unix://{tmp_path}/none.sock")
         task = asyncio.create_task(ContainerRegistrar(engine, registry, log, "published", node="n", address="a").run())
         await until(lambda: registry.services.keys() == {"mine"})
+        assert "unchanged" not in str(log.lines)
+        assert [pairs for _, message, pairs in log.lines if message.startswith("removed")] == [{"services": 1}]
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
@@ -362,3 +374,26 @@ def test_ipv6_only_container_uses_ipv6_address(others, address):
     inspection["NetworkSettings"]["Networks"] = {"v6": {"IPAddress": "", "GlobalIPv6Address": "fd00::5"}, **others}
     (registration,) = container_services(inspection, "internal", node="n1", address="10.0.0.1")
     assert (registration.service.address, registration.service.port) == (address, 80)
+
+
+def test_paused_or_unhealthy_container_without_check_is_logged_once_per_transition(tmp_path):
+    async def scenario(engine, registry, log):
+        engine.run("checked", ports={"81/tcp": 81}, labels={"SERVICE_CHECK_TCP": "true"})
+        engine.run("portless")
+        await until(lambda: len(registry.services) == 2)
+        for name in ("checked", "portless", "web.0"):
+            engine.change_state(name, "pause", Paused=True)
+        await until(lambda: log.lines)
+        engine.change_state("web.0", "unpause", Paused=False)
+        engine.run("db", ports={"5432/tcp": 5432})
+        await until(lambda: len(registry.services) == 3)
+        engine.change_state("web.0", "pause", Paused=True)
+        await until(lambda: len(log.lines) == 2)
+        engine.change_state("db", "health_status: unhealthy", Health={"Status": "unhealthy"})
+        await until(lambda: len(log.lines) >= 3)
+        paused = {"container": "web.0", "state": "paused", "services": "n1:web.0:80"}
+        unhealthy = {"container": "db", "state": "unhealthy", "services": "n1:db:5432"}
+        assert [pairs for _, _, pairs in log.lines] == [paused, paused, unhealthy]
+        assert len(registry.services) == 3
+
+    run_with_registrar(tmp_path, scenario, Registry())
