@@ -109,6 +109,7 @@ def test_agent_command_warns_when_its_state_goes_to_the_older_directory():
     assert warning("agent -server", CONSUL_DATA_DIR="/data/") == ""
     assert warning("agent -dev") == warning("agent -data-dir=/consul/data") == warning("-server") == ""
     assert start.command_of(["agent", "-server"], Host()).warning == ""
+    assert start.command_of(["agent", "-server"], Host(files=("/data/node-id",))).warning == ""
 
 
 def test_mounted_config_still_gets_data_dir():
