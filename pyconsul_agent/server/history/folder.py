@@ -349,17 +349,19 @@ class JournalFiles:
 
     # --- erasing values -----------------------------------------------------------------------------------------------
 
-    async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> None:
-        """Erase the values that `prefixes` do not cover. Call this before the first `append`."""
+    async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> int:
+        """Erase the values that `prefixes` do not cover, and return their size. Call this before the first `append`."""
+        erased_bytes = 0
         saved_prefixes = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
         if saved_prefixes is None or not all(prefix.startswith(prefixes) for prefix in saved_prefixes):
             for segment in segments:
-                await self._run_in_worker(
+                erased_bytes += await self._run_in_worker(
                     partial(self._scrub_values, segment, lambda index, key: key.startswith(prefixes))
                 )
         await self._run_in_worker(
             partial(self._write_metadata, PREFIXES_FILE, b"".join(prefix.hex().encode() + b"\n" for prefix in prefixes))
         )
+        return erased_bytes
 
     async def erase(self, segment: Segment, last_indexes: Mapping[bytes, int]) -> None:
         """Erase values from a segment. `last_indexes` maps each key to the last index to erase."""
@@ -420,34 +422,38 @@ class JournalFiles:
 
     def _scrub_values(
         self, segment: Segment, should_keep: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)
-    ) -> None:
-        """Rewrite a segment with only the values that `should_keep` allows.
+    ) -> int:
+        """Rewrite a segment with only the values that `should_keep` allows, and return the size of the others.
 
         Skip it if it contains none of `only_with`.
         """
         if (before := self._read_if_there(segment.name)) is None:
             segment.value_bytes = 0
-            return
+            return 0
         if not any(key in before for key in only_with):
-            return
+            return 0
         try:
             data = blocks.scrub_segment(before, should_keep)
+            # A segment that has no index yet, such as the last one after a start, does not know its values' size.
+            old_value_bytes = segment.value_bytes or (build_index(before).value_bytes if data != before else 0)
         except DecodeError:
-            data = b""  # its first reader reports the damage
+            data, old_value_bytes = b"", 0  # its first reader reports the damage
         if data == before:
-            return
+            return 0
         is_growing = isinstance(self._indexes.pop(segment, None), GrowingIndex)
         segment.index_bytes = 0
         self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
         self._files.write_atomic(self._file(segment), data)
         index = build_index(data)
         segment.value_bytes = index.value_bytes
+        erased_bytes = max(old_value_bytes - index.value_bytes, 0)
         if not index.last_indexes or index.last_indexes[-1] < segment.last_block:
             # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
-            return
+            return erased_bytes
         self._indexes[segment], segment.size = index, len(data)
         if not is_growing:
             self._index_segment(segment)
+        return erased_bytes
 
     # --- indexes and reading ------------------------------------------------------------------------------------------
 

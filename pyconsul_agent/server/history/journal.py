@@ -450,7 +450,7 @@ class Journal:
         await self.segments.remove_dropped()
         if not self._is_scrubbed:
             await self._save_metadata()
-            await self._folder.keep_only(list(self.segments.live), self.values.prefixes)
+            await self._keep_only(self.values.prefixes)
             self._is_scrubbed = True
         await self._save_metadata()
         if self._unwritten_bytes or self._sync or self._should_close_segment(self.segments.open):
@@ -464,6 +464,14 @@ class Journal:
         if self.write_error:
             self.write_error = ""
             self._log.info("the journal is writable again")
+
+    async def _keep_only(self, prefixes: tuple[bytes, ...]) -> None:
+        """Erase the values outside `prefixes` from the files, and warn if there were any."""
+        if erased_bytes := await self._folder.keep_only(list(self.segments.live), prefixes):
+            self._log.warn(
+                "erased the earlier values of keys that history.kv_prefixes or `kv keep` no longer covers",
+                bytes=erased_bytes,
+            )
 
     async def _save_metadata(self) -> None:
         """Save the settings, terms and floors, and erase forgotten values.
@@ -480,7 +488,7 @@ class Journal:
             while self._unsaved_settings:
                 index, new_setting = self._unsaved_settings[0]
                 await self._folder.save_setting(index, new_setting.encode())
-                await self._folder.keep_only(list(self.segments.live), new_setting.effective(self._config).prefixes)
+                await self._keep_only(new_setting.effective(self._config).prefixes)
                 await self.segments.remove_dropped()
                 del self._unsaved_settings[0]
             metadata = terms.all, values.floors

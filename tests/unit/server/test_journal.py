@@ -55,10 +55,10 @@ async def soon(work):
 class Server:
     """Entry N sets the key `k<N>`; every other one with flags, which takes a transaction."""
 
-    def __init__(self, files, path="/history", max_bytes=2**24, max_age_s=3600):
+    def __init__(self, files, path="/history", max_bytes=2**24, max_age_s=3600, prefixes=(b"",)):
         self.index, self.log = 0, Lines()
         self.machine = StateMachine(Store(), lambda: 0.0)
-        config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=(b"",))
+        config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=prefixes)
         self.journal = Journal(
             config, JournalFiles(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
         )
@@ -361,5 +361,22 @@ def test_narrow_read_decodes_few_rows_even_after_index_loss(rules, asked, indexe
             assert await server.indexes(newest=True, rights=make_authorizer(*rules), **asked) == indexes
             assert len(decoded_blocks) <= 4  # of 200
         await server.journal.stop()
+
+    run_with_disk(scenario)
+
+
+@pytest.mark.parametrize(("prefix", "warning_count"), [(b"k1", 1), (b"k", 0)])
+def test_narrower_prefixes_warn_once_if_values_are_erased(prefix, warning_count):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk)).start()
+        server.write(3, at=GoTime(NOW_NS // 10**9))
+        await server.journal.stop()
+        lines = []
+        for _ in range(2):
+            server = await Server(SimFiles(disk), prefixes=(prefix,)).start()
+            await asyncio.sleep(2)
+            await server.journal.stop()
+            lines += server.log
+        assert ["no longer covers" in line for line in lines] == [True] * warning_count
 
     run_with_disk(scenario)
