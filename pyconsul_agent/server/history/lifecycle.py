@@ -187,3 +187,5 @@ class JournalLifecycle:
                 await self._env.blocking(lambda: files.remove_tree(self._path))
             except OSError as error:
                 self._log.warn("the journal is disabled, but its files cannot be removed", error=str(error))
+            else:
+                self._log.warn("erased this server's journal, because history.enabled is false", path=self._path)

@@ -311,3 +311,14 @@ def test_key_pages_are_complete_even_from_servers_without_paging():
             assert (await api.said(f"DELETE /v1/kv/a/?recurse&{query}"))[0] == 400
 
     simulate(scenario)
+
+
+def test_disabling_journal_warns_once_that_it_is_erased():
+    async def scenario(site):
+        api = await site.server()
+        for _ in range(2):
+            await restart(site, api, history={"enabled": False})
+        (line,) = (line for line in site.log if "erased this server's journal" in line)
+        assert "[WARN]" in line
+
+    simulate(scenario)
