@@ -377,9 +377,9 @@ class JournalFiles:
 
         await self._run_in_worker(partial(self._scrub_values, segment, keeps, [*last_indexes]))
 
-    async def erase_keys(self, segment: Segment, through_index: int) -> None:
-        """Erase the values of all keys up to this index."""
-        await self._run_in_worker(partial(self._scrub_values, segment, lambda index, key: index > through_index))
+    async def erase_keys(self, segment: Segment, through_index: int) -> int:
+        """Erase the values of all keys up to this index, and return their size."""
+        return await self._run_in_worker(partial(self._scrub_values, segment, lambda index, key: index > through_index))
 
     async def erase_all(self, segment: Segment) -> None:
         """Erase every value in a segment."""

@@ -33,10 +33,12 @@ from pyconsul_agent.server.history.row_types import (
 from pyconsul_agent.server.history.rows import (
     ROW_OVERHEAD_BYTES,
     row_size,
+    value_bytes_of,
     without_values,
 )
 from pyconsul_agent.server.history.segments import MIB, Segments
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.telemetry.log_limits import OnceLog
 
 WRITE_AFTER_S = 1.0
 WRITE_AFTER_BYTES = BLOCK_BYTES
@@ -69,6 +71,9 @@ REASON_DAMAGED = "the server's journal was damaged, or one of its files was remo
 REASON_WRITE_FAILED = "the server could not write its journal"
 REASON_DEFECT = "the server could not record a commit"
 REASON_BEFORE_START = "the changes were removed from the journal before the server's last start"
+GAP_WARNING = (
+    "erased this server's earlier values of keys, because a snapshot replaced its state; other servers may have them"
+)
 
 _ROW_INDEX = itemgetter(INDEX)
 
@@ -110,6 +115,7 @@ class Journal:
         self._last_run_ns = wall_ns()
         """A timestamp from this server's previous run."""
         self._log = log
+        self._gap_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, GAP_WARNING)
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
         self.recorded_index = 0
@@ -236,7 +242,10 @@ class Journal:
         # does not say which key it named, so all earlier values must be erased.
         if missed_entries:
             self.values.forgotten_through = index
+            value_bytes = value_bytes_of(self._tail)
             self._tail = without_values(self._tail, self.values.allows)
+            if value_bytes_of(self._tail) < value_bytes:
+                self._gap_log.emit((str(index),), index=index)
         self.write_now(sync=True)
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -496,7 +505,8 @@ class Journal:
                 await self._folder.save(*metadata)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
                 terms.is_saved, values.is_saved = terms.all is metadata[0], values.floors is metadata[1]
-            await self.segments.erase_forgotten(values)
+            if (erased_through := await self.segments.erase_forgotten(values)) in self._unwritten_gaps:
+                self._gap_log.emit((str(erased_through),), index=erased_through)
 
     async def _index_next_segment(self) -> None:
         """Write the index file of the newest closed segment that lacks one.

@@ -56,8 +56,12 @@ class Segments:
             # More segments may have been dropped during the await. They stay in the list for the next round.
             del self.dropped[: len(dropped_segments)]
 
-    async def erase_forgotten(self, values: KeptValues) -> None:
-        """Erase the forgotten values from the files. Requests that arrive in the meantime may stay pending."""
+    async def erase_forgotten(self, values: KeptValues) -> int:
+        """Erase the forgotten values from the files. Requests that arrive in the meantime may stay pending.
+
+        Return the index up to which the values of all keys were erased, or 0 if that removed no value.
+        """
+        erased_bytes = 0
         if forgotten_keys := dict(values.forgotten):
             for segment in list(self.live):
                 await self._folder.erase(segment, forgotten_keys)
@@ -72,12 +76,13 @@ class Segments:
             values.forgotten_prefixes = dict(values.forgotten_prefixes.items() - prefixes.items())
         if forgotten_through := values.forgotten_through:
             for segment in list(self.live):
-                await self._folder.erase_keys(segment, forgotten_through)
+                erased_bytes += await self._folder.erase_keys(segment, forgotten_through)
             await self.remove_dropped()
             # Another request to erase all values may have raised the index during the awaits above. The segments
             # were only erased up to the old index, so that request must stay pending.
             if values.forgotten_through == forgotten_through:
                 values.forgotten_through = 0
+        return forgotten_through if erased_bytes else 0
 
     async def enforce_value_limit(self, oldest_ns: int) -> None:
         """Erase the values from before `oldest_ns`, and then those that exceed the size limit.

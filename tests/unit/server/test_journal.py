@@ -380,3 +380,23 @@ def test_narrower_prefixes_warn_once_if_values_are_erased(prefix, warning_count)
         assert ["no longer covers" in line for line in lines] == [True] * warning_count
 
     run_with_disk(scenario)
+
+
+@pytest.mark.parametrize("place", ["memory", "files", "both"])
+@pytest.mark.parametrize(("prefixes", "missed_entries"), [((b"",), True), ((b"",), False), ((), True)])
+def test_catching_up_from_snapshot_warns_once_if_values_are_erased(place, prefixes, missed_entries):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk), prefixes=prefixes).start()
+        server.write(3, at=GoTime(NOW_NS // 10**9))
+        if place == "both":
+            await asyncio.sleep(2)
+        elif place == "files":
+            await server.journal.stop()
+            server = await Server(SimFiles(disk), prefixes=prefixes).start()
+        server.index = 10
+        server.recorder.on_state_replaced(10, at_start=False, missed_entries=missed_entries)
+        await asyncio.sleep(2)
+        assert ["a snapshot replaced" in line for line in server.log] == [True] * bool(prefixes and missed_entries)
+        await server.journal.stop()
+
+    run_with_disk(scenario)
