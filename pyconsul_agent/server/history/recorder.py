@@ -31,9 +31,11 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.external_checks import REPORTS_PREFIX
 
 COMMIT_VALUE_BYTES_MAX = 16 * MIB
+LARGE_COMMIT_WARNING = "the journal omits some values of a large commit, so a rollback may not be able to undo it"
 TIMESTAMP_MAX_S = 2**33
 """Entry timestamps beyond this (the year 2242) are treated as missing."""
 
@@ -69,6 +71,7 @@ class JournalRecorder:
         self._config = config
         self._wall_ns = wall_ns
         self._log = log
+        self._large_commit_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, LARGE_COMMIT_WARNING)
         self._store = store
         self._caught_up_index = caught_up_index
         self._entry, self._actor = LogEntry(), ""
@@ -167,6 +170,8 @@ class JournalRecorder:
                 )
                 self._journal.reset_after(index, REASON_DEFECT)
                 return
+            if commit.has_omitted_values and not self._is_entry_expired:
+                self._large_commit_log.emit((), index=index, limit_bytes=budget_bytes)
             if rows:
                 self._journal.add(rows, commit.size, self._entry.index)
 

@@ -84,6 +84,8 @@ class CommitRowBuilder:
         self.rows: list[Row] = []
         self.size = 0
         """The total size of the rows according to `row_size`, summed while each row is still in the CPU cache."""
+        self.has_omitted_values = False
+        """Whether a value that should be kept did not fit in `value_bytes_max`."""
         self._index, self._time_ns = index, time_ns
         self._kept_prefixes = prefixes
         self._value_bytes_left = value_bytes_max
@@ -130,7 +132,9 @@ class CommitRowBuilder:
     def _add_kv_write(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS_PREFIX):
             return
-        should_keep_value = self._value_bytes_left > 0 and new.key.startswith(self._kept_prefixes)
+        should_keep_value = new.key.startswith(self._kept_prefixes)
+        if should_keep_value and self._value_bytes_left <= 0:
+            should_keep_value, self.has_omitted_values = False, True
         row = key_set_row(self._time_ns, old, new, should_keep_value, self._actor)
         size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring else row)
         self._value_bytes_left -= size if should_keep_value else 0
@@ -150,6 +154,8 @@ class CommitRowBuilder:
     def _previous_versions(self, rows: Sequence[DirEntry]) -> VersionColumns:
         """Return the previous versions of deleted keys: all that are kept, or none if they exceed the budget."""
         if self._value_bytes_left <= 0:
+            if not self.has_omitted_values:
+                self.has_omitted_values = any(row.key.startswith(self._kept_prefixes) for row in rows)
             return ()
         prefixes = self._kept_prefixes
         values: list[bytes | None]
@@ -162,6 +168,7 @@ class CommitRowBuilder:
                 return ()
         columns = [row.modify_index for row in rows], [row.flags for row in rows], values
         self._value_bytes_left -= _versions_size(columns)
+        self.has_omitted_values |= self._value_bytes_left < 0
         return columns if self._value_bytes_left >= 0 else ()
 
     def _add_catalog(self, form: int, old: Any, new: Any) -> None:
@@ -221,6 +228,8 @@ class CommitRowBuilder:
             if self._value_bytes_left > 0:
                 entry, old_body = (None if row is None else fields.config_body(row) for row in (new, old))
                 previous = None if old_body is None else (old.modify_index, old_body)
+            else:
+                self.has_omitted_values = True
         self._value_bytes_left -= self._add(
             (self._index, self._time_ns, form, new is None, *names, action, diff, entry, previous, self._actor)
         )

@@ -400,3 +400,18 @@ def test_catching_up_from_snapshot_warns_once_if_values_are_erased(place, prefix
         await server.journal.stop()
 
     run_with_disk(scenario)
+
+
+@pytest.mark.parametrize(("prefix", "size", "warning_count"), [(b"", 3000, 1), (b"", 300, 0), (b"other", 3000, 0)])
+def test_commits_beyond_value_budget_warn_once(prefix, size, warning_count):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk), max_bytes=2**16, prefixes=(prefix,)).start()
+        data = bytes([CommandType.KVS]) + encode(KVSRequest(op="delete-tree", dir_ent=DirEntry(key=b"k")))
+        for _ in range(2):
+            server.write(20, b"v" * size, at=GoTime(NOW_NS // 10**9))
+            server.machine.apply(LogEntry(index=server.index + 1, term=1, type=EntryType.COMMAND, data=data))
+            server.index += 1
+        assert ["large commit" in line for line in server.log] == [True] * warning_count
+        await server.journal.stop()
+
+    run_with_disk(scenario)
