@@ -169,12 +169,13 @@ def _parse_time(flag: str, text: str) -> datetime:
 def _omission_notes(changes: Changes, options: ChangeOptions) -> list[str]:
     """Return notes about what the search results leave out."""
     lines = [UNATTRIBUTED_NOTICE] * changes.unattributed
-    if not (options.get("actor") or "since" in options or "until" in options):
-        return lines
-    since = options.get("since")
-    if changes.more:
+    if changes.more and (options.get("actor") or "since" in options or "until" in options):
         lines.append(f"Only the last {len(changes)} changes are shown; see -limit\n")
-    elif changes and changes.since_index and (since is None or since < changes.since_time):
+    if not (changes and changes.since_index):
+        return lines
+    # Rows can be missing only up to `since_index`. That includes the rows of servers that did not respond.
+    since, is_full_of_recent = options.get("since"), changes.more and changes.changes[0].index > changes.since_index
+    if not is_full_of_recent and (since is None or since < changes.since_time):
         lines.append(f"The journal may be incomplete before {_time_text(changes.since_time)}\n")
     return lines
 

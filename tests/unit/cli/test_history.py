@@ -217,3 +217,17 @@ def test_history_filters_by_time_and_flags_incomplete_actor_search(agent):
     assert not agent.client.changes(since=datetime.now(UTC) + timedelta(hours=1))
     _, out, err = run(agent, "history", "-actor=11111111-1111-4111-8111-111111111111")
     assert out == "" and "The list is incomplete" in err
+
+
+def test_history_says_when_its_list_reaches_the_incomplete_part(tmp_path):
+    with Agent() as agent:
+        agent.kv.put("app/a", "v")
+        agent.kv.put("app/b", "v")
+        assert run(agent, "history", "-prefix=app/")[::2] == (0, "")
+        assert run(agent, "snapshot", "save", tmp_path / "snap")[0] == 0
+        assert run(agent, "snapshot", "restore", tmp_path / "snap")[0] == 0
+        agent.kv.put("app/c", "v")
+        assert run(agent, "history", "-prefix=app/", "-limit=1")[::2] == (0, "")
+        for limit in (3, 50):
+            code, _, err = run(agent, "history", "-prefix=app/", f"-limit={limit}")
+            assert code == 0 and err.startswith("The journal may be incomplete before ")
