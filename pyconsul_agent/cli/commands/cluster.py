@@ -227,6 +227,11 @@ def _table(tokens: Sequence[Mapping[str, Any]]) -> str:
     return columnize(rows)
 
 
+def note_lost_journal(context: Context, name: str) -> None:
+    """Say that the cluster can no longer read a server's journal, which is not replicated."""
+    context.err.write(f"Note: `history` and rollbacks can no longer use rows or earlier values that only {name} had.\n")
+
+
 def run_remove(context: Context, arguments: Sequence[str]) -> int:
     """Remove a machine, and show the progress of the resulting secret rotation."""
     if len(arguments) != 1:
@@ -264,6 +269,8 @@ def run_remove(context: Context, arguments: Sequence[str]) -> int:
         )
         context.print_line("The servers will finish the rotation within a minute.")
     context.print_line(f"Removed {arguments[0]}")
+    if removal.get("KnewBackupKey"):  # only servers have that key
+        note_lost_journal(context, arguments[0])
     if removal.get("ReplacesBackupKey"):
         context.print_line(
             "The removed server had the backup key, so the key was replaced: copy backup.key again, because new "
@@ -286,6 +293,7 @@ def _removal_plan(context: Context, name: str) -> str:
         effects.append("stop its running agent")
     if plan["Role"] == "server":
         effects.append(f"replace the CA, the gossip key, {ADMIN_FILE} and the agents' tokens")
+        effects.append("lose any rows and earlier values of `history` that no other server has")
     elif plan["Role"] != "https":
         effects.append("replace the gossip key")
     if revoked_ids := plan["RevokedTokens"]:

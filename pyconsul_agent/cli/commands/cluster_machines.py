@@ -7,7 +7,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
-from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request, format_short_duration, format_utc
+from pyconsul_agent.cli.commands.cluster import (
+    DATA_DIR_FLAG,
+    enrollment_request,
+    format_short_duration,
+    format_utc,
+    note_lost_journal,
+)
 from pyconsul_agent.cli.failures import check_max_arguments, fail_on_error
 from pyconsul_agent.cli.http_api import APIError
 from pyconsul_agent.cli.tables import columnize
@@ -73,6 +79,8 @@ def run_retire(context: Context, arguments: Sequence[str]) -> int:
             code = context.print_error(f"Error: cannot retire {name}: {error}")
         else:
             context.print_line(f"Retired {machine['Name']}" if machine["Role"] else f"{name} is already retired")
+            if machine["Role"] == "server":
+                note_lost_journal(context, machine["Name"])
     return code
 
 

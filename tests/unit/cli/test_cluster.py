@@ -334,3 +334,15 @@ def test_timeout_or_leader_loss_reports_unknown_outcome(run, monkeypatch):
     code, _, errors, _ = run("rotate admin", [], late_failure)
     assert code == 1 and "may take effect later, even if you interrupt" in errors
     assert errors.endswith("the change may still take effect. Run the command again to be sure\n")
+
+
+@pytest.mark.parametrize("role", ["server", "client"])
+def test_removing_or_retiring_a_server_mentions_its_history(run, role):
+    machine = {"Name": "b", "Role": role, "Alive": False, "RevokedTokens": None, "EndedCredentials": None}
+    removal = {**make_progress(2, "", "a"), "KnewBackupKey": role == "server"}
+    texts = (
+        run("remove", ["b", "-dry-run"], machine)[1],
+        run("remove", ["b"], removal)[2],
+        run("retire", ["b"], machine)[2],
+    )
+    assert ["`history`" in text for text in texts] == [role == "server"] * 3
