@@ -100,18 +100,20 @@ def _rows(reply: Reply) -> Sequence[Any]:
     return [] if reply.status == 404 else decode_body(expect_ok(reply).body) or []
 
 
-def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, *, always_ask: bool = False) -> None:
+def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, *, is_export: bool = False) -> None:
     """Warn if ACLs may have hidden keys. compat: Consul prints such a tree as if it were complete."""
+    # With a default policy of allow and no token, ACLs are usually disabled. The query is a POST, which
+    # `allow_write_http_from` may refuse, so its failure is then worth a warning only for an export.
+    expects_acls = reply.is_filtered is None or bool(api.connection.token)
     if reply.is_filtered:
         context.print_error("Warning: the result is incomplete: ACLs hide some keys from the token")
-    # With a default policy of allow and no token, ACLs are usually disabled, and the query would just fail.
-    elif (always_ask or reply.is_filtered is None or api.connection.token) and (
-        reason := _hidden_keys_reason(api, prefix)
+    elif (expects_acls or reply.default_policy) and (
+        reason := _hidden_keys_reason(api, prefix, reports_failure=expects_acls or is_export)
     ):
         context.print_error(f"Warning: the result may be incomplete: {reason}")
 
 
-def _hidden_keys_reason(api: API, prefix: str) -> str:
+def _hidden_keys_reason(api: API, prefix: str, *, reports_failure: bool) -> str:
     """Return why keys under a prefix may be hidden, or "" if no reason is known.
 
     This queries only the token's permissions, so it reveals nothing about hidden keys.
@@ -124,7 +126,7 @@ def _hidden_keys_reason(api: API, prefix: str) -> str:
         if reads_all is None:
             reads_all = all(check_permissions(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
     except APIError as error:
-        return f"the token's permissions could not be determined: {error}"
+        return f"the token's permissions could not be determined: {error}" if reports_failure else ""
     if reads_all:
         return ""
     keys = f"all keys that begin with {quote(prefix)}" if prefix else "all keys"
@@ -275,7 +277,7 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
         reply = api.reply_with_progress(call(read_tree, key, {}), progress.add)
         pairs = _rows(reply)
     _print_export(context, pairs)
-    _warn_of_hidden_keys(context, api, key, reply, always_ask=bool(reply.default_policy))
+    _warn_of_hidden_keys(context, api, key, reply, is_export=True)
     if pairs:
         _warn_of_lost_expiries(context, api, key, pairs)
     return 0

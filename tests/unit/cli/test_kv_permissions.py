@@ -147,3 +147,20 @@ def test_exec_shows_why_it_cannot_read_a_result(monkeypatch):
 
     err = run_command(["exec", "-wait=60s", "-wait-repl=1ms", "true"], answer)[2]
     assert "Failed to read key '_rexec/s/n1/exit': Unexpected response code: 403 (why)\n" in err
+
+
+def test_read_without_token_warns_of_anonymous_deny_rule_under_default_allow():
+    with Agent(acl={**ACL, "default_policy": "allow"}) as agent:
+        assert kv(agent, "put", "secret/b", "1")[0] == 0
+        assert kv(agent, "get", "-keys") == (0, "secret/\n", "")
+        agent.client.acl.create_policy("hide", 'key_prefix "secret/" { policy = "deny" }', token=ROOT)
+        words = "acl", "token", "update", "-id=00000000-0000-0000-0000-000000000002", "-policy-name=hide"
+        assert consul(str(agent.http), *words, CONSUL_HTTP_TOKEN=ROOT)[0] == 0
+        warning = f"{INCOMPLETE_WARNING}no token was given, and ACLs do not allow reading all keys\n"
+        assert kv(agent, "get", "-keys") == kv(agent, "get", "-recurse") == (0, "", warning)
+
+
+@pytest.mark.parametrize("config", [{}, {"http_config": {"allow_write_http_from": ["192.0.2.0/24"]}}])
+def test_read_without_acls_gets_no_warning(config):
+    with Agent(**config) as agent:
+        assert kv(agent, "get", "-recurse") == (0, "", "")
