@@ -22,7 +22,8 @@ from pyconsul_agent.api.changes import (
     Version,
 )
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.errors import ChangesGone, LockConflict, RequestFailed
+from pyconsul_agent.api.errors import APIError, ChangesGone, LockConflict, RequestFailed
+from pyconsul_agent.api.kv_calls import is_url_safe_key
 from pyconsul_agent.cli.actors import ActorNames
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import diff_lines, preview, printable
@@ -324,9 +325,28 @@ def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient
         return context.print_error(
             "Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key"
         )
+    return _roll_back_key(context, consul, key, index, cas)
+
+
+def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: int, cas: int | None) -> int:
+    """Restore an earlier version of one key, and warn if that removes its expiry."""
+    had_expiry, doubt = False, None
+    try:
+        had_expiry = is_url_safe_key(key) and consul.kv.expiry(key) is not None
+    except RequestFailed as error:
+        is_unsupported = isinstance(error, APIError) and error.status in (404, 501)
+        doubt = None if is_unsupported else error
     if not consul.kv.rollback(key, index, cas=cas):
         return context.print_error(f"Error! Did not roll back {key}: it was modified concurrently")
     context.print_line(f"Success! Rolled back {key} to version {index}")
+    try:
+        # A rollback to the current version writes nothing, and a rollback to a deletion leaves no key.
+        if had_expiry and consul.kv.expiry(key) is None and consul.kv.entry(key) is not None:
+            context.err.write(f"Warning: the rollback removed the expiry of {printable(key)}. It is now permanent.\n")
+    except RequestFailed as error:
+        doubt = error
+    if doubt is not None:
+        context.err.write(f"Warning: cannot tell whether the rollback removed an expiry: {doubt}\n")
     return 0
 
 

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.wire.go.documents import decode_text, read
 from pyconsul_agent.wire.go.gojson_reader import decode, type_mismatch_error
-from pyconsul_agent.wire.go.gotypes import from_base64
+from pyconsul_agent.wire.go.gotypes import from_base64, quote
 from pyconsul_agent.wire.runtime_keys import ProgramFinder
 
 VALUE_BYTES_USUAL = 512 * 1024
@@ -63,6 +63,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     _warn_of_program_state(context, dict(keyed_entries))
     if context.on("dry-run"):
         return _print_diff(context, api, dict(keyed_entries)) or _report_failing_keys(context, api, keyed_entries)
+    doubt = _warn_of_removed_expiries(context, api, list(dict(keyed_entries)))
     # At a terminal, the output lines already show the progress.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", visible=not context.out.isatty())
     with progress:
@@ -77,7 +78,31 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
+    context.err.write(doubt)
     return 0
+
+
+def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -> str:
+    """Warn if the import overwrites keys that expire.
+
+    If the agent cannot tell, return a warning to print after the import, which usually fails for the same reason.
+    """
+    try:
+        expiring = _expiring_among(api, keys)
+    except APIError as error:
+        return f"Warning: cannot tell whether the import removed an expiry: {error}\n"
+    if expiring:
+        context.err.write(
+            f"Warning: this import removes the expiry of {len(expiring)} of its keys, such as {quote(min(expiring))}. "
+            "They become permanent.\n"
+        )
+    return ""
+
+
+def _expiring_among(api: API, keys: Sequence[str]) -> set[str]:
+    """Return those of the keys that expire now, using one request. Raises APIError."""
+    prefix = os.path.commonprefix(keys)  # noqa: RUF071 -- a prefix of keys may end inside a segment
+    return expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""]).intersection(keys) if keys else set()
 
 
 def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> None:
@@ -129,9 +154,8 @@ def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int
 
 def _keys_with_expiry(context: Context, api: API, keys: Sequence[str]) -> set[str]:
     """Return those of the keys that expire now. An import makes them permanent."""
-    prefix = os.path.commonprefix(keys)  # noqa: RUF071 -- a prefix of keys may end inside a segment
     try:
-        return expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""]).intersection(keys)
+        return _expiring_among(api, keys)
     except APIError as error:
         context.err.write(f"Warning: cannot tell whether the import would remove an expiry: {error}\n")
         return set()

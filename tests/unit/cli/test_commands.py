@@ -273,8 +273,17 @@ def test_help_uses_invoked_program_name(monkeypatch):
 
 def run_import(text, *flags, encoding="utf-8"):
     """(exit code, output, errors, what was written) of an import."""
-    code, out, err, requests = run_command(["kv", "import", *flags, "-"], lambda *_: (200, True), text.encode(encoding))
-    return code, out, err, [(target.removeprefix("/v1/kv/"), body) for _, target, body in requests]
+
+    def answer(method, *_):
+        return (404, b"") if method == "GET" else (200, True)  # Consul cannot list expiring keys
+
+    code, out, err, requests = run_command(["kv", "import", *flags, "-"], answer, text.encode(encoding))
+    return (
+        code,
+        out,
+        err,
+        [(target.removeprefix("/v1/kv/"), body) for method, target, body in requests if method != "GET"],
+    )
 
 
 def test_kv_import_accepts_api_response():
@@ -331,7 +340,7 @@ def test_kv_import_reports_cause_of_rejection(text, error):
 @pytest.mark.parametrize(("status", "doubt"), [(403, "was not"), (413, "was not"), (500, "may have been")])
 def test_partial_kv_import_reports_progress(status, doubt):
     def answer(method, target, *_):
-        return (status, b"no") if target == "/v1/kv/b" else (200, True)
+        return (status, b"no") if target == "/v1/kv/b" or method == "GET" else (200, True)
 
     code, out, err, _ = run_command(["kv", "import", '[{"key": "a"}, {"key": "b"}, {"key": "c"}]'], answer)
     assert (code, out) == (1, "Imported: a\n")

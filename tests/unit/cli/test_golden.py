@@ -315,6 +315,8 @@ def test_kv_export_and_import_round_trip():
     writes = []
 
     def answer(method, target, body, headers):
+        if target.startswith("/v1/kv-expiry/"):  # Consul lacks this route
+            return 404, b""
         writes.append((method, target, body))
         return 200, b"true"
 

@@ -76,3 +76,38 @@ def test_client_fails_on_agent_without_expiry_support():
         pytest.raises(APIError, match="this agent does not support key expiry"),
     ):
         client.kv.put("a", "v", expire_after="30s")
+
+
+def test_import_warns_that_it_removes_an_expiry():
+    with sync.Agent() as agent:
+        for key in ("app/debug", "app/other"):
+            agent.client.kv.put(key, "on", expire_after="1h")
+        words = "kv", "import", '[{"key": "app/debug"}, {"key": "app/name"}]'
+        code, out, err = consul(str(agent.http), *words)
+        assert 'removes the expiry of 1 of its keys, such as "app/debug"' in err
+        assert (
+            consul(str(agent.http), *words) == (code, out, "") == (0, "Imported: app/debug\nImported: app/name\n", "")
+        )
+
+
+@pytest.mark.parametrize(("status", "warns"), [(404, False), (501, False), (403, True)])
+def test_import_succeeds_if_expiries_cannot_be_read(status, warns):
+    def answer(method, *_):
+        return (status, b"no") if method == "GET" else (200, True)
+
+    code, out, err, requests = run_command(["kv", "import", '[{"key": "a"}, {"key": "b"}]'], answer)
+    assert (code, out, len(requests)) == (0, "Imported: a\nImported: b\n", 3)
+    assert "cannot tell whether" in err if warns else not err
+
+
+@pytest.mark.parametrize(
+    ("position", "warns"), [(0, True), (1, False), (2, False)], ids=["value", "deletion", "current"]
+)
+def test_rollback_warns_only_if_it_makes_a_key_permanent(position, warns):
+    with sync.Agent(history={"kv_prefixes": [""]}) as agent:
+        kv = agent.client.kv
+        kv.put("debug", "off")
+        kv.delete("debug")
+        kv.put("debug", "on", expire_after="1h")
+        code, _, err = consul(str(agent.http), "kv", "rollback", "debug", kv.history("debug")[position].index)
+        assert (code, err) == (0, "Warning: the rollback removed the expiry of debug. It is now permanent.\n" * warns)
