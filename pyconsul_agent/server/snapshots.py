@@ -18,10 +18,13 @@ from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSou
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.forward import ServerLookup
 from pyconsul_agent.server.protocols import Leadership
+from pyconsul_agent.state.dropped_data import LOSS_KEY_PREFIX
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStream, SnapshotAnswer, empty_archive
+from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
@@ -30,6 +33,10 @@ FEED_BYTES = 16 * 1024
 """The size of the pieces in which an archive is validated. A piece can inflate about 1000-fold in memory."""
 
 NANOSECONDS_PER_SECOND = 1_000_000_000
+INCOMPLETE_WARNING = (
+    "the saved snapshot lacks unknown data that was dropped from the state; take backups from a Consul server, and see "
+    "Divergence in /v1/status/diagnosis"
+)
 
 RemoteSnapshotCall = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 AroundRestore = Callable[[SnapshotRequest, SnapshotMeta], AbstractAsyncContextManager[str]]
@@ -57,7 +64,7 @@ class Snapshots:
 
     `consistent` proves leadership for a consistent read. `reassert` restarts the leader's duties. `admit` authorizes a
     caller by its secret, because a snapshot contains all tokens. `restored_behind` returns the index after which the
-    log continues.
+    log continues. `store` has the records of dropped data, which a save warns of.
     """
 
     def __init__(
@@ -76,7 +83,10 @@ class Snapshots:
         log: Log,
         restored_behind: Callable[[SnapshotMeta], int] = lambda saved: saved.index,
         around_restore: AroundRestore = lambda request, meta: nullcontext(""),
+        store: Store | None = None,
     ) -> None:
+        self._store = store
+        self._incomplete_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, INCOMPLETE_WARNING)
         self._around_restore = around_restore
         self._restore_index_of = restored_behind
         self._raft = raft
@@ -139,6 +149,8 @@ class Snapshots:
             source = await self._raft.open_snapshot()
         except ConsulError as error:
             raise RPCError(f"Raft error when taking snapshot: {error}") from error
+        if self._store is not None and self._store.tables.index.has_prefix(LOSS_KEY_PREFIX.encode()):
+            self._incomplete_log.emit((), index=source.meta.index)
         archive = ArchiveStream(self._stream_archive(source, request.token), source.close)
         return SnapshotAnswer(replace(response, index=source.meta.index), archive)
 

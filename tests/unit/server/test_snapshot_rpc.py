@@ -13,6 +13,8 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort, call
 from pyconsul_agent.server.snapshots import Snapshots, go_quote_character
+from pyconsul_agent.state.dropped_data import record_loss
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
@@ -125,10 +127,10 @@ async def everybody(secret):
     pass
 
 
-def make_snapshots(raft, servers=None, remote=None, admit=everybody):
+def make_snapshots(raft, servers=None, remote=None, admit=everybody, log=None, **options):
     return Snapshots(
         raft, raft, servers or Servers(), remote, datacenter="dc1", worker=run_inline, wall_ns=lambda: 10**18,
-        consistent=raft.consistent, reassert=raft.reassert, admit=admit, log=Recorder(),
+        consistent=raft.consistent, reassert=raft.reassert, admit=admit, log=log or Recorder(), **options,
     )  # fmt: skip
 
 
@@ -423,3 +425,23 @@ def test_character_quoting_matches_go():
     numbers = {0: "'\\x00'", 7: "'\\a'", 10: "'\\n'", 39: "'\\''", 65: "'A'", 127: "'\\x7f'", 173: "'\\u00ad'"}
     assert {number: go_quote_character(number) for number in numbers} == numbers
     assert go_quote_character(-1) == go_quote_character(1 << 40) == "'\ufffd'"
+
+
+def test_save_warns_once_if_the_state_has_dropped_data():
+    store, log = Store(), Recorder()
+    snapshots = make_snapshots(Raft(), log=log, store=store)
+
+    async def save():
+        await drain_archive(await snapshots.answer(make_request(), empty_archive()))
+
+    async def main():
+        await save()
+        assert log.lines == []
+        txn = store.begin(5, 0.0)
+        record_loss(txn, "field Upstream.DestinationPort")
+        txn.commit()
+        await save()
+        await save()
+        assert [(level, "lacks unknown data" in message) for level, message, _ in log.lines] == [("warn", True)]
+
+    run(main())
