@@ -33,10 +33,12 @@ from pyconsul_agent.server.history.row_types import (
 from pyconsul_agent.server.history.rows import (
     ROW_OVERHEAD_BYTES,
     row_size,
+    value_bytes_of,
     without_values,
 )
 from pyconsul_agent.server.history.segments import MIB, Segments
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
+from pyconsul_agent.telemetry.log_limits import OnceLog
 
 WRITE_AFTER_S = 1.0
 WRITE_AFTER_BYTES = BLOCK_BYTES
@@ -69,6 +71,9 @@ REASON_DAMAGED = "the server's journal was damaged, or one of its files was remo
 REASON_WRITE_FAILED = "the server could not write its journal"
 REASON_DEFECT = "the server could not record a commit"
 REASON_BEFORE_START = "the changes were removed from the journal before the server's last start"
+GAP_WARNING = (
+    "erased this server's earlier values of keys, because a snapshot replaced its state; other servers may have them"
+)
 
 _ROW_INDEX = itemgetter(INDEX)
 
@@ -110,6 +115,7 @@ class Journal:
         self._last_run_ns = wall_ns()
         """A timestamp from this server's previous run."""
         self._log = log
+        self._gap_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, GAP_WARNING)
         self._tasks = TaskOwner(log)
         self._since_ns = wall_ns()
         self.recorded_index = 0
@@ -236,7 +242,10 @@ class Journal:
         # does not say which key it named, so all earlier values must be erased.
         if missed_entries:
             self.values.forgotten_through = index
+            value_bytes = value_bytes_of(self._tail)
             self._tail = without_values(self._tail, self.values.allows)
+            if value_bytes_of(self._tail) < value_bytes:
+                self._gap_log.emit((str(index),), index=index)
         self.write_now(sync=True)
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -450,7 +459,7 @@ class Journal:
         await self.segments.remove_dropped()
         if not self._is_scrubbed:
             await self._save_metadata()
-            await self._folder.keep_only(list(self.segments.live), self.values.prefixes)
+            await self._keep_only(self.values.prefixes)
             self._is_scrubbed = True
         await self._save_metadata()
         if self._unwritten_bytes or self._sync or self._should_close_segment(self.segments.open):
@@ -464,6 +473,14 @@ class Journal:
         if self.write_error:
             self.write_error = ""
             self._log.info("the journal is writable again")
+
+    async def _keep_only(self, prefixes: tuple[bytes, ...]) -> None:
+        """Erase the values outside `prefixes` from the files, and warn if there were any."""
+        if erased_bytes := await self._folder.keep_only(list(self.segments.live), prefixes):
+            self._log.warn(
+                "erased the earlier values of keys that history.kv_prefixes or `kv keep` no longer covers",
+                bytes=erased_bytes,
+            )
 
     async def _save_metadata(self) -> None:
         """Save the settings, terms and floors, and erase forgotten values.
@@ -480,7 +497,7 @@ class Journal:
             while self._unsaved_settings:
                 index, new_setting = self._unsaved_settings[0]
                 await self._folder.save_setting(index, new_setting.encode())
-                await self._folder.keep_only(list(self.segments.live), new_setting.effective(self._config).prefixes)
+                await self._keep_only(new_setting.effective(self._config).prefixes)
                 await self.segments.remove_dropped()
                 del self._unsaved_settings[0]
             metadata = terms.all, values.floors
@@ -488,7 +505,8 @@ class Journal:
                 await self._folder.save(*metadata)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
                 terms.is_saved, values.is_saved = terms.all is metadata[0], values.floors is metadata[1]
-            await self.segments.erase_forgotten(values)
+            if (erased_through := await self.segments.erase_forgotten(values)) in self._unwritten_gaps:
+                self._gap_log.emit((str(erased_through),), index=erased_through)
 
     async def _index_next_segment(self) -> None:
         """Write the index file of the newest closed segment that lacks one.

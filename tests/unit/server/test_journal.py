@@ -55,10 +55,10 @@ async def soon(work):
 class Server:
     """Entry N sets the key `k<N>`; every other one with flags, which takes a transaction."""
 
-    def __init__(self, files, path="/history", max_bytes=2**24, max_age_s=3600):
+    def __init__(self, files, path="/history", max_bytes=2**24, max_age_s=3600, prefixes=(b"",)):
         self.index, self.log = 0, Lines()
         self.machine = StateMachine(Store(), lambda: 0.0)
-        config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=(b"",))
+        config = HistoryConfig(max_age_s=max_age_s, max_bytes=max_bytes, kv_prefixes=prefixes)
         self.journal = Journal(
             config, JournalFiles(files, path, soon), self.log, applied=lambda: self.index, wall_ns=lambda: NOW_NS
         )
@@ -360,6 +360,58 @@ def test_narrow_read_decodes_few_rows_even_after_index_loss(rules, asked, indexe
             decoded_blocks.clear()
             assert await server.indexes(newest=True, rights=make_authorizer(*rules), **asked) == indexes
             assert len(decoded_blocks) <= 4  # of 200
+        await server.journal.stop()
+
+    run_with_disk(scenario)
+
+
+@pytest.mark.parametrize(("prefix", "warning_count"), [(b"k1", 1), (b"k", 0)])
+def test_narrower_prefixes_warn_once_if_values_are_erased(prefix, warning_count):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk)).start()
+        server.write(3, at=GoTime(NOW_NS // 10**9))
+        await server.journal.stop()
+        lines = []
+        for _ in range(2):
+            server = await Server(SimFiles(disk), prefixes=(prefix,)).start()
+            await asyncio.sleep(2)
+            await server.journal.stop()
+            lines += server.log
+        assert ["no longer covers" in line for line in lines] == [True] * warning_count
+
+    run_with_disk(scenario)
+
+
+@pytest.mark.parametrize("place", ["memory", "files", "both"])
+@pytest.mark.parametrize(("prefixes", "missed_entries"), [((b"",), True), ((b"",), False), ((), True)])
+def test_catching_up_from_snapshot_warns_once_if_values_are_erased(place, prefixes, missed_entries):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk), prefixes=prefixes).start()
+        server.write(3, at=GoTime(NOW_NS // 10**9))
+        if place == "both":
+            await asyncio.sleep(2)
+        elif place == "files":
+            await server.journal.stop()
+            server = await Server(SimFiles(disk), prefixes=prefixes).start()
+        server.index = 10
+        server.recorder.on_state_replaced(10, at_start=False, missed_entries=missed_entries)
+        await asyncio.sleep(2)
+        assert ["a snapshot replaced" in line for line in server.log] == [True] * bool(prefixes and missed_entries)
+        await server.journal.stop()
+
+    run_with_disk(scenario)
+
+
+@pytest.mark.parametrize(("prefix", "size", "warning_count"), [(b"", 3000, 1), (b"", 300, 0), (b"other", 3000, 0)])
+def test_commits_beyond_value_budget_warn_once(prefix, size, warning_count):
+    async def scenario(disk):
+        server = await Server(SimFiles(disk), max_bytes=2**16, prefixes=(prefix,)).start()
+        data = bytes([CommandType.KVS]) + encode(KVSRequest(op="delete-tree", dir_ent=DirEntry(key=b"k")))
+        for _ in range(2):
+            server.write(20, b"v" * size, at=GoTime(NOW_NS // 10**9))
+            server.machine.apply(LogEntry(index=server.index + 1, term=1, type=EntryType.COMMAND, data=data))
+            server.index += 1
+        assert ["large commit" in line for line in server.log] == [True] * warning_count
         await server.journal.stop()
 
     run_with_disk(scenario)
