@@ -252,6 +252,7 @@ class ServerNode(ServerDelegate):
             reassert=self._leader.reassert,
             admit=lambda secret: admit("snapshot", SNAPSHOT_ACCESS, secret),
             log=log,
+            store=core.store,
             restored_behind=core.history.index_after_restore,
             around_restore=RestoreRecord(
                 core, self._access_control.tokens, self._enrolling, consistency.prove, self.problems
