@@ -110,12 +110,17 @@ def unconfirmed_resolutions(
         if detection.problem.kind == NODE and not detection.problem.has_checks
     )
 
+    reported_services = {problem.name.lower() for problem in reported_problems if problem.kind == SERVICE}
+
     def is_unproven(problem: Problem) -> bool:
         if problem.kind == FINDING:
             return problem.node in unobserved_nodes
         if problem.kind == SERVICE:
             return problem.name.lower() in failing_services
-        return any(name.lower() in down_services for name in problem.down or ())
+        still_down = down_services.intersection(name.lower() for name in problem.down or ())
+        if problem.kind == NODE and store.tables.nodes.get(fold(problem.name)) is not None:
+            return bool(still_down - reported_services)  # the machine is back, and the others have their own incidents
+        return bool(still_down)
 
     return {problem.key for problem in reported_problems if is_unproven(problem)}
 

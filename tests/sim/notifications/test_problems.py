@@ -167,6 +167,20 @@ def test_failed_machine_is_still_reported_after_force_leave():
 
 
 @pytest.mark.heavy
+def test_returned_machine_is_resolved_once_its_failing_service_has_an_incident():
+    async def scenario(office):
+        office.n4.kill()
+        await office.until_sent(1)
+        office.n4.start()
+        await office.site.serving(office.n4)
+        await office.set(office.n4, "db", "fail")
+        await office.until_sent(3)
+        assert office.sent() == [("firing", "node", "n4"), ("firing", "service", "db"), ("resolved", "node", "n4")]
+
+    in_office(scenario)
+
+
+@pytest.mark.heavy
 def test_restored_snapshot_does_not_make_a_failed_machine_healthy():
     async def scenario(office):
         archive = await office.site.snapshot()
