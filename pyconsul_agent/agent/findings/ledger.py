@@ -160,8 +160,12 @@ def _merge_faults(local_faults: Sequence[Fault], observations: Observations) -> 
 def _all_report_no_leader(observations: Observations) -> bool:
     """Return whether every live server reports no leader.
 
-    A server that does not respond may still have a leader behind a broken link.
+    A server that does not respond may still have a leader behind a broken link. So may the failed servers, if
+    this agent reaches no member at all.
     """
+    statuses = {peer.status for peer in observations.peers}
+    if MemberStatus.FAILED in statuses and MemberStatus.ALIVE not in statuses:
+        return False
     servers = [peer for peer in observations.peers if peer.is_server]
     alive_reports = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]
     return bool(observations.is_server or servers) and all(
@@ -191,4 +195,5 @@ def _merge_no_leader_faults(faults: Sequence[Fault], observations: Observations)
         {observations.node} if observations.is_server else set()
     )
     best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
-    return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="")]
+    summary = best.summary if best.node == observations.node else f"{best.summary} Reported by {best.node}."
+    return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="", summary=summary)]

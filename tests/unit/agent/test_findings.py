@@ -89,6 +89,10 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"leaderless": "cut", "peers": (make_peer("b", leads=True),)}, "critical no-leader a"),
         ({"leaderless": "cut", "peers": (make_peer("b"),)}, "critical no-leader a"),
         (
+            {"is_server": True, "leaderless": "cut", "peers": (Peer(name="b", status=MemberStatus.FAILED),)},
+            "critical no-leader a, unknown agent-failed b",
+        ),
+        (
             {"leaderless": "cut", "peers": (Peer(name="b", is_server=True),)},
             "critical no-leader a, unknown agent-silent b",
         ),
@@ -103,6 +107,12 @@ def test_observations_produce_expected_findings(seen, found):
         ", ".join(f"{finding.severity} {finding.kind} {finding.node}" for finding in make_tracker(**seen).findings)
         == found
     )
+
+
+def test_missing_leader_names_the_server_whose_reason_is_shown():
+    fault = ReportedFault(kind="no-leader", severity="critical", node="b", summary="This server has no log.")
+    (finding,) = make_tracker(leaderless="cut", peers=(make_peer("b", 0, fault),)).findings
+    assert (finding.node, finding.summary) == ("", "This server has no log. Reported by b.")
 
 
 def test_stalled_cluster_omits_failure_tolerance_warning():
