@@ -11,6 +11,7 @@ from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.cli.listings import why_hidden
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.wire.go.gotypes import quote
 
 Document = dict[str, Any]
@@ -111,11 +112,11 @@ def is_critical(overview: Row) -> bool:
 
 
 def _fetch_diagnosis(api: API) -> Row | None:
-    """Return the agent's diagnosis, or None if the agent denies it to the token."""
+    """Return the agent's diagnosis, or None if the agent denies it to the token or cannot check the token."""
     try:
         return api.json(command_calls.diagnosis(), absent=404) or {}
     except APIError as error:
-        if error.status != 403 or not api.connection.token:
+        if not (error.status == 403 or has_code(error, ErrorCode.NO_LEADER)) or not api.connection.token:
             raise
     return None
 

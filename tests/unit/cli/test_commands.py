@@ -537,3 +537,9 @@ def test_redirected_key_fails_with_reason(command):
     code, out, err, requests = run_command(["kv", command, "a//b"], lambda *_: (301, b""))
     assert (code, out, len(requests)) == (1, "", 1)
     assert 'code: 301 (redirect not followed; an agent redirects any name that contains "//"' in err
+
+
+def test_status_points_to_troubleshoot_if_no_server_can_check_the_token():
+    code, out, err, _ = run_command(["status", "-token=secret"], lambda *_: (500, b"No cluster leader"))
+    assert (code, err) == (1, "")
+    assert "This agent has no leader" in out and "the token cannot be checked without a leader" in out
