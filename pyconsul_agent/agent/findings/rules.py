@@ -312,8 +312,8 @@ def _check_backups(observations: Observations) -> Iterator[Fault]:
         )
     for folder in observations.set_aside[:LISTED_ITEMS_MAX]:
         summary = (
-            f"The server's data from before the restore is in {folder}, and may contain writes that are not in the "
-            "backup."
+            f"The server's data from before the restore or recovery is in {folder}, and may contain writes that the "
+            "cluster lacks."
         )
         yield Fault("data-set-aside", WARNING, observations.node, summary, folder)
 

@@ -117,8 +117,11 @@ def _show_servers(context: Context, plan: Plan) -> None:
     ]
     rows += [["-", address, "not reached", "-", "-"] for address in plan.missing]
     context.print_line(columnize(rows) + "\n")
+    voters = {voter.address for report in plan.reports for voter in report.log.voters}
     for address, reason in plan.missing.items():
         context.print_line(f"{address} was not reached: {reason}")
+        if voters and address not in voters:
+            context.print_line("No readable log has that address as a voter. It may be a server that you have retired.")
     for report in plan.reports:
         if report.backup_problem:
             context.print_line(f"A backup on {report.name} was not compared: {report.backup_problem}")

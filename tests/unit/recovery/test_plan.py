@@ -5,7 +5,7 @@ import io
 import pytest
 
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands.cluster_recover import _show_absent, _show_plan
+from pyconsul_agent.cli.commands.cluster_recover import _show_absent, _show_plan, _show_servers
 from pyconsul_agent.recovery.plan import make_plan
 from pyconsul_agent.recovery.states import ClusterState
 from pyconsul_agent.structs.enrollment import MachineProgress
@@ -117,3 +117,11 @@ def test_plan_warns_of_undone_removals_and_enrollments_if_writes_may_be_lost(rep
     _show_absent(context, plan, ())
     assert ("are not counted" in out.getvalue()) == may_lose_writes
     assert ("among the lost writes is undone" in out.getvalue()) == may_lose_writes
+
+
+@pytest.mark.parametrize(("address", "is_voter"), [("a", True), ("retired", False)])
+def test_unreached_address_is_explained_if_it_is_not_a_voter(address, is_voter):
+    out = io.StringIO()
+    _show_servers(Context(out, out, io.BytesIO(), {}, object), make_plan([intact("b", 100)], {address: "refused"}))
+    assert f"{address} was not reached: refused" in out.getvalue()
+    assert ("a server that you have retired" in out.getvalue()) != is_voter
