@@ -26,6 +26,7 @@ from pyconsul_agent.structs.notifications import (
 )
 
 COMMITS_STALLED = "commits-stalled"
+LOG_REVERTED = "log-reverted"
 SERVER_OUTAGE, NETWORK_FAULT = "a server is unreachable", "the network fails"
 SERVER_FINDINGS = ("server-silent", "server-missing")
 SERVER_OUTAGE_EFFECTS = ("no-failure-tolerance", "elections-repeated", "commits-slow", "server-lagging")
@@ -114,6 +115,8 @@ def unconfirmed_resolutions(
 
     def is_unproven(problem: Problem) -> bool:
         if problem.kind == FINDING:
+            if problem.name == LOG_REVERTED:  # it names no node, and any client may be the only one that reports it
+                return bool(unobserved_nodes)
             return problem.node in unobserved_nodes
         if problem.kind == SERVICE:
             return problem.name.lower() in failing_services

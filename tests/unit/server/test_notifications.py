@@ -149,6 +149,15 @@ def test_finding_of_a_silent_agent_is_not_resolved():
     assert unconfirmed_resolutions(receiver, [disk], [], [make_warning("agent-silent", "c2")], Store()) == set()
 
 
+def test_reverted_log_is_not_resolved_while_a_client_is_down():
+    revert = Problem(kind="finding", name="log-reverted")
+    receiver = Receiver(label="", url="")
+    assert unconfirmed_resolutions(receiver, [revert], [], [make_warning("agent-failed", "c1")], Store()) == {
+        revert.key
+    }
+    assert unconfirmed_resolutions(receiver, [revert], [], [], Store()) == set()
+
+
 def waiting_incidents():
     warnings = [replace(WEB, severity="warning", summary=f"Service app-{number} is failing.") for number in range(200)]
     return [Incident(id=str(number), problem=problem) for number, problem in enumerate([*warnings, WEB])]
