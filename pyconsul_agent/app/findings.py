@@ -122,6 +122,7 @@ class Findings:
         self._env = env
         self._node = node
         self._registry = registry
+        self._log = log
         self._sources = sources
         self._certificates = sources.certificates
         self._tokens = sources.tokens
@@ -243,11 +244,14 @@ class Findings:
 
     def _with_lost_index(self, observations: Observations) -> Observations:
         now = self._env.clock.monotonic()
+        known_index = self._reverts.lost_index(now)
         for peer in observations.peers:
             # `leads` is false in a report that was requested by an earlier poll, which may have been overtaken.
             if peer.report and peer.report.leads and peer.report.position:
                 self._reverts.observe(peer.report.position, now)
-        return replace(observations, lost_index=self._reverts.lost_index(now))
+        if (lost_index := self._reverts.lost_index(now)) != known_index:
+            self._log.warn("the leader lacks log entries that were committed, so writes may be lost", index=lost_index)
+        return replace(observations, lost_index=lost_index)
 
     def _publish_report(self, observations: Observations) -> None:
         position, enrollment = observations.server.position, self._sources.enrollment

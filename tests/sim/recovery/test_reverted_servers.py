@@ -51,6 +51,7 @@ def test_client_reports_revert_of_all_servers_but_not_their_restart(later_restar
         for node in (client, servers[0]):
             (summary,) = await reverts_reported(site, node)
             assert f"may be lost: {client.name} saw index" in summary
+        assert sum("lacks log entries that were committed" in line for line in site.log) == 1
 
         await client.leave()
         client.start()
