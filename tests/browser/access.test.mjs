@@ -175,7 +175,7 @@ guarded("saving keeps what the form does not show", async (page) => {
     const made = await manage(`acl/${kind}`, "PUT", body);
     await open(page, `acls/${list}/${made.AccessorID ?? made.ID}`);
     await page.getByLabel("Description").fill("changed");
-    const answer = page.waitForResponse((each) => each.request().method() === "PUT");
+    const answer = page.waitForResponse((response) => response.request().method() === "PUT");
     await page.getByRole("button", { name: "Save" }).click();
     const saved = await (await answer).json();
     assert.deepEqual(saved, { ...made, Description: "changed", Hash: saved.Hash, ModifyIndex: saved.ModifyIndex });

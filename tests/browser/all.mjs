@@ -4,6 +4,6 @@ import { readdir } from "node:fs/promises";
 import { start } from "./browser.mjs";
 
 const names = await readdir(new URL(".", import.meta.url));
-for (const name of names.sort().filter((each) => each.endsWith(".test.mjs") && each.includes(process.env.ONLY ?? "")))
+for (const name of names.sort().filter((file) => file.endsWith(".test.mjs") && file.includes(process.env.ONLY ?? "")))
   await import(`./${name}`);
 await start();

@@ -97,8 +97,8 @@ browse("text that runs from right to left turns nothing around it", async (page)
   await page.locator(".facts").waitFor();
   const parts = await page
     .locator(".facts dt, .facts dd, .tag")
-    .evaluateAll((all) => all.map((each) => getComputedStyle(each).unicodeBidi));
-  assert.ok(parts.length > 3 && parts.every((each) => each === "isolate"), parts.join());
+    .evaluateAll((all) => all.map((element) => getComputedStyle(element).unicodeBidi));
+  assert.ok(parts.length > 3 && parts.every((part) => part === "isolate"), parts.join());
   await deregister("bidi");
 });
 

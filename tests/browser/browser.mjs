@@ -141,7 +141,7 @@ function observe(page) {
   page.on("pageerror", (error) => complaints.push(error.stack));
   page.on("request", (request) => {
     const url = request.url();
-    if (![agent, moved, large, secured, enrolled].some((each) => url.startsWith(`${each}/`)))
+    if (![agent, moved, large, secured, enrolled].some((address) => url.startsWith(`${address}/`)))
       complaints.push(`asked for ${url}`);
   });
   page.on("console", (message) => {
@@ -199,8 +199,8 @@ export async function accessible(page, rules = undefined) {
     rules && !isFull ? rules : all,
   );
   const found = violations.map(
-    (each) =>
-      `${each.id}: ${each.nodes
+    (violation) =>
+      `${violation.id}: ${violation.nodes
         .slice(0, 3)
         .map((node) => node.html.slice(0, 160))
         .join(" | ")}`,

@@ -97,7 +97,7 @@ browse("prepared queries: create by the form", async (page) => {
   await page.getByLabel("Tags").fill("primary");
   await page.getByRole("button", { name: "Store it" }).click();
   await page.getByRole("heading", { name: "by-form" }).waitFor();
-  const [query] = (await ask("/v1/query")).filter((each) => each.Name === "by-form");
+  const [query] = (await ask("/v1/query")).filter((candidate) => candidate.Name === "by-form");
   assert.deepEqual([query.Service.Service, query.Service.Tags], ["postgres", ["primary"]]);
   await ask(`/v1/query/${query.ID}`, "DELETE");
 });

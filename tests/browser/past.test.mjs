@@ -59,7 +59,7 @@ for (const colorScheme of ["light", "dark"]) {
     await page.locator(".versions li").nth(2).waitFor();
     assert.equal(await ask(`/v1/kv/${key}?raw`), lines(`workers 8 ${MARKUP}`));
     assert.deepEqual(
-      (await ask(`/v1/changes?key=${key}`)).Changes.map((each) => each.Flags),
+      (await ask(`/v1/changes?key=${key}`)).Changes.map((change) => change.Flags),
       Array(3).fill(Number(flags)),
     );
     assert.ok(

@@ -27,7 +27,7 @@ export class Refusal extends Error {
  * @param {...(string | number)} filled
  */
 export function url(fixed, ...filled) {
-  return String.raw({ raw: fixed }, ...filled.map((each) => segment(String(each))));
+  return String.raw({ raw: fixed }, ...filled.map((value) => segment(String(value))));
 }
 
 export const NO_PATH = "A name with //, . or .. or a leading slash cannot be used in a URL.";

@@ -182,9 +182,9 @@ export function live(path, options = {}) {
   // Last used, last forgotten: what was seen a moment ago is there at once when somebody goes back.
   shared.delete(name);
   shared.set(name, found);
-  for (const [old, each] of shared) {
+  for (const [old, query] of shared) {
     if (shared.size <= KEPT_MAX) break;
-    if (!each.isWatched && each !== found) shared.delete(old);
+    if (!query.isWatched && query !== found) shared.delete(old);
   }
   return found;
 }
@@ -205,15 +205,15 @@ export function forgetAll() {
 
 /** After a change of our own, whoever shows its result asks at once. @param {string} start of the paths */
 export function refresh(start) {
-  for (const each of shared.values()) if (each.path.startsWith(start)) each.refresh();
+  for (const query of shared.values()) if (query.path.startsWith(start)) query.refresh();
 }
 
 function pauseAll() {
-  for (const each of shared.values()) each.pause();
+  for (const query of shared.values()) query.pause();
 }
 
 function resumeAll() {
-  for (const each of shared.values()) each.resume();
+  for (const query of shared.values()) query.resume();
 }
 
 document.addEventListener("visibilitychange", () => (document.hidden ? pauseAll() : resumeAll()));

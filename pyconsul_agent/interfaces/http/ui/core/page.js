@@ -70,7 +70,7 @@ export function memo(make) {
   /** @type {R} */
   let result;
   return (...from) => {
-    if (!last || from.some((each, number) => each !== last?.[number])) {
+    if (!last || from.some((input, number) => input !== last?.[number])) {
       result = make(...from);
       last = from;
     }

@@ -60,8 +60,8 @@ export function nodeHealth(nodes, fleet) {
  * @param {T} other
  */
 export function byHealth(one, other) {
-  const part = (/** @type {T} */ each) =>
-    each.health === "passing" ? 0 : each.tally[each.health] / (total(each.tally) || 1);
+  const part = (/** @type {T} */ row) =>
+    row.health === "passing" ? 0 : row.tally[row.health] / (total(row.tally) || 1);
   return (
     WORST_FIRST.indexOf(one.health) - WORST_FIRST.indexOf(other.health) || part(other) - part(one) || byName(one, other)
   );

@@ -57,7 +57,7 @@ function inOrder(all) {
 /** @param {Fleet} fleet @param {Gone[]} gone @param {Denied[]} denied @returns {FailingService[]} */
 function failingServices(fleet, gone, denied) {
   return fleet.services
-    .filter(({ isTroubled, failing }) => isTroubled || failing.some((each) => each.own.length))
+    .filter(({ isTroubled, failing }) => isTroubled || failing.some((instance) => instance.own.length))
     .sort(byHealth)
     .map((service) => ({
       kind: "service",
@@ -65,12 +65,12 @@ function failingServices(fleet, gone, denied) {
       name: service.name,
       health: service.health,
       service,
-      checks: service.failing.map((each) => each.checks[0]),
+      checks: service.failing.map((instance) => instance.checks[0]),
       after: [
-        ...service.failing.map((each) => `node ${each.node}`),
-        ...gone.filter((each) => each.callers.includes(service.name)).map((each) => each.key),
-        ...denied.filter((each) => each.source === service.name).map((each) => each.key),
-        ...fleet.failingUpstreams(service.name).map((each) => `service ${each.service.name}`),
+        ...service.failing.map((instance) => `node ${instance.node}`),
+        ...gone.filter((cause) => cause.callers.includes(service.name)).map((cause) => cause.key),
+        ...denied.filter((denial) => denial.source === service.name).map((denial) => denial.key),
+        ...fleet.failingUpstreams(service.name).map((upstream) => `service ${upstream.service.name}`),
       ],
     }));
 }
@@ -89,11 +89,11 @@ function failingNodes(fleet) {
 
 /** @param {Unreachable} unreachable @returns {Denied[]} */
 function deniedOf({ denied }) {
-  return denied.map((each) => ({
-    ...each,
+  return denied.map((denial) => ({
+    ...denial,
     kind: "denied",
-    key: `denied ${each.source}\n${each.destination}`,
-    name: each.source,
+    key: `denied ${denial.source}\n${denial.destination}`,
+    name: denial.source,
     health: "critical",
     after: [],
   }));

@@ -49,7 +49,7 @@ export class Fleet {
    */
   failingUpstreams(name, direct = this.#upstreamsOf(name)) {
     /** @type {Map<string, string[]>} */
-    const reached = new Map(direct.map((each) => [each, []]));
+    const reached = new Map(direct.map((upstream) => [upstream, []]));
     reached.delete(name);
     for (const [from, through] of reached) {
       for (const next of this.#upstreamsOf(from))

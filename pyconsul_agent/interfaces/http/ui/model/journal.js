@@ -128,7 +128,9 @@ export class Journal {
 
   /** Whether a question has had no answer yet, not even a refusal. */
   get isLoading() {
-    return [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()].some((each) => each?.isLoading);
+    return [this.#recent, this.#own, this.#registrations, ...this.#ofNodes.values()].some(
+      (source) => source?.isLoading,
+    );
   }
 
   /** Why nothing is known; empty while the journal answers or is being asked. */
@@ -139,7 +141,7 @@ export class Journal {
   /** @param {Check} check @returns {Since | null} null if nothing is known */
   since(check) {
     const id = idOf(check);
-    const rows = [this.own, this.recent].find((each) => each?.byCheck.has(id)) ?? this.ofNode(check.Node);
+    const rows = [this.own, this.recent].find((candidate) => candidate?.byCheck.has(id)) ?? this.ofNode(check.Node);
     if (!rows) return null;
     const changes = rows.byCheck.get(id) ?? [];
     const last = changes.at(-1);

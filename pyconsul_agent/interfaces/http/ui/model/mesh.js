@@ -64,20 +64,26 @@ export function watchMesh(page, name, summary, intentions) {
 
   /** @param {Row[]} rows @returns {Neighbor[]} */
   function upstreamsOf(rows) {
-    const declared = (fleetOf(summary).byName.get(name)?.upstreams ?? []).flatMap((each) =>
-      isLocal(each) && !rows.some((row) => row.Name === each.Name) ? (targetsOf(each.Name) ?? []) : [each],
+    const declared = (fleetOf(summary).byName.get(name)?.upstreams ?? []).flatMap((upstream) =>
+      isLocal(upstream) && !rows.some((row) => row.Name === upstream.Name)
+        ? (targetsOf(upstream.Name) ?? [])
+        : [upstream],
     );
     return [
-      ...declared.map((each) => {
-        const verdict = verdictOf(name, each.Name, undefined);
-        if (isLocal(each)) return local(each.Name, verdict);
+      ...declared.map((upstream) => {
+        const verdict = verdictOf(name, upstream.Name, undefined);
+        if (isLocal(upstream)) return local(upstream.Name, verdict);
         const note =
-          each.Type === "service" ? `in ${each.Datacenter}` : each.Type === "peer" ? "of a peer" : "prepared query";
+          upstream.Type === "service"
+            ? `in ${upstream.Datacenter}`
+            : upstream.Type === "peer"
+              ? "of a peer"
+              : "prepared query";
         return {
-          key: `${each.Name}\n${note}`,
-          name: each.Name,
+          key: `${upstream.Name}\n${note}`,
+          name: upstream.Name,
           note,
-          verdict: each.Type === "service" ? verdict : "unknown",
+          verdict: upstream.Type === "service" ? verdict : "unknown",
         };
       }),
       ...rows.map((row) => ({ ...local(row.Name, verdictOf(name, row.Name, row)), isPossible: isPossible(row) })),
@@ -87,7 +93,7 @@ export function watchMesh(page, name, summary, intentions) {
   /** @param {Row[]} rows @returns {Neighbor[]} */
   function downstreamsOf(rows) {
     const callers = fleetOf(summary).all.filter(({ upstreams }) =>
-      upstreams.some((each) => each.Name === name && isLocal(each)),
+      upstreams.some((upstream) => upstream.Name === name && isLocal(upstream)),
     );
     return [
       ...callers.map((caller) => local(caller.name, verdictOf(caller.name, name, undefined))),
@@ -109,9 +115,9 @@ export function watchMesh(page, name, summary, intentions) {
       isFiltered: Boolean(topology?.data?.FilteredByACLs),
       upstreams: isLoading
         ? []
-        : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])).map((each) => ({
-            ...each,
-            intention: decidedBy(name, each.name, intentions.data ?? []),
+        : worstFirst(upstreamsOf(topology?.data?.Upstreams ?? [])).map((upstream) => ({
+            ...upstream,
+            intention: decidedBy(name, upstream.name, intentions.data ?? []),
           })),
       downstreams: isLoading ? [] : worstFirst(downstreamsOf(topology?.data?.Downstreams ?? [])),
     };
@@ -125,8 +131,9 @@ function isPossible({ Source }) {
 
 /** Of two with one key the later counts. @param {Neighbor[]} all */
 function worstFirst(all) {
-  const isCut = (/** @type {Neighbor} */ each) => Number(each.verdict === "denied" || Boolean(each.isAbsent));
-  return [...new Map(all.map((each) => [each.key, each])).values()].sort(
+  const isCut = (/** @type {Neighbor} */ neighbor) =>
+    Number(neighbor.verdict === "denied" || Boolean(neighbor.isAbsent));
+  return [...new Map(all.map((neighbor) => [neighbor.key, neighbor])).values()].sort(
     (one, other) =>
       Number(Boolean(one.isPossible)) - Number(Boolean(other.isPossible)) ||
       isCut(other) - isCut(one) ||

@@ -22,7 +22,7 @@ export function watchPeerings(page) {
 
 /** @param {import("../core/live.js").Live} peerings @param {string} name @returns {Peering | undefined} */
 export function peeringNamed(peerings, name) {
-  return peerings.data?.find((/** @type {Peering} */ each) => each.Name.toLowerCase() === name.toLowerCase());
+  return peerings.data?.find((/** @type {Peering} */ peering) => peering.Name.toLowerCase() === name.toLowerCase());
 }
 
 /** @param {Peering} peering */

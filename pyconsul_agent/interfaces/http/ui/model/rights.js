@@ -59,7 +59,7 @@ export async function mayNow(Resource, Segment) {
 /** Whether there is a name that it may write: for what is yet to be named. @param {...string} resources */
 export function mayAny(...resources) {
   const { data, isLoading } = live(SUMMARY);
-  return data ? resources.some((each) => data.Writes.includes(each)) : !isLoading;
+  return data ? resources.some((resource) => data.Writes.includes(resource)) : !isLoading;
 }
 
 /** @param {string} kind @param {string} name */
@@ -85,7 +85,7 @@ async function note(questions, into) {
 async function decide(body) {
   try {
     const { data } = await ask("/v1/internal/acl/authorize", { method: "POST", body, isRead: true });
-    return data.map((/** @type {{ Allow: boolean }} */ each) => each.Allow);
+    return data.map((/** @type {{ Allow: boolean }} */ answer) => answer.Allow);
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     areOff = error.trouble === "off";

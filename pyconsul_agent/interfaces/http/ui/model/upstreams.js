@@ -77,11 +77,11 @@ function judged(calls, fleet, intentions) {
   /** @type {Map<string, Denial>} */
   const denied = new Map();
   /** @type {Map<string, import("./types.js").Intention[]>} */
-  const byDestination = Map.groupBy(intentions.data ?? [], (each) => each.DestinationName);
+  const byDestination = Map.groupBy(intentions.data ?? [], (intention) => intention.DestinationName);
   for (const { name: source, ends } of calls) {
     for (const targets of (ends ?? []).filter(([first]) => isLocal(first))) {
       const destination = targets[0].Name;
-      if (fleet.seesAll && targets.every((each) => isLocal(each) && !fleet.byName.has(each.Name)))
+      if (fleet.seesAll && targets.every((target) => isLocal(target) && !fleet.byName.has(target.Name)))
         absent.set(destination, (absent.get(destination) ?? new Set()).add(source));
       const fitting = [destination, "*"].flatMap((name) => byDestination.get(name) ?? []);
       const intention = decidedBy(source, destination, fitting);

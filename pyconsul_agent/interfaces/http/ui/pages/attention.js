@@ -57,9 +57,9 @@ function causeView(cause, fleet, journal) {
   const related = service
     ? fleet
         .failingUpstreams(name)
-        .map((each) => each.service)
-        .filter((each) => health !== "critical" || each.health === health)
-    : fleet.services.filter((each) => each.failing.some(({ node }) => node === name));
+        .map((upstream) => upstream.service)
+        .filter((upstream) => health !== "critical" || upstream.health === health)
+    : fleet.services.filter((candidate) => candidate.failing.some(({ node }) => node === name));
   return [
     h(
       "div",
@@ -72,7 +72,7 @@ function causeView(cause, fleet, journal) {
     checks.slice(0, CHECKS_MAX).map((check, at) => checkLine(check, service?.failing[at])),
     namesView(
       service ? "Depends on failing " : "Affects ",
-      related.map((each) => each.name),
+      related.map((other) => other.name),
     ),
   ];
 }

@@ -53,7 +53,7 @@ function newEntry(page) {
             page.redraw()
           ),
         },
-        Object.keys(KINDS).map((each) => h("option", { key: each, value: each }, each)),
+        Object.keys(KINDS).map((choice) => h("option", { key: choice, value: choice }, choice)),
       ),
       h("small", null, KINDS[kind]),
     ),

@@ -25,10 +25,10 @@ const SHOWN_MAX = 4;
  */
 export function findingsView(name, fleet, upstreams, journal) {
   const own = (fleet.byName.get(name)?.failing ?? []).filter((instance) => needsAttention(instance.health));
-  const cut = upstreams.filter((each) => each.verdict === "denied" || each.isAbsent);
+  const cut = upstreams.filter((upstream) => upstream.verdict === "denied" || upstream.isAbsent);
   const failing = fleet.failingUpstreams(
     name,
-    upstreams.filter((each) => each.service && !each.isPossible).map((each) => each.name),
+    upstreams.filter((upstream) => upstream.service && !upstream.isPossible).map((upstream) => upstream.name),
   );
   if (!own.length && !cut.length && !failing.length) return null;
   const some = (/** @type {import("../core/view.js").Child[]} */ lines, /** @type {string} */ what) => [

@@ -31,7 +31,7 @@ export function fleetMap(all) {
 
 /** @param {ServiceHealth} service */
 function tile({ name, health, isTroubled, tally: counted, failing }) {
-  const instances = failing.slice(0, 8).map((each) => `${each.id} on ${each.node}: ${each.health}`);
+  const instances = failing.slice(0, 8).map((instance) => `${instance.id} on ${instance.node}: ${instance.health}`);
   return h(
     "a",
     {

@@ -27,7 +27,7 @@ export function gatewaysPage(page) {
     const configured = all.filter(({ Kind }) => /^(api|ingress|terminating)-gateway$/.test(Kind));
     const routes = all.filter(({ Kind }) => Kind.endsWith("-route"));
     const unconfigured = fleet.all
-      .filter(({ kind, name }) => kind.endsWith("-gateway") && !configured.some((each) => each.Name === name))
+      .filter(({ kind, name }) => kind.endsWith("-gateway") && !configured.some((entry) => entry.Name === name))
       .map(({ kind, name }) => ({ Kind: kind, Name: name }));
     const gateways = [...configured, ...unconfigured].map((entry) => {
       const service = fleet.byName.get(entry.Name);
@@ -70,7 +70,8 @@ function row({ Kind, Name }, hasEntry, cells) {
 
 /** @param {Entry} route */
 function routeRow(route) {
-  const names = (/** @type {{ Name: string }[]} */ all) => [...new Set(all.map((each) => each.Name))].join(", ");
+  const names = (/** @type {{ Name: string }[]} */ all) =>
+    [...new Set(all.map((reference) => reference.Name))].join(", ");
   const services = route.Services ?? (route.Rules ?? []).flatMap((rule) => rule.Services ?? []);
   return row(route, true, [names(route.Parents ?? []), names(services), statusView(route)]);
 }
@@ -78,7 +79,7 @@ function routeRow(route) {
 /** Shows the conditions that fail. The leader writes them, so a new entry has none for a moment. @param {Entry} entry */
 function statusView({ Status, Parents }) {
   const conditions = Status?.Conditions ?? [];
-  const failing = conditions.filter((each) => (each.Status === "True") === (each.Type === "Conflicted"));
+  const failing = conditions.filter((condition) => (condition.Status === "True") === (condition.Type === "Conflicted"));
   if (failing.length)
     return failing.map(({ Message, Resource }) =>
       h(

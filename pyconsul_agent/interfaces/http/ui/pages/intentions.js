@@ -53,7 +53,7 @@ export function intentionsPage(page) {
       wanted === "create"
         ? undefined
         : (intentions.data ?? (await ask(INTENTIONS)).data).find(
-            (/** @type {Intention} */ each) => !each.SourcePeer && nameOf(each) === short,
+            (/** @type {Intention} */ intention) => !intention.SourcePeer && nameOf(intention) === short,
           );
     const result = await intentionForm(known, names(), known && !(await mayNow("intention", known.DestinationName)));
     if (result === "delete") await askAndForget(known);

@@ -48,7 +48,8 @@ export function machinesPage(page) {
     const ends = new Map(Object.entries((!certificates.error && certificates.data) || {}));
     const servers = all.filter((member) => member.Status === 1 && member.Tags.role === "consul");
     const flags = () => joinFlags(servers, agent.data);
-    const row = (/** @type {Machine} */ each) => machineRow(each, named.get(each.Name), ends.get(each.Name));
+    const row = (/** @type {Machine} */ machine) =>
+      machineRow(machine, named.get(machine.Name), ends.get(machine.Name));
     return [
       pageHead({
         title: "Machines",
@@ -139,8 +140,8 @@ function certificateCell(machine, reported) {
 
 /** @param {string} stage of the rotation that is under way @param {Machine[]} machines */
 function secretsView(stage, machines) {
-  const late = machines.filter((each) => each.Alive && !each.Current && !each.Ends).length;
-  const holders = machines.filter((each) => each.Ends && each.Current);
+  const late = machines.filter((machine) => machine.Alive && !machine.Current && !machine.Ends).length;
+  const holders = machines.filter((machine) => machine.Ends && machine.Current);
   const progress = `A rotation is under way: ${STAGES[stage] ?? stage}. Machines pending: ${late}.`;
   return h(
     "section",

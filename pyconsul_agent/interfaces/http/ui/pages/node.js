@@ -59,7 +59,8 @@ export function nodePage(page) {
         const health = instanceHealth(own);
         const owner = ownerOf(name, Checks, agent.data);
         const runs = owner === "external" ? ofNode : undefined;
-        const member = isHome(agent.data) && members.data?.find((/** @type {Member} */ each) => each.Name === name);
+        const member =
+          isHome(agent.data) && members.data?.find((/** @type {Member} */ candidate) => candidate.Name === name);
         return [
           pageHead({
             up,

@@ -56,7 +56,7 @@ export function overviewPage(page) {
       findings,
       causes: causes(fleet, unreachable, journal, problems),
       isLoading:
-        !source.data || [agent, diagnosis, listed, leader, unreachable, journal].some((each) => each.isLoading),
+        !source.data || [agent, diagnosis, listed, leader, unreachable, journal].some((input) => input.isLoading),
       isOld: Boolean(source.data && (source.error || leaderless)),
       hasGaps: Boolean(unknown || unreachable.unknown || (isOwn && (listed.error || listed.data?.Hidden))),
     };

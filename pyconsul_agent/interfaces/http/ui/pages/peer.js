@@ -130,10 +130,10 @@ export function importedServicePage(page) {
 
 /** @param {(Instance & { Node: { PeerName?: string } })[]} all */
 function instancesView(all) {
-  if (all.some((each) => !each.Node.PeerName))
+  if (all.some((instance) => !instance.Node.PeerName))
     return empty("This agent cannot show imported services", "It presents a version of Consul before 1.13.");
   if (!all.length) return emptyList("No instances", "The peer has none, or does not export this service.");
-  const rank = (/** @type {Instance} */ each) => WORST_FIRST.indexOf(instanceHealth(each.Checks));
+  const rank = (/** @type {Instance} */ instance) => WORST_FIRST.indexOf(instanceHealth(instance.Checks));
   const shown = [...all].sort((one, other) => rank(one) - rank(other)).slice(0, SHOWN_MAX);
   return [table("Instances", COLUMNS, shown.map(instanceRow)), omittedNote(all.length, "Failing ones come first.")];
 }

@@ -32,8 +32,11 @@ export function peersPage(page) {
       /** @type {Peering[]} */
       const all = peerings.data;
       if (!all.length) return empty("No peers yet", HOW_TO_PEER);
-      const doubtful = all.filter((each) => each.State === "FAILING" || importsOf(each).length);
-      return [doubtful.map((each) => lastSeenNote(each, peerings)), table("Peerings", COLUMNS, all.map(peeringRow))];
+      const doubtful = all.filter((peering) => peering.State === "FAILING" || importsOf(peering).length);
+      return [
+        doubtful.map((peering) => lastSeenNote(peering, peerings)),
+        table("Peerings", COLUMNS, all.map(peeringRow)),
+      ];
     }),
   ];
 }

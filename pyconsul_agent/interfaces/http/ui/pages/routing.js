@@ -121,7 +121,7 @@ function routeWords({ Match, Destination }) {
   const pair =
     (/** @type {string} */ kind) =>
     (/** @type {Record<string, any>} */ { Name, Invert, ...rule }) => {
-      const [how = "Present", value = true] = Object.entries(rule).find(([, each]) => each) ?? [];
+      const [how = "Present", value = true] = Object.entries(rule).find(([, operand]) => operand) ?? [];
       return `${kind} ${Name} ${Invert ? "not " : ""}${how.toLowerCase()}${value === true ? "" : ` ${value}`}`;
     };
   const matches = [

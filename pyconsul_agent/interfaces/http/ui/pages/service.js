@@ -60,7 +60,10 @@ export function servicePage(page) {
   const tab = TABS[shown][1](page, { name, summary, agent, journal, runs });
   const join = memo((/** @type {Instance[]} */ all, /** @type {import("../model/fleet.js").Fleet} */ fleet) =>
     all
-      .map((each) => ({ ...each, Checks: withSidecar(fleet, each.Node.Node, each.Service, each.Checks) }))
+      .map((instance) => ({
+        ...instance,
+        Checks: withSidecar(fleet, instance.Node.Node, instance.Service, instance.Checks),
+      }))
       .sort(worstFirst),
   );
 

@@ -32,7 +32,7 @@ export function topologyView(self, { isLoading, error, isFiltered, upstreams, do
         ? h(
             "ul",
             null,
-            all.slice(0, SIDE_MAX).map((each) => card(each, journal)),
+            all.slice(0, SIDE_MAX).map((neighbor) => card(neighbor, journal)),
           )
         : h("p", { class: "soft" }, none),
     );

@@ -35,13 +35,15 @@ export function watchVersions(page, key, entry) {
   );
   // The journal may be ahead of the value that is shown, and against which a rollback is compared.
   const all = () =>
-    withReplaced(source.data?.Changes ?? []).filter((each) => each.Index <= (entry.data?.[0].ModifyIndex ?? Infinity));
+    withReplaced(source.data?.Changes ?? []).filter(
+      (version) => version.Index <= (entry.data?.[0].ModifyIndex ?? Infinity),
+    );
   return {
     /** Whether a rollback could bring back the present value. */
     isKept: () => all().some((version) => version.Index === entry.data?.[0].ModifyIndex && version.HasValue),
     view: () => {
       const versions = all().toReversed();
-      const hasEarlier = versions.some((each) => each.HasValue && each.Index !== entry.data?.[0].ModifyIndex);
+      const hasEarlier = versions.some((version) => version.HasValue && version.Index !== entry.data?.[0].ModifyIndex);
       return h(
         "section",
         { class: "versions", "aria-labelledby": "versions", key: "versions" },

@@ -102,7 +102,7 @@ export function detailsView(change) {
 function fieldWords({ Name, Old, New }, { Type, Action }) {
   if (Old === undefined && New === undefined) return Name;
   if (Type === "service-intentions" && Name.startsWith("Sources.")) {
-    const [before, after] = [Old, New].map((each) => VERDICTS[String(each)] ?? "no intention");
+    const [before, after] = [Old, New].map((value) => VERDICTS[String(value)] ?? "no intention");
     return `from ${Name.slice("Sources.".length).replace(/^\*$/, "any service")}: ${before} → ${after}`;
   }
   const [before, after] = [Old, New].map(valueWords);
@@ -113,7 +113,7 @@ function fieldWords({ Name, Old, New }, { Type, Action }) {
 function valueWords(value) {
   const text = [value ?? []]
     .flat()
-    .map((each) => (typeof each === "object" ? JSON.stringify(each) : String(each)))
+    .map((item) => (typeof item === "object" ? JSON.stringify(item) : String(item)))
     .join(", ");
   return withoutPasswords(text).replace(new RegExp(`^(.{${VALUE_CHARS_MAX}}).+`, "su"), "$1…") || "none";
 }

@@ -116,7 +116,7 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
       return kind === "list" ? changed.map(([, item]) => item) : Object.fromEntries(changed);
     });
   /** @param {number} number @param {(name: string, item: any) => [string, any]} by */
-  const change = (number, by) => store((all) => all.map((each, place) => (place === number ? by(...each) : each)));
+  const change = (number, by) => store((all) => all.map((entry, place) => (place === number ? by(...entry) : entry)));
   const remove = (/** @type {number} */ number) => store((all) => all.toSpliced(number, 1));
   return h(
     "fieldset",

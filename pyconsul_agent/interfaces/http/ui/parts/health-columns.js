@@ -23,15 +23,15 @@ export function healthColumns(tally, { isQuiet = false, size = 1 } = {}) {
   const counts = scaled(tally);
   let x = 0;
   const paths = { critical: "", cross: "", warning: "", maintenance: "", passing: "" };
-  for (let each = 0; each < counts.critical; each += 1, x += BLOCK + GAP) {
+  for (let column = 0; column < counts.critical; column += 1, x += BLOCK + GAP) {
     paths.critical += `M${x} 0h${BLOCK}v${HEIGHT}h-${BLOCK}z`;
     paths.cross += `M${x + 4} 5l6 6m0-6l-6 6`;
   }
-  for (let each = 0; each < counts.warning; each += 1, x += THICK + GAP + 1)
+  for (let column = 0; column < counts.warning; column += 1, x += THICK + GAP + 1)
     paths.warning += `M${x + 1} 0h${THICK}v5l-${THICK} 2zM${x} 9.5l${THICK}-2V${HEIGHT}h-${THICK}z`;
-  for (let each = 0; each < counts.maintenance; each += 1, x += THICK + GAP)
+  for (let column = 0; column < counts.maintenance; column += 1, x += THICK + GAP)
     paths.maintenance += `M${x + 0.5} .5h${THICK - 1}v${HEIGHT - 1}h-${THICK - 1}z`;
-  for (let each = 0; each < counts.passing; each += 1, x += THICK + GAP)
+  for (let column = 0; column < counts.passing; column += 1, x += THICK + GAP)
     paths.passing += `M${x} 0h${THICK}v${HEIGHT}h-${THICK}z`;
   const width = Math.max(THICK, x - GAP);
   const label = isQuiet ? { "aria-hidden": "true" } : { role: "img", "aria-label": inWords(tally) };

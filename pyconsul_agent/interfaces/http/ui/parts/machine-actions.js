@@ -159,7 +159,7 @@ export async function remove(name) {
 
 /** @param {Secret} secret @param {{ Name: string, Role: string }[]} holders of valid credentials */
 export async function rotate({ subject, name, effect, endsRoles }, holders) {
-  const ended = holders.filter((each) => endsRoles.includes(each.Role)).map((each) => each.Name);
+  const ended = holders.filter((holder) => endsRoles.includes(holder.Role)).map((holder) => holder.Name);
   const text = [
     h("p", null, effect),
     ended.length > 0 && h("p", null, `These are cut off until they get new credentials: ${ended.join(", ")}.`),

@@ -21,7 +21,7 @@ export function neighborName({ name, service }, tab) {
 
 /** @param {string} title @param {Neighbor[]} all */
 export function neighborsView(title, all) {
-  const neighbors = all.filter((each) => !each.isPossible);
+  const neighbors = all.filter((neighbor) => !neighbor.isPossible);
   if (!neighbors.length) return null;
   return h(
     "section",
@@ -30,7 +30,9 @@ export function neighborsView(title, all) {
     h(
       "ul",
       { class: "lines" },
-      neighbors.map((each) => h("li", { key: each.key }, neighborName(each, "instances"), neighborWord(each))),
+      neighbors.map((neighbor) =>
+        h("li", { key: neighbor.key }, neighborName(neighbor, "instances"), neighborWord(neighbor)),
+      ),
     ),
   );
 }

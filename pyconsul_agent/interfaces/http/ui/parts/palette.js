@@ -71,18 +71,18 @@ export async function openPalette() {
       h(
         "ul",
         { id: "targets", role: "listbox", "aria-label": "Places" },
-        found.map((each, number) =>
+        found.map((place, number) =>
           h(
             "li",
             {
-              key: each.href,
+              key: place.href,
               id: `target-${number}`,
               role: "option",
               "aria-selected": number === state.at ? "true" : "false",
-              onclick: () => close(each.href),
+              onclick: () => close(place.href),
             },
-            h("b", null, each.name),
-            h("span", null, each.kind),
+            h("b", null, place.name),
+            h("span", null, place.kind),
           ),
         ),
       ),
