@@ -6,12 +6,12 @@ import os
 import re
 import shutil
 import subprocess
-import uuid
 from pathlib import Path
 
 import pytest
 
 from conformance.clients.installs import HERE, ensure_installed, python_client
+from tests.support.docker_cleanup import LABEL, remove_test_objects
 from tests.support.programs import call
 
 pytestmark = [pytest.mark.long, pytest.mark.docker]
@@ -35,20 +35,14 @@ def source_archive(python: str) -> Path:
     return archive
 
 
-def remove_containers(label: str) -> None:
-    """Remove what an interrupted run has left."""
-    if left := call("docker", "ps", "-aq", f"--filter=label={label}").split():
-        call("docker", "rm", "-fv", *left)
-
-
 def test_py_consul_suite_passes(image, tmp_path):
-    python, label = python_client(NAME), f"{NAME}-{uuid.uuid4().hex[:12]}"
+    python = python_client(NAME)
     call("tar", "-xf", source_archive(python), "--strip-components=1", "-C", tmp_path)
     shutil.copy(HERE / "py_consul_plugin.py", tmp_path)
-    variables = os.environ | {"SUITE_IMAGE": image, "SUITE_LABEL": label}
+    variables = os.environ | {"SUITE_IMAGE": image, "SUITE_LABEL": LABEL}
     try:
         done = subprocess.run([python, *PYTEST], cwd=tmp_path, env=variables, capture_output=True, text=True)
     finally:
-        remove_containers(label)
+        remove_test_objects()
     assert done.returncode == 0, done.stdout[-8000:] + done.stderr
     assert f" {TESTS} passed" in done.stdout.splitlines()[-1]

@@ -17,6 +17,8 @@ from functools import partial
 
 import pytest
 
+from conformance.containers.engine import docker
+from tests.support.docker_cleanup import remove_test_objects
 from tests.support.processes import ROOT
 from tests.support.waiting import SLOWNESS, until
 
@@ -53,7 +55,7 @@ def catalog(container: str) -> list[str]:
 
 @contextmanager
 def script_containers(script: str) -> Iterator[list[str]]:
-    """The names of the containers that a script starts. All that it made is removed afterwards."""
+    """Provide the names of the containers that a script starts, and afterwards remove what the script created."""
     loops = re.findall(r"^for name in (.*); do$", script, flags=re.MULTILINE)
     names = re.findall(r"docker run .*--name (\w+)", script) + " ".join(loops).split()
     networks = re.findall(r"^docker network create (\S+)", script, flags=re.MULTILINE)
@@ -61,11 +63,11 @@ def script_containers(script: str) -> Iterator[list[str]]:
         if existing := [name for name in needed_names if run(["docker", kind, "inspect", name]).returncode == 0]:
             pytest.fail(f"a {kind} of this name is there already: {', '.join(existing)}")
     try:
+        for name in names:  # a volume that `docker run -v` creates would have no label
+            docker("volume", "create", name)
         yield names
     finally:
-        run(["docker", "rm", "-f", "-v", *names])
-        run(["docker", "network", "rm", *networks])
-        run(["docker", "volume", "rm", "-f", *names])
+        remove_test_objects()
 
 
 def section_holds(file: str, section: str) -> str:
@@ -109,7 +111,7 @@ def run_compose(file: str) -> Iterator[list[str]]:
         assert until(lambda: members().count(" alive ") == 4, PATIENCE_S), members()
         yield compose
     finally:
-        run([*compose, "down", "-v"])
+        remove_test_objects()
 
 
 ROUNDS = [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))]

@@ -22,6 +22,7 @@ from pyconsul_agent.env.gc_pause import pause_gc  # noqa: E402
 from tests.support import images, network, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
+from tests.support.docker_cleanup import exclusive_engine  # noqa: E402
 from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
@@ -169,10 +170,10 @@ def own_network() -> None:
 
 
 @pytest.fixture(scope="session")
-def image() -> Iterator[str]:
+def image(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The name of the image, built from this checkout with the README's command."""
     programs.call(ROOT / "scripts" / "docker-engine")
-    with images.base_image():
+    with exclusive_engine(tmp_path_factory.mktemp("docker-wrapper")), images.base_image():
         yield images.build("pyconsul")
 
 

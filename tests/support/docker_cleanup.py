@@ -1,0 +1,61 @@
+"""Labels the Docker objects that tests create, so that a run can remove what a killed run left behind.
+
+The tests run the manual's commands, whose container names and ports are fixed. A developer's own cluster may have the
+same names, so only a label proves that an object can be removed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.programs import Missing, cache, call, program
+
+LABEL = "pyconsul.test"
+COMPOSE_PROJECT = "pyconsul-test-suite"
+"""The default project is named after the clone's directory, and would share volumes with a developer's cluster."""
+LABELING_WRAPPER = """#!/bin/sh
+case "$1 $2" in
+    "run "*) shift; set -- run --label {label} "$@" ;;
+    "network create" | "volume create") kind=$1; shift 2; set -- "$kind" create --label {label} "$@" ;;
+esac
+exec {docker} "$@"
+"""
+
+
+def remove_test_objects() -> None:
+    """Remove the containers, networks and volumes that any test run has created."""
+    for label in (LABEL, f"com.docker.compose.project={COMPOSE_PROJECT}"):
+        selection = ("--quiet", f"--filter=label={label}")
+        if containers := call("docker", "ps", "--all", *selection).split():
+            call("docker", "rm", "--force", "--volumes", *containers)
+        for kind in ("network", "volume"):
+            if names := call("docker", kind, "ls", *selection).split():
+                call("docker", kind, "rm", *names)
+
+
+@contextmanager
+def exclusive_engine(wrapper_dir: Path) -> Iterator[None]:
+    """Reserve the engine for this run, remove earlier runs' objects, and label new ones. Raises Missing."""
+    wrapper = wrapper_dir / "docker"
+    wrapper.write_text(LABELING_WRAPPER.format(label=LABEL, docker=shlex.quote(program("docker"))))
+    wrapper.chmod(0o755)
+    cache().mkdir(parents=True, exist_ok=True)
+    with (cache() / "docker.lock").open("w") as lock, pytest.MonkeyPatch.context() as patch:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Missing("another test run is using the Docker engine") from None
+        patch.setenv("PATH", str(wrapper_dir), prepend=os.pathsep)
+        patch.setenv("COMPOSE_PROJECT_NAME", COMPOSE_PROJECT)
+        remove_test_objects()
+        try:
+            yield
+        finally:
+            remove_test_objects()
