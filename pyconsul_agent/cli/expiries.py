@@ -1,4 +1,4 @@
-"""Finds the keys that expire, for the commands that copy keys. Raises APIError."""
+"""Finds the keys that expire, for the commands that copy or overwrite keys. Raises APIError."""
 
 from __future__ import annotations
 

@@ -24,14 +24,16 @@ from pyconsul_agent.api.changes import (
 from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.api.errors import APIError, ChangesGone, LockConflict, RequestFailed
 from pyconsul_agent.api.kv_calls import is_url_safe_key
+from pyconsul_agent.cli import http_api
 from pyconsul_agent.cli.actors import ActorNames
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import diff_lines, preview, printable
+from pyconsul_agent.cli.expiries import expiring_keys
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.wire.go.gotypes import parse_duration
+from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 
 CATALOG_KINDS = ("node", "service", "check")
 ALL_KINDS = ("kv", *CATALOG_KINDS, "config", "acl")
@@ -56,6 +58,13 @@ Run = Callable[[Context, Sequence[str]], int]
 
 def _client_command(work: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
     """Build a command that takes the named arguments and uses the typed client."""
+    return _api_command(
+        lambda context, arguments, api: work(context, arguments, BlockingClient(BlockingCaller(api))), *names
+    )
+
+
+def _api_command(work: Callable[[Context, Sequence[str], http_api.API], int], *names: str) -> Run:
+    """Build a command that takes the named arguments, and prints the typed client's errors."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         if len(arguments) < len(names):
@@ -66,7 +75,7 @@ def _client_command(work: Callable[[Context, Sequence[str], BlockingClient], int
             return context.print_error("Error! -format must be pretty or json")
         api = context.api()
         try:
-            return work(context, arguments, BlockingClient(BlockingCaller(api)))
+            return work(context, arguments, api)
         except (ChangesGone, LockConflict, ValueError) as error:
             return context.print_error(f"Error! {error}")
         except ConsulError as error:
@@ -315,17 +324,17 @@ def _parse_index(text: str, command: str) -> int:
     return int(text)
 
 
-def roll_back(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
+def roll_back(context: Context, arguments: Sequence[str], api: http_api.API) -> int:
     """Restore an earlier version of a key, or of all keys under a prefix."""
     key, index = arguments[0].removeprefix("/"), _parse_index(arguments[1], "kv history")
     cas = context.number("modify-index") if "modify-index" in context.given else None
     if context.on("recurse"):
-        return _show_plan(context, key, consul.kv.rollback_tree(key, index, dry_run=context.on("dry-run"), cas=cas))
+        return _roll_back_tree(context, api, key, index, cas)
     if context.on("dry-run"):
         return context.print_error(
             "Error! -dry-run requires -recurse; `kv history -diff` shows the versions of one key"
         )
-    return _roll_back_key(context, consul, key, index, cas)
+    return _roll_back_key(context, BlockingClient(BlockingCaller(api)), key, index, cas)
 
 
 def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: int, cas: int | None) -> int:
@@ -348,6 +357,36 @@ def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: in
     if doubt is not None:
         context.err.write(f"Warning: cannot tell whether the rollback removed an expiry: {doubt}\n")
     return 0
+
+
+def _roll_back_tree(context: Context, api: http_api.API, prefix: str, index: int, cas: int | None) -> int:
+    """Restore the keys under a prefix, or show the plan for that, and warn of what happens to their expiries."""
+    expiring, doubt = set[str](), ""
+    try:
+        expiring = expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""])
+    except http_api.APIError as error:
+        doubt = f"Warning: cannot tell whether this rollback removes an expiry: {error}\n"
+    plan = BlockingClient(BlockingCaller(api)).kv.rollback_tree(prefix, index, dry_run=context.on("dry-run"), cas=cas)
+    if plan:
+        context.err.write(doubt)
+        _warn_of_expiries(context, plan, {key for key in expiring if key.startswith(prefix)})
+    return _show_plan(context, prefix, plan)
+
+
+def _warn_of_expiries(context: Context, plan: Rollback, expiring: set[str]) -> None:
+    """Warn of the expiring keys that the plan makes permanent, and of those that it does not list."""
+    if overwritten := expiring.intersection(step.key for step in plan.steps if step.action != "delete"):
+        context.err.write(
+            f"Warning: this rollback removes the expiry of {len(overwritten)} of its keys, "
+            f"such as {quote(min(overwritten))}. They become permanent.\n"
+        )
+    # The journal has no row for a write that only adds an expiry, so a rollback cannot undo it.
+    listed = {*(step.key for step in plan.steps), *plan.locked, *(key for key, _ in plan.skipped)}
+    if unchanged := expiring - listed:
+        context.err.write(
+            f"Warning: this rollback keeps the expiry of {len(unchanged)} of the unchanged keys, "
+            f"such as {quote(min(unchanged))}. They will expire even if they were permanent at that index.\n"
+        )
 
 
 def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
@@ -492,7 +531,7 @@ KV_ROLLBACK = Command(
     "Restores the value and flags of a key from version INDEX, using check-and-set. If that version was a deletion, "
     "the key is deleted. With -recurse, restores all keys with the prefix to their state at INDEX, in one "
     "transaction. It skips locks and expiring keys, and the state of Vault, Patroni or Terraform unless KEY names it.",
-    _client_command(roll_back, "KEY", "INDEX"),
+    _api_command(roll_back, "KEY", "INDEX"),
     (
         Flag("dry-run", "bool", "With -recurse: show the plan, and write nothing."),
         Flag(

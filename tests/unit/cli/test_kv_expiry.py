@@ -111,3 +111,37 @@ def test_rollback_warns_only_if_it_makes_a_key_permanent(position, warns):
         kv.put("debug", "on", expire_after="1h")
         code, _, err = consul(str(agent.http), "kv", "rollback", "debug", kv.history("debug")[position].index)
         assert (code, err) == (0, "Warning: the rollback removed the expiry of debug. It is now permanent.\n" * warns)
+
+
+@pytest.mark.parametrize("flags", [(), ("-dry-run",)])
+def test_tree_rollback_warns_of_expiries_that_its_plan_does_not_show(flags):
+    with sync.Agent(history={"kv_prefixes": [""]}) as agent:
+        kv = agent.client.kv
+        for key in ("app/debug", "app/same", "app/color"):
+            kv.put(key, "old")
+        index = kv.history("app/color")[-1].index
+        kv.put("app/color", "new")
+        words = "kv", "rollback", "-recurse", *flags, "app/", index
+        assert consul(str(agent.http), *words)[::2] == (0, "")
+        for key, value in {"app/debug": "new", "app/same": "old", "app/spared": "new", "other": "new"}.items():
+            kv.put(key, value, expire_after="1h")
+        assert consul(str(agent.http), *words)[::2] == (
+            0,
+            'Warning: this rollback removes the expiry of 1 of its keys, such as "app/debug". They become permanent.\n'
+            'Warning: this rollback keeps the expiry of 1 of the unchanged keys, such as "app/same". '
+            "They will expire even if they were permanent at that index.\n",
+        )
+        assert (kv.expiry("app/debug") is not None) == bool(flags)
+        assert kv.expiry("app/same") is not None
+
+
+@pytest.mark.parametrize(("status", "warns"), [(404, False), (501, False), (403, True)])
+def test_tree_rollback_succeeds_if_expiries_cannot_be_read(status, warns):
+    plan = {"Index": 9, "Done": True, "Reason": "", "Steps": [], "Locked": [], "Missing": []}
+
+    def answer(method, *_):
+        return (status, b"no") if method == "GET" else (200, plan)
+
+    code, out, err, _ = run_command(["kv", "rollback", "-recurse", "app/", "5"], answer)
+    assert (code, out) == (0, "Success! Rolled back 0 keys under app/\n")
+    assert "cannot tell whether" in err if warns else not err
