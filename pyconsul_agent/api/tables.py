@@ -7,7 +7,7 @@ import random
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.calls import PARSE_ERRORS, Call
+from pyconsul_agent.api.calls import PARSE_ERRORS, Call, read_call
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.api.errors import PermissionDenied, RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.local_copy import LocalCopy
@@ -28,10 +28,48 @@ BLOCKING_TIMEOUT_S = WAIT_S * JITTER + CONNECT_TIMEOUT_S
 BACKOFF_S_MAX = 5.0
 LEADER_READ_TIMEOUT_S = 1.0
 """The timeout for a read from the leader. It also applies to other servers if there is a cached result to use."""
+LEADER_CHECK_INTERVAL_S = 30.0
+"""The minimum time between a watch's checks for a leader. It is longer than an ordinary election."""
 EMPTY_READS_MAX = 5
 """How many requests per second may query Consul again while the table is empty."""
 POLL_INTERVAL_S = 0.01
 """How often a request polls while it waits for another request to finish refreshing the table."""
+
+
+class _LeaderCheck:
+    """Logs when the server behind a service's watch has had no leader for a while, and when it has one again.
+
+    This needs a request of its own: with streaming, blocking health queries always report that no leader is known.
+    """
+
+    def __init__(self, service: str, datacenter: str, now: float) -> None:
+        self._service = service
+        self._call = read_call("/v1/status/leader", bool, {"stale": True}, {"dc": datacenter})
+        self._checked_at = now
+        self._had_leader = True
+        self._has_warned = False
+
+    async def run_if_due(self, caller: Caller) -> None:
+        """Ask for the leader, and warn if the previous check found none either."""
+        if caller.now() - self._checked_at < LEADER_CHECK_INTERVAL_S:
+            return
+        self._checked_at = caller.now()
+        try:
+            has_leader = self._call.result(await caller.send("GET", self._call.target(), b"", CONNECT_TIMEOUT_S))
+        except RequestFailed as error:  # if this is an outage, the watch fails too and reports it
+            LOG.debug("cannot tell whether the instances of %s are up to date: %s", self._service, error)
+            return
+        if has_leader and self._has_warned:
+            self._has_warned = False
+            LOG.info("the server that lists the instances of %s has a leader again", self._service)
+        elif not (has_leader or self._had_leader or self._has_warned):
+            self._has_warned = True
+            LOG.warning(
+                "the instances of %s may be out of date, because the server that lists them has no leader: "
+                "check the Consul servers",
+                self._service,
+            )
+        self._had_leader = has_leader
 
 
 class Table(Generic[T]):
@@ -153,6 +191,7 @@ class Table(Generic[T]):
         """
         failures, index = 0, self._index if self._is_watch_healthy else 0
         wait_s = longest_wait_s(caller)
+        leader_check = _LeaderCheck(self._service, str(self._call.query.get("dc") or ""), caller.now())
         while (started_at := caller.now()) - self._used_at < IDLE_TIMEOUT_S:
             try:
                 new_index = await self._read(
@@ -170,6 +209,8 @@ class Table(Generic[T]):
             if index or not new_index:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()
+            if self._service:
+                await leader_check.run_if_due(caller)
             if not new_index:  # the endpoint does not support blocking queries
                 await caller.pause(WAIT_S)
             elif new_index == index and waited_s < POLL_S:  # Consul did not wait
