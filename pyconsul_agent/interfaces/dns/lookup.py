@@ -8,6 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.agent.cache import HEALTH_NODES, NODE_SERVICES, QUERY_EXECUTE, Cache, CacheType
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
@@ -19,6 +20,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
+from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import replace, set_frozen_fields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
 from pyconsul_agent.structs.catalog import Node
@@ -64,6 +66,11 @@ CHASED_HOSTS_MAX = 64
 FAILOVERS_MAX = 8
 FAILOVER_TIMEOUT_S = 2.0
 """The maximum number of other datacenters tried for a `nearest` name, and the timeout for each."""
+
+WARNED_ADDRESSES_MAX = 1024
+ADDRESS_WARNINGS_BURST = 10
+ADDRESS_WARNINGS_PER_S = 1 / 60
+"""The limits on warnings about invalid addresses: how many are remembered as logged, and how fast new ones are."""
 
 SERVERS_SERVICE = "consul"
 """The service that servers register themselves under."""
@@ -125,6 +132,8 @@ class Lookups:
         self._random = random
         self._recursor = recursor
         self._log = log
+        self._warned_addresses: BoundedCache[tuple[str, str], None] = BoundedCache(WARNED_ADDRESSES_MAX)
+        self._address_warnings = TokenBucket(ADDRESS_WARNINGS_PER_S, ADDRESS_WARNINGS_BURST, clock.monotonic())
         self._handlers: dict[type, Callable[..., Any]] = {
             plans.ServiceLookup: self._answer_service,
             plans.NodeLookup: self._answer_node,
@@ -367,6 +376,8 @@ class Lookups:
         if len(rows) > LARGE_ROW_COUNT:
             return await self._answer_many_rows(query, rows, context, depth)
         hosts = resolve.hosts_to_resolve(rows, context)
+        if context.omitted is not None:
+            self._warn_of_invalid_address(*context.omitted)
         outcome = Outcome(
             NOERROR, resolve.service_answer(rows, context, await self._resolve_hosts(hosts, context.type, depth))
         )
@@ -382,6 +393,8 @@ class Lookups:
     ) -> Outcome:
         rows = await run_paced(large.distinct_instances(rows, context))
         hosts = await run_paced(in_slices(rows, lambda part: resolve.hosts_to_resolve(part, context)))
+        if context.omitted is not None:
+            self._warn_of_invalid_address(*context.omitted)
         resolved_hosts = await self._resolve_hosts(list(dict.fromkeys(hosts)), context.type, depth)
         outcome = Outcome(
             NOERROR,
@@ -396,6 +409,20 @@ class Lookups:
         ):  # building a cached reply cannot pause
             outcome.made_of = Instances(rows, context, needed_count)
         return outcome
+
+    def _warn_of_invalid_address(self, row: CheckServiceNode, address: str) -> None:
+        """Log that an instance is left out, once for each service and address."""
+        assert row.node is not None and row.service is not None, "incomplete rows must have been dropped"
+        key = row.service.service, address
+        if key not in self._warned_addresses and self._address_warnings.take(self._clock.monotonic()):
+            self._warned_addresses.put(key, None)
+            self._log.warn(
+                "an instance is left out of DNS responses; register it with an IP address or a valid DNS name",
+                service=row.service.service,
+                service_id=row.service.id,
+                node=row.node.node,
+                address=address,
+            )
 
     async def _answer_node(
         self, query: Query, plan: plans.NodeLookup, peer: str, depth: int, peer_name: str = ""

@@ -270,6 +270,8 @@ class RecordContext(MutableRecord):
     config: DNSConfig
     is_ranked: bool = False
     """True if the order of the nodes matters, in which case each gets its own SRV priority."""
+    omitted: tuple[CheckServiceNode, str] | None = None
+    """An output: the last instance that was left out because its address is invalid, and that address."""
 
 
 class _Location(MutableRecord):
@@ -300,7 +302,10 @@ def _locate_instance(row: CheckServiceNode, context: RecordContext) -> _Location
             and is_encodable_name(_node_fqdn(node, context))
         ):
             return _Location(_node_fqdn(node, context), node_packed)
-        return _Location(host if is_encodable_name(host) else "", None)
+        if is_encodable_name(host):
+            return _Location(host, None)
+        context.omitted = row, address
+        return _Location("", None)
     if not service_host and at_node == node.address and is_encodable_name(name := _node_fqdn(node, context)):
         return _Location(name, packed_ip)
     return _Location(f"{packed_ip.hex()}.addr.{context.datacenter}.{config.domain}", packed_ip)
