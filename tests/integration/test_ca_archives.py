@@ -102,7 +102,9 @@ def test_set_config_uploads_key_pair_and_rejects_mismatch(agent, tmp_path):
     line = "connect ca set-config -config-file=ca.json -root-cert-file=root.pem -private-key-file=key.pem"
     assert "key does not match the root" in run(agent, line)[1]
     (tmp_path / "key.pem").write_text(private(other.key))
-    assert (run(agent, line), active(agent)[1]) == ((0, ""), other.pem)
+    code, err = run(agent, line)
+    assert (code, active(agent)[1]) == (0, other.pem)
+    assert "this change rotated the CA's root from" in err
 
 
 def test_set_config_merges_flags_into_snake_case_file(agent, tmp_path):

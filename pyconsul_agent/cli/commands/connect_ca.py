@@ -9,7 +9,7 @@ from pyconsul_agent.api.mesh import CA
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import decode_text
@@ -49,9 +49,29 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
         config[config_key] = {**block, _key_as_spelled(key, block): text}
     if context.on("force-without-cross-signing"):
         config["ForceWithoutCrossSigning"] = True
-    context.api().perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))
+    api = context.api()
+    old_root = _active_root_id(api)
+    api.perform("Error setting CA configuration", call(CA.configure, {}).with_body(config))
     context.print_line("Configuration updated!")
+    # compat: Consul does not say whether the root was rotated.
+    new_root = old_root if isinstance(old_root, APIError) else _active_root_id(api)
+    if isinstance(new_root, APIError):
+        context.err.write(f"Warning: cannot tell whether this change rotated the CA's root: {new_root}\n")
+    elif old_root and new_root != old_root:
+        context.err.write(
+            f"Warning: this change rotated the CA's root from {old_root} to {new_root}. "
+            "Update any copies of the root certificate outside the mesh.\n"
+        )
     return 0
+
+
+def _active_root_id(api: API) -> str | APIError:
+    """Return the ID of the leader's active root, which is empty if there is none, or the error from reading it."""
+    try:
+        roots = api.json(call(CA.roots).with_query({"stale": False}))
+    except APIError as error:
+        return error
+    return str((roots or {}).get("ActiveRootID", ""))
 
 
 def _key_as_spelled(name: str, keys: Iterable[str]) -> str:
