@@ -54,6 +54,9 @@ class FindingTracker:
         all_faults = sorted(
             (_escalate_if_long_silent(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank
         )
+        if _is_isolated(observations):
+            # Every server looks silent to an agent that is cut off, so that comes last among the critical findings.
+            all_faults.sort(key=lambda fault: (SEVERITIES.index(fault.severity), fault.kind == "server-silent"))
         self.findings = tuple(_to_finding(fault, observations, now - start_times[_key(fault)]) for fault in all_faults)
 
     @property
@@ -157,14 +160,19 @@ def _merge_faults(local_faults: Sequence[Fault], observations: Observations) -> 
     return all_faults
 
 
+def _is_isolated(observations: Observations) -> bool:
+    """Return whether this agent has lost contact with all the members that it observes."""
+    statuses = {peer.status for peer in observations.peers}
+    return MemberStatus.FAILED in statuses and MemberStatus.ALIVE not in statuses
+
+
 def _all_report_no_leader(observations: Observations) -> bool:
     """Return whether every live server reports no leader.
 
     A server that does not respond may still have a leader behind a broken link. So may the failed servers, if
     this agent reaches no member at all.
     """
-    statuses = {peer.status for peer in observations.peers}
-    if MemberStatus.FAILED in statuses and MemberStatus.ALIVE not in statuses:
+    if _is_isolated(observations):
         return False
     servers = [peer for peer in observations.peers if peer.is_server]
     alive_reports = [peer.report for peer in servers if peer.status is MemberStatus.ALIVE]

@@ -209,3 +209,17 @@ def test_findings_about_peerings_do_not_reveal_service_names_to_other_agents(sta
         "peering-failing",
         "peer-unknown",
     ]
+
+
+@pytest.mark.parametrize(
+    ("seen", "reachable_peers", "kinds"),
+    [
+        ({}, (), ["no-leader", "server-silent"]),
+        ({"join_error": "refused"}, (), ["join-failed", "no-leader", "server-silent"]),
+        ({}, (Peer(name="client", report=Report()),), ["server-silent", "no-leader"]),
+    ],
+)
+def test_isolated_server_lists_its_own_fault_before_silent_servers(seen, reachable_peers, kinds):
+    peers = (Peer(name="b", is_server=True, status=MemberStatus.FAILED), *reachable_peers)
+    tracker = make_tracker(is_server=True, leaderless="no quorum", peers=peers, **seen)
+    assert [finding.kind for finding in tracker.findings] == kinds
