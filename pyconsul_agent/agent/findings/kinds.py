@@ -170,7 +170,8 @@ KINDS: Mapping[str, FindingKind] = {
     "connect-ca-failing": FindingKind(
         "Read the leader's log, and repair the CA's provider or the link to the primary datacenter.",
         RENEWAL_HOLD_S,
-        public="The leader cannot maintain Connect's CA, so proxies may get no new certificates.",
+        public="The leader cannot maintain Connect's CA, so proxies may get no new certificates. "
+        "Run `troubleshoot` on the leader to see why.",
     ),
     "connect-ca-expired": _ROTATE_CA_KIND,
     "connect-ca-not-yet-valid": FindingKind(
@@ -220,7 +221,8 @@ KINDS: Mapping[str, FindingKind] = {
     "peering-failing": FindingKind(
         "Check that the dialing cluster can reach the other cluster's servers. Run `peering list` in both clusters.",
         HOLD_S,
-        public="A cluster peering is failing, so imported or exported services may be outdated.",
+        public="A cluster peering is failing, so imported or exported services may be outdated. "
+        "Run `troubleshoot` on the leader to see which one and why.",
     ),
     "peering-terminated": FindingKind("Remove the peering with `peering delete`. To peer again, generate a new token."),
     "peering-port-closed": FindingKind(

@@ -223,3 +223,7 @@ def test_isolated_server_lists_its_own_fault_before_silent_servers(seen, reachab
     peers = (Peer(name="b", is_server=True, status=MemberStatus.FAILED), *reachable_peers)
     tracker = make_tracker(is_server=True, leaderless="no quorum", peers=peers, **seen)
     assert [finding.kind for finding in tracker.findings] == kinds
+
+
+def test_findings_that_withhold_details_say_where_to_see_them():
+    assert [name for name, kind in KINDS.items() if kind.public and "Run `" not in kind.public] == []
