@@ -252,7 +252,8 @@ KINDS: Mapping[str, FindingKind] = {
         "Do not restart a healthy server until at least three voters are healthy.", HOLD_S
     ),
     "divergence": FindingKind(
-        'See "Mixed servers" on the "Differences from Consul" page of the manual.',
+        'See "Mixed servers" on the "Differences from Consul" page of the manual. Do that before you restart a '
+        "server: a restart can discard this finding even though the data still differs.",
         public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
     ),
     "check-unattended": FindingKind(

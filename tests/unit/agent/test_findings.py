@@ -227,3 +227,8 @@ def test_isolated_server_lists_its_own_fault_before_silent_servers(seen, reachab
 
 def test_findings_that_withhold_details_say_where_to_see_them():
     assert [name for name, kind in KINDS.items() if kind.public and "Run `" not in kind.public] == []
+
+
+def test_divergence_warns_that_a_restart_can_discard_it():
+    (finding,) = make_tracker(server=ServerObservations(divergence=("a server may differ",))).findings
+    assert "before you restart" in finding.action
