@@ -213,18 +213,23 @@ def _missing_servers(observations: Observations) -> Iterator[Fault]:
         present_names.update(
             peer.name.lower() for peer in observations.peers if peer.is_server and peer.status is MemberStatus.ALIVE
         )
-        expected, candidates = len(server.enrolled_servers), list(server.enrolled_servers)
-        cause = "The machine is enrolled as a server, but is not part of the cluster"
+        candidates = [name for name in server.enrolled_servers if name.lower() not in present_names]
+        # A total would overstate the cluster's size: lost servers stay enrolled next to their replacements.
+        summary = (
+            "The machine is enrolled as a server, but is not part of the cluster "
+            f"(servers present: {len(server.judged)}, missing: {len(candidates)})."
+        )
     elif len(server.judged) < server.expected_servers:
-        expected = server.expected_servers
         candidates = [peer.name for peer in observations.peers if peer.is_server and peer.status is MemberStatus.LEFT]
-        cause = "The server has left or was removed as dead"
+        summary = (
+            "The server has left or was removed as dead, "
+            f"which leaves {len(server.judged)} of {server.expected_servers} servers."
+        )
     else:
         return
     # A restored server starts alone and has never met the lost ones. That is expected, and `install` must succeed.
     starts_alone = len(server.judged) == 1 and not any(peer.is_server for peer in observations.peers)
     severity = CRITICAL if len(server.judged) < RECOMMENDED_SERVERS and not starts_alone else WARNING
-    summary = f"{cause}, which leaves {len(server.judged)} of {expected} servers."
     for name in candidates:
         if name.lower() not in present_names:
             yield Fault("server-missing", severity, name, summary)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.problems.expected import SERVERS_SERVICE, ExpectationTracker
@@ -57,12 +57,23 @@ class Detection(Record):
 
 
 class CatalogProblems:
-    """One evaluation of the catalog. `required_services` has the services that must always have an instance."""
+    """One evaluation of the catalog.
 
-    def __init__(self, store: Store, expected: ExpectationTracker, required_services: Sequence[str]) -> None:
+    `required_services` has the services that must always have an instance. `is_member` returns whether gossip knows a
+    node, in any status.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        expected: ExpectationTracker,
+        required_services: Sequence[str],
+        is_member: Callable[[str], bool],
+    ) -> None:
         self._store = store
         self._expectations = expected
         self._required_services = required_services
+        self._is_member = is_member
         self._enrolled_machines = expected.enrolled_machines()
         self._absent_by_name = expected.absent_machines()
         self._missing_services = {service.name.lower(): service for service in expected.missing_services()}
@@ -147,6 +158,11 @@ class CatalogProblems:
                 "has failed" if has_failed else "has left the cluster" if absent_machine else "is not in the cluster"
             )
             retire = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
+            action = f"Start its agent{retire if key in self._enrolled_machines else ''}."
+            if has_failed and not self._is_member(name):
+                # A restored server has never met the machines in its backup. They may be waiting for the takeover.
+                state = "is not in the cluster"
+                action += " If it is already running, run `pyconsul troubleshoot` on its machine."
             problem = Problem(
                 kind=NODE,
                 name=name,
@@ -156,7 +172,7 @@ class CatalogProblems:
                 services=tuple(services),
                 down=down_services,
                 missing=down_services,
-                action=f"Start its agent{retire if key in self._enrolled_machines else ''}.",
+                action=action,
             )
             yield Detection(problem, nodes=(name,))
 

@@ -142,7 +142,10 @@ class ProblemMonitor(RPCService):
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
         catalog = CatalogProblems(
-            self.store, self._expectations, self.notifier.listed_services() if self.notifier else ()
+            self.store,
+            self._expectations,
+            self.notifier.listed_services() if self.notifier else (),
+            is_member=lambda name: self._member(name) is not None,
         )
         detections = list(catalog.detect())
         if len(self.store.tables.config_entries):

@@ -183,7 +183,7 @@ def test_enrolled_server_absent_from_raft_is_reported_missing():
         await departed.leave()
         assert gone_id not in [server.id for server in idle.leader.raft.configuration()[0].servers]
         await idle.site.ok(f"PUT /v1/agent/force-leave/{departed.name}?prune")
-        assert "2 of 3 servers" in await idle.found("server-missing", "critical", departed)
+        assert "present: 2, missing: 1" in await idle.found("server-missing", "critical", departed)
         departed.start()
         await idle.until_well(60)
 

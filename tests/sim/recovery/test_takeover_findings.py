@@ -296,3 +296,26 @@ def test_expired_ephemeral_token_without_machines_stays_listed():
         assert len((await site.ok(f"GET {ROUTES}tokens"))["Tokens"]) == 2
 
     simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_restored_server_counts_lost_servers_and_does_not_call_waiting_client_failed():
+    async def scenario(site):
+        lost_nodes = await site.whole(**QUIET)
+        client = await site.join(await site.token())
+        await asyncio.sleep(5)
+        archive = await site.snapshot()
+        for node in lost_nodes:
+            node.kill(power_loss=True)
+        new = restore(site, site.add(), archive)
+        await wait_until_leader(site, new)
+        await asyncio.sleep(10)
+        problems = (await site.ok("GET /v1/status/problems", at=new))["Problems"]
+        (problem,) = (problem for problem in problems if problem["Name"] == client.name)
+        assert (problem["Severity"], problem["Summary"]) == ("critical", f"Node {client.name} is not in the cluster.")
+        assert "If it is already running" in problem["Action"]
+        findings = (await site.ok("GET /v1/status/diagnosis", at=new))["Findings"]
+        summaries = [finding["Summary"] for finding in findings if finding["Kind"] == "server-missing"]
+        assert ["(servers present: 1, missing: 3)" in summary for summary in summaries] == [True] * 3
+
+    simulate(scenario)
