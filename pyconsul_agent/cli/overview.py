@@ -22,6 +22,9 @@ STATUS_ORDER = (CRITICAL, WARNING, MAINTENANCE)
 DATED_NODES_MAX = 50
 """The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""
 CHANGES_READ_MAX = 200
+ABSENCE_KINDS = ("server-missing", "client-not-returned")
+SIGNS_OF_ABSENCE = ("server-silent", "agent-failed")
+"""The finding kinds that add nothing to one of the `ABSENCE_KINDS` for the same machine."""
 
 
 def overview(api: API, service: str) -> Document:
@@ -77,6 +80,35 @@ def read_problems(api: API) -> list[Row]:
         summary = f"ACLs hide further problems from this token: {hidden_count}."
         problems.append(_unknown_problem(summary, "Use a token that can read all nodes and services."))
     return problems
+
+
+def merge_absences(
+    findings: Sequence[Row], problems: Sequence[Row], *, problems_count: bool
+) -> tuple[list[Row], list[Row]]:
+    """Return the findings and problems to print as text, without the entries that repeat that a machine is absent.
+
+    The remaining finding is critical if it replaces an entry that makes the command fail. `problems_count` says
+    whether problems can do that. A problem that names services is kept.
+    """
+    absences = {row["Node"]: row for row in findings if row["Kind"] in ABSENCE_KINDS and row["Node"]}
+    critical_nodes = set()
+    kept_problems = []
+    for problem in problems:
+        if problem["Kind"] != "node" or problem["Name"] not in absences or problem["Services"]:
+            kept_problems.append(problem)
+        elif problems_count and problem["Severity"] == CRITICAL:
+            critical_nodes.add(problem["Name"])
+    kept_findings: list[Row] = []
+    listed_nodes = set()
+    for finding in findings:  # the most severe come first
+        node = finding["Node"]
+        if node not in absences or finding["Kind"] not in (*ABSENCE_KINDS, *SIGNS_OF_ABSENCE):
+            kept_findings.append(finding)
+        elif node not in listed_nodes:
+            listed_nodes.add(node)
+            severity = CRITICAL if node in critical_nodes else finding["Severity"]
+            kept_findings.append({**absences[node], "Severity": severity})
+    return sorted(kept_findings, key=lambda finding: finding["Severity"] != CRITICAL), kept_problems
 
 
 def problem_lines(problem: Row) -> Iterator[str]:

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
-from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, overview, problem_lines
+from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, merge_absences, overview, problem_lines
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.hostport import endpoint
@@ -85,12 +85,14 @@ def _overview_lines(summary: Row) -> Iterator[str]:
         yield _format_counts(summary)
     if summary["Partial"]:
         yield "ACLs hide some nodes or services from this token."
-    if summary["Findings"]:
+    problems = [problem for problem in summary["Problems"] if not problem["HasChecks"]]
+    findings, problems = merge_absences(summary["Findings"], problems, problems_count=True)
+    if findings:
         yield "\nFindings (run `troubleshoot` for suggested fixes):"
-    for finding in summary["Findings"]:
+    for finding in findings:
         location = finding["Node"] or "the cluster"
         yield printable(f"  {finding['Severity']}: {location}: {finding['Kind']}: {finding['Summary']}")
-    if problems := [problem for problem in summary["Problems"] if not problem["HasChecks"]]:
+    if problems:
         yield "\nProblems:"
         yield from (f"  {line}" for problem in problems for line in problem_lines(problem))
     if summary.get("Passing"):

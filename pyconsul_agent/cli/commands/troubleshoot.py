@@ -29,7 +29,7 @@ from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.overview import Row, problem_lines, read_problems
+from pyconsul_agent.cli.overview import Row, merge_absences, problem_lines, read_problems
 from pyconsul_agent.cli.recovery_token import DATA_DIR_FLAG, candidate_clients
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
@@ -400,14 +400,15 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     releases = observations.releases if observations else {}
     for release in sorted(set(releases.values())):
         context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
-    for finding in outcome.findings:
+    findings, problems = merge_absences(outcome.findings, outcome.problems, problems_count=False)
+    for finding in findings:
         location = finding["Node"] or "the cluster"
         context.print_error(f"{finding['Severity']}: {location}: {finding['Kind']} since {finding['Since']}")
         for line in filter(None, (finding["Summary"], finding["Action"])):
             context.print_error(f"    {line}")
     for fault in outcome.faults:
         context.print_error(fault)
-    for problem in outcome.problems:
+    for problem in problems:
         for line in problem_lines(problem):
             context.print_error(line)
     if not (outcome.faults or outcome.findings or outcome.problems):

@@ -344,3 +344,50 @@ def test_nomad_is_not_mistaken_for_agent(command):
     nomad = respond_or_404({"/v1/agent/self": b'{"config": {}}', "/v1/status/leader": b'"127.0.0.1:4647"'})
     code, out, err, _ = run_command([command], nomad)
     assert code == 1 and "not from a Consul agent" in out + err and "4647" not in out
+
+
+def with_lost_server(severity_by_kind, services=()):
+    """Return an agent that reports the server `lost` in these findings, and as a problem."""
+    texts = {"Node": "lost", "Summary": "So.", "Since": "then", "Action": "Do."}
+    findings = [{**texts, "Kind": kind, "Severity": severity} for kind, severity in severity_by_kind.items()]
+    problem = {
+        "Kind": "node",
+        "Name": "lost",
+        "Severity": "critical",
+        "Summary": "Node lost has failed.",
+        "Details": [],
+        "Action": "",
+        "Services": services,
+        "HasChecks": False,
+    }
+    responses = {
+        "/v1/status/diagnosis": {"Release": "0.2.0", "Findings": findings},
+        "/v1/status/problems": {"Problems": [problem]},
+        "/v1/internal/ui/nodes": [{"Node": "a", "Services": [], "Checks": []}],
+    }
+    return agent(IN_CLUSTER | responses)
+
+
+@pytest.mark.parametrize(
+    ("command", "findings", "severity"),
+    [
+        ("troubleshoot", {"server-missing": "warning"}, "warning"),
+        ("troubleshoot", {"server-silent": "critical", "server-missing": "warning"}, "critical"),
+        ("status", {"server-missing": "warning"}, "critical"),
+        ("status", {"server-silent": "critical", "server-missing": "warning"}, "critical"),
+    ],
+)
+def test_lost_server_is_listed_once_with_the_severity_of_the_exit_code(command, findings, severity):
+    code, out, err, _ = run_command([command], with_lost_server(findings))
+    (line,) = (line.strip() for line in (out + err).splitlines() if "lost" in line)
+    assert line.startswith(f"{severity}: lost: server-missing")
+    assert code == (severity == "critical")
+    document = json.loads(run_command([command, "-format=json"], with_lost_server(findings))[1])
+    assert {finding["Kind"]: finding["Severity"] for finding in document["Findings"]} == findings
+    assert len(document["Problems"]) == 1
+
+
+@pytest.mark.parametrize("command", ["troubleshoot", "status"])
+def test_problem_of_lost_server_is_still_listed_if_it_affects_services(command):
+    _, out, err, _ = run_command([command], with_lost_server({"server-missing": "warning"}, services=["db"]))
+    assert "critical: Node lost has failed." in out + err
