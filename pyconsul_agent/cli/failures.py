@@ -11,13 +11,21 @@ NO_AGENT_ADVICE = (
     "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
     "To start one for development, run `pyconsul agent -dev`. For an installed one, see `systemctl status pyconsul`."
 )
+NO_LEADER_ADVICE = "Run `troubleshoot` to see why there is no leader, and try again when there is one."
 NOT_AN_AGENT = "the response is not from a Consul agent: check the port in -http-addr or CONSUL_HTTP_ADDR"
 
 
 class LastRequestState:
-    """Records whether a command's latest request failed because it could not connect to the agent."""
+    """Records why a command's latest request failed, so that advice can follow the command's error message."""
 
     has_failed = False
+    """Whether the request could not connect to the agent."""
+    lacks_leader = False
+    lacks_token = False
+
+    def reset(self) -> None:
+        """Forget the failure, because a new request starts or the command has given its own advice."""
+        self.has_failed = self.lacks_leader = self.lacks_token = False
 
 
 class Failure(Exception):

@@ -108,7 +108,15 @@ class API:
 
     def reply(self, call: Call[Any], file: Readable | None = None) -> Reply:
         """Return the response, whatever its status. `file` supplies a body of any size. Raises APIError."""
-        return self._require_agent_reply(call, self._fetch_reply(call, file))
+        return self._require_agent_reply(call, self._note_refusal(self._fetch_reply(call, file)))
+
+    def _note_refusal(self, reply: Reply) -> Reply:
+        """Record whether the request failed for lack of a leader or a token, and return the reply."""
+        if reply.status >= 400:
+            error = APIError(reply.body.decode(errors="replace"), reply.status, reply.error_code)
+            self.contact.lacks_leader = has_code(error, ErrorCode.NO_LEADER)
+            self.contact.lacks_token = has_code(error, ErrorCode.PERMISSION_DENIED) and not self.connection.token
+        return reply
 
     def _require_agent_reply(self, call: Call[Any], reply: Reply) -> Reply:
         """Return the reply, or raise APIError for another server's 404, which would read as "there are no keys"."""
@@ -125,7 +133,7 @@ class API:
         if self.timeout_s is None or call.method != "GET":
             with self._exchange(call, file) as answer:
                 return build_reply(answer.status, answer.getheader, answer.read())
-        self.contact.has_failed = False
+        self.contact.reset()
         transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
         try:
             if self.limited_s is not None and self.limited_s < timeout_s:
@@ -147,7 +155,7 @@ class API:
     def upload(self, call: Call[Any], file: Readable) -> Callable[[str], str | None]:
         """Send a body of any size, and return the response's headers by name. Raises APIError as `body` does."""
         with self._exchange(call, file) as answer:
-            expect_ok(build_reply(answer.status, answer.getheader, answer.read()))
+            expect_ok(self._note_refusal(build_reply(answer.status, answer.getheader, answer.read())))
             return answer.getheader
 
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
@@ -178,7 +186,8 @@ class API:
         with self._exchange(call) as answer:
             if answer.status != 200:
                 body = answer.read(ERROR_BODY_BYTES_MAX)
-                return self._require_agent_reply(call, build_reply(answer.status, answer.getheader, body))
+                reply = build_reply(answer.status, answer.getheader, body)
+                return self._require_agent_reply(call, self._note_refusal(reply))
             response_body = bytearray()
             while chunk := answer.read(PIECE_BYTES):
                 count(len(chunk))
@@ -201,8 +210,9 @@ class API:
         shared_query = {name: value for name, value in self.shared_query.items() if name != "stale"}
         if shared_query:
             target += ("&" if "?" in target else "?") + urlencode(shared_query)
-        self.contact.has_failed = False
-        return HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
+        self.contact.reset()
+        reply = HTTPTransport(self.connection, idle_max=0).send(method, target, body, timeout=timeout, token=token)
+        return self._note_refusal(reply)
 
     def explain(self, error: ConsulError) -> str:
         """Describe an error of the typed client in the wording of Consul's Go client."""
@@ -226,7 +236,7 @@ class API:
     @contextmanager
     def _exchange(self, call: Call[Any], file: Readable | None = None) -> Iterator[http.client.HTTPResponse]:
         target, transport = self.target(call), HTTPTransport(self.connection, idle_max=0)
-        self.contact.has_failed = False
+        self.contact.reset()
         try:
             with transport.exchange(call.method, target, file or call.body or None) as answer:
                 yield answer
@@ -237,7 +247,7 @@ class API:
     def _open_response(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
         with self._exchange(call) as answer:
             if answer.status != 200:
-                expect_ok(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX)))
+                expect_ok(self._note_refusal(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX))))
             yield answer
 
     def _describe_failure(self, method: str, target: str, error: Exception) -> str:

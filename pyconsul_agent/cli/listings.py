@@ -42,6 +42,7 @@ def denial_advice(api: API, status: int, permission: str) -> str:
     """Return a line to append to an error with this status, or "" if ACLs did not cause it."""
     if status != HTTPStatus.FORBIDDEN:
         return ""
+    api.contact.reset()  # this advice replaces the general one
     return (
         f"\nThis command requires a valid token with {permission}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
     )

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.examples import EXAMPLES
-from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, Failure
+from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, NO_LEADER_ADVICE, Failure
 from pyconsul_agent.cli.flags import HelpRequested, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import format_os_error
 from pyconsul_agent.wire.go.gotypes import quote
@@ -28,7 +28,8 @@ PROGRAM_NAMES = ("consul", "pyconsul")
 HELP_FLAGS = ("-h", "-help", "--help")
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 EXPLAIN_A_MISSING_AGENT = ("install", "upgrade", "troubleshoot")
-"""The commands that give their own advice if they cannot reach the agent."""
+"""The commands that give their own advice if they cannot reach the agent, or if it refuses a request."""
+EXPLAIN_A_MISSING_TOKEN = ("apply", "export", "ui")
 
 
 @dataclass(frozen=True, slots=True)
@@ -474,8 +475,8 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         code = context.print_error(str(failure))
     except SetupError as error:
         return context.print_error(f"Error connecting to Consul agent: {error}")
-    if code and context.contact.has_failed and name not in EXPLAIN_A_MISSING_AGENT:
-        context.print_error(NO_AGENT_ADVICE)
+    if code and name not in EXPLAIN_A_MISSING_AGENT:
+        _print_advice(context, name)
     flag_names = {flag.name for flag in flags}
     misplaced_flags = [
         word for word in unparsed_words if word.startswith("-") and word.lstrip("-").partition("=")[0] in flag_names
@@ -485,6 +486,19 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
             f"Flags must come before arguments: move {misplaced_flags[0].partition('=')[0]} before the first argument."
         )
     return code
+
+
+def _print_advice(context: Context, name: str) -> None:
+    """Say what to do if a failed command's last request lacked an agent, a leader or a token."""
+    # compat: Consul prints only the error. A denial is routine in scripts, so they see only what Consul prints.
+    if context.contact.has_failed:
+        context.print_error(NO_AGENT_ADVICE)
+    elif context.contact.lacks_leader:
+        context.print_error(NO_LEADER_ADVICE)
+    elif context.contact.lacks_token and context.err.isatty() and name not in EXPLAIN_A_MISSING_TOKEN:
+        from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
+
+        context.print_error(ANONYMOUS_ADVICE)
 
 
 def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequence[str]:

@@ -75,6 +75,7 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
         cause += "; run `troubleshoot` to see why, and try again when there is a leader"
     elif find_code(cause, ErrorCode.LEADERSHIP_LOST):
         cause += "; the change may still take effect. Run the command again to be sure"
+    context.contact.reset()  # the advice above replaces the general one
     raise APIError(cause, answer.status, answer.error_code)
 
 

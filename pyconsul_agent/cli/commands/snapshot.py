@@ -25,6 +25,7 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.listings import fail_on_api_error
 from pyconsul_agent.cli.tables import align_to_tab_stops
 from pyconsul_agent.cli.terminal import Progress, ProgressReader
 from pyconsul_agent.env.durable import fsync
@@ -133,14 +134,15 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
         except (OSError, ValueError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}")
+        api = context.api()
         with (
-            fail_on_error("Error restoring snapshot", APIError),
+            fail_on_api_error(api, "acl:write", "Error restoring snapshot"),
             Progress(context.err, "Sending", os.fstat(upload_file.fileno()).st_size) as progress,
         ):
             restore = call(Snapshots.restore, b"")
             skips_backup = context.values.get("skip-backup") is True  # `snapshot agent` lacks the flag
             restore.query = {**restore.query, "skip-backup": skips_backup, "name-backup": context.out.isatty()}
-            backup_location = context.api().upload(restore, ProgressReader(upload_file, progress))(BACKUP_HEADER) or ""
+            backup_location = api.upload(restore, ProgressReader(upload_file, progress))(BACKUP_HEADER) or ""
     if backup_location:
         node, _, saved_path = unquote(backup_location).partition(":")
         context.print_line(f"Saved the previous state on {node} as {saved_path}")

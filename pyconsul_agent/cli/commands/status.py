@@ -37,6 +37,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         document = overview(api, service)
     except APIError as error:
         return context.print_error(_explain_error(api, error))
+    api.contact.reset()  # the overview explains what it could not read
     _print_overview(context, document, as_json=as_json)
     return int(is_critical(document))
 

@@ -7,9 +7,10 @@ from pyconsul_agent.env.real import real_env
 from tests.unit.cli.golden_support import server
 
 
-def run_command(arguments, answer=lambda *_: (200, None), stdin=b"", **environ):
+def run_command(arguments, answer=lambda *_: (200, None), stdin=b"", *, is_terminal=False, **environ):
     """(exit code, output, errors, requests) of a run against a server with these answers."""
     out, err, requests = io.StringIO(), io.StringIO(), []
+    err.isatty = lambda: is_terminal
 
     def noted(method, target, body, headers):
         requests.append((method, target, body))

@@ -56,3 +56,48 @@ def test_config_commands_find_the_admin_token_of_a_server(command, tmp_path, mon
 
     assert run_command(["config", *command.split()], respond, stdin=b'Kind = "mesh"')[0] == 0
     assert tokens == ["admin"]
+
+
+@pytest.fixture
+def archive_but_no_token(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_DATA_DIRS", ())
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "old.snap").write_bytes(b"archive")
+
+
+REFUSED_COMMANDS = [
+    "notify test",
+    "status",
+    "history",
+    "kv export",
+    "export out",
+    "acl token list",
+    "snapshot save new.snap",
+    "snapshot restore old.snap",
+]
+
+
+@pytest.mark.usefixtures("archive_but_no_token")
+@pytest.mark.parametrize("command", [*REFUSED_COMMANDS, "cluster machines"])
+def test_missing_leader_is_explained_once(command):
+    code, _, err, _ = run_command(command.split(), lambda *_: (500, b"No cluster leader"))
+    assert (code, err.count("`troubleshoot` to see why")) == (1, 1)
+
+
+@pytest.mark.usefixtures("archive_but_no_token")
+@pytest.mark.parametrize("command", REFUSED_COMMANDS)
+@pytest.mark.parametrize(("token", "count"), [("", 1), ("weak", 0)])
+def test_missing_token_is_explained_once_on_a_terminal(command, token, count):
+    code, _, err, _ = run_command(
+        command.split(), lambda *_: (403, b"Permission denied"), is_terminal=True, CONSUL_HTTP_TOKEN=token
+    )
+    assert (code, err.count("No token was given")) == (1, count)
+
+
+@pytest.mark.usefixtures("archive_but_no_token")
+@pytest.mark.parametrize(("token", "advice"), [("", "admin.token"), ("weak", "acl:write")])
+def test_denied_restore_is_explained_without_a_terminal(token, advice):
+    arguments = ["snapshot", "restore", "old.snap"]
+    _, _, err, _ = run_command(arguments, lambda *_: (403, b"Permission denied"), CONSUL_HTTP_TOKEN=token)
+    assert err.startswith("Error restoring snapshot: Unexpected response code: 403 (Permission denied)\n")
+    assert advice in err
