@@ -188,14 +188,15 @@ class VersionGate(NamedTuple):
     presented: Presented = REFERENCE
     servers: Callable[[], Iterable[Server]] = tuple
 
-    def refusal(self, row: str, what: str) -> str | None:
-        """Return an error if `what`, which needs the given `Presented` feature, is unavailable, or else None."""
+    def refusal(self, row: str, feature_name: str) -> str | None:
+        """Return an error if `feature_name`, which needs the given `Presented` feature, is unavailable, or None."""
         if not getattr(self.presented, row):
             return (
-                f"{what} needs present_version {first_version_with(row)}, but this agent has {self.presented.version}"
+                f"{feature_name} needs present_version {first_version_with(row)}, "
+                f"but this agent has {self.presented.version}"
             )
         if self.presented.is_default or row in ROWS_WITH_MESH_FIELDS:
-            return self.lacking_server(row, what)
+            return self.lacking_server(row, feature_name)
         return None
 
     def lacking_server(self, row: str, feature: str) -> str | None:

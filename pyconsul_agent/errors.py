@@ -116,7 +116,7 @@ class Disconnected(RPCError):
     """The connection failed during the call, so a write may or may not have been applied."""
 
 
-class _DisconnectedAtOnce(Unsent, Disconnected):
+class _DisconnectedBeforeSend(Unsent, Disconnected):
     """The server closed the connection before the call was sent."""
 
 
@@ -289,19 +289,19 @@ _CLASS_BY_CODE: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.STREAM_CLOSED: Disconnected,
 }
 """The class for each cause. If a message indicates several causes, the first one here decides."""
-_BY_SENT_CODE = {kind.error_code: kind for kind in _CLASS_BY_CODE.values() if kind.error_code}
+_CLASS_BY_SENT_CODE = {kind.error_code: kind for kind in _CLASS_BY_CODE.values() if kind.error_code}
 
 
 def _class_for_message(text: str) -> type[RPCError]:
     """Return the exception class for an RPC error message."""
     if find_code(text, ErrorCode.CALL_NOT_SENT):
-        return _DisconnectedAtOnce if find_code(text, ErrorCode.STREAM_CLOSED) else Unsent
+        return _DisconnectedBeforeSend if find_code(text, ErrorCode.STREAM_CLOSED) else Unsent
     return next((kind for code, kind in _CLASS_BY_CODE.items() if find_code(text, code)), RPCError)
 
 
-def received_error(text: str, code: str) -> RPCError:
+def received_error(text: str, error_code: str) -> RPCError:
     """Return the error for a message and the code that was sent with it. A code that is unknown here is ignored."""
-    return _BY_SENT_CODE.get(code, RPCError)(text)
+    return _CLASS_BY_SENT_CODE.get(error_code, RPCError)(text)
 
 
 def as_rpc_error(error: ConsulError, prefix: str = "") -> RPCError:

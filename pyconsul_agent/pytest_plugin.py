@@ -198,21 +198,21 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
 @pytest.fixture
 def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Point the CONSUL_HTTP_* environment variables at this test's agent, bypassing proxies if it is embedded."""
-    consul = _agent_of_the_test(request)
+    consul = _agent_for_test(request)
     if not request.config.getoption(URL_OPTION):
         for name in [name for name in os.environ if name.startswith("CONSUL_HTTP_")]:
             monkeypatch.delenv(name)
     for name, value in consul.env.items():
         monkeypatch.setenv(name, value)
     if not request.config.getoption(URL_OPTION) and hasattr(consul, "http"):  # a running Consul may be behind the proxy
-        for name, other in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
-            hosts = os.environ.get(name) or os.environ.get(other) or ""
+        for name, other_name in (("no_proxy", "NO_PROXY"), ("NO_PROXY", "no_proxy")):
+            hosts = os.environ.get(name) or os.environ.get(other_name) or ""
             if hosts != "*" and consul.http.host not in hosts.split(","):
                 hosts = f"{hosts},{consul.http.host}".lstrip(",")
             monkeypatch.setenv(name, hosts)
 
 
-def _agent_of_the_test(request: pytest.FixtureRequest) -> Any:
+def _agent_for_test(request: pytest.FixtureRequest) -> Any:
     """Return the test's agent. In a cluster, choose a client or else a follower, in case the test kills the leader."""
     name = next((name for name in FIXTURE_NAMES if name in request.fixturenames), "consul")
     fixture_value = request.node.funcargs[name] = request.getfixturevalue(name)  # stored for the failure report
@@ -251,13 +251,13 @@ def _agent(config: pytest.Config, keys: dict[str, Any]) -> Iterator[sync.Agent]:
     yield from _run_for_fixture(agent)
 
 
-def _run_for_fixture(started: Any) -> Iterator[Any]:
+def _run_for_fixture(agent_or_cluster: Any) -> Iterator[Any]:
     """Run an agent or cluster for the lifetime of a fixture."""
-    with started:
-        running_ids = {id(agent) for agent in (started, *getattr(started, "agents", ()))}
+    with agent_or_cluster:
+        running_ids = {id(agent) for agent in (agent_or_cluster, *getattr(agent_or_cluster, "agents", ()))}
         _RUNNING_IDS.update(running_ids)
         try:
-            yield started
+            yield agent_or_cluster
         finally:
             _RUNNING_IDS.difference_update(running_ids)
 
@@ -368,8 +368,8 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[None]:
 
 def _is_async(function: Any) -> bool:
     """Return whether this is a coroutine function or async generator, even if Hypothesis wraps it."""
-    inner = getattr(getattr(function, "hypothesis", None), "inner_test", function)
-    return inspect.iscoroutinefunction(inner) or inspect.isasyncgenfunction(inner)
+    inner_test = getattr(getattr(function, "hypothesis", None), "inner_test", function)
+    return inspect.iscoroutinefunction(inner_test) or inspect.isasyncgenfunction(inner_test)
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------
@@ -401,13 +401,15 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
             report.sections.append((f"{name}: the report is incomplete", repr(error)))
 
 
-def _report_sections(fixture: str, started: sync.Agent | sync.Cluster, seed_option: str) -> Iterator[tuple[str, str]]:
+def _report_sections(
+    fixture: str, agent_or_cluster: sync.Agent | sync.Cluster, seed_option: str
+) -> Iterator[tuple[str, str]]:
     from pyconsul_agent.embed.failure_report import catalog
     from pyconsul_agent.embed.running_agent import RunningAgent
     from pyconsul_agent.env.loop_thread import run_blocking
 
-    agents: list[sync.Agent] = getattr(started, "agents", [started])
-    is_embedded = not isinstance(started.awaited, RunningAgent)
+    agents: list[sync.Agent] = getattr(agent_or_cluster, "agents", [agent_or_cluster])
+    is_embedded = not isinstance(agent_or_cluster.awaited, RunningAgent)
     for agent in agents:
         if agent.log:
             yield f"{fixture}: last log lines of {agent.name}", "\n".join(agent.log[-LOG_LINES:])
@@ -417,6 +419,6 @@ def _report_sections(fixture: str, started: sync.Agent | sync.Cluster, seed_opti
                 "\n".join(map(str, agent.requests[-REPORTED_REQUESTS_MAX:])),
             )
     if is_embedded:
-        yield f"{fixture}: seed and faults", "\n".join([f"{seed_option}={started.seed}", *agents[0].faults])
+        yield f"{fixture}: seed and faults", "\n".join([f"{seed_option}={agent_or_cluster.seed}", *agents[0].faults])
     source_agent = max(agents, key=lambda agent: (is_embedded and agent.is_leader, agent.is_running))
     yield f"{fixture}: catalog of {source_agent.name}", "\n".join(run_blocking(catalog(source_agent.awaited.client)))

@@ -68,6 +68,6 @@ class TokenBucket:
         self._rate, self._burst, self._refilled_at = rate, max(burst, 0), now
 
     def _refill(self, now: float) -> None:
-        elapsed = max(0.0, now - self._refilled_at)
-        self._tokens = min(float(self._burst), self._tokens + elapsed * self._rate)
+        elapsed_s = max(0.0, now - self._refilled_at)
+        self._tokens = min(float(self._burst), self._tokens + elapsed_s * self._rate)
         self._refilled_at = max(self._refilled_at, now)

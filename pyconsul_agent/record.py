@@ -115,7 +115,7 @@ def is_record(item: object) -> bool:
     return isinstance(item if isinstance(item, type) else type(item), _RecordType)
 
 
-def set_frozen_fields(new: Any, **values: Any) -> None:
+def set_frozen_fields(record: Any, **values: Any) -> None:
     """Set fields on a newly created frozen record that has not been shared yet."""
     for name, item in values.items():
-        force_setattr(new, name, item)
+        force_setattr(record, name, item)

@@ -12,7 +12,7 @@ from urllib.parse import parse_qsl
 from conformance.differences.compare import Difference
 from conformance.differences.families import SERVICES
 from conformance.differences.messages import SNAPSHOT, Json, Request
-from pyconsul_agent.state.mixed_servers import ENTRY_CASE_MISMATCH, OVERLOOKED_CAS
+from pyconsul_agent.state.mixed_servers import ENTRY_CASE_MISMATCH, IGNORED_CAS_FAILURE
 
 Steps = Sequence[Request]
 EMPTY = ("<absent>", None, "", 0, {}, [])
@@ -87,7 +87,7 @@ def _refuses_a_kept_field(found: Difference, steps: Steps) -> bool:
 
 def _fails_at_a_cas(found: Difference, steps: Steps) -> bool:
     if found.harm == "state":
-        return OVERLOOKED_CAS in found.diagnosis
+        return IGNORED_CAS_FAILURE in found.diagnosis
     failed_ops = [steps[-1].body[error["OpIndex"]] for error in _txn_errors(found.ours)]
     return bool(failed_ops) and all(
         (operation.get("Node") or operation.get("Check") or {}).get("Verb") == "cas" for operation in failed_ops

@@ -29,5 +29,5 @@ def test_mutated_messages_keep_invariants_and_leak_no_memory(seed, count, config
     run_ = fuzz.Run(seed, fuzz.filled(), CONFIGS[config], fuzz.recorded_queries())
     growth_bytes = run(fuzz.mutate(run_, count))
     assert run_.problems == []
-    assert run_.server._prepared.kept_bytes <= BYTES_MAX
-    assert growth_bytes <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.kept_bytes
+    assert run_.server._prepared.cached_bytes <= BYTES_MAX
+    assert growth_bytes <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.cached_bytes

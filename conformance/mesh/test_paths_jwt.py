@@ -23,7 +23,7 @@ import pytest
 
 from conformance.clients.installs import python_client
 from conformance.mesh.envoy_mesh import ADMIN_PORT, APP_PORT, PATIENCE_S, PROXY_PORT, REFUSED, Mesh
-from pyconsul_agent.structs.header_patterns import for_earlier_agents
+from pyconsul_agent.structs.header_patterns import source_for_older_agents
 from pyconsul_agent.structs.intention import SourceIntention
 from pyconsul_agent.wire.go import mapstructure
 from tests.support.processes import OURS
@@ -250,7 +250,7 @@ class Walk:
         """CVE-2024-10006: a denied value is found in any case and among other values, also in the rewritten form."""
         denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "ad.min", "IgnoreCase": True}]}}
         source_intention, _ = mapstructure.decode(SourceIntention, {"Permissions": [denial]}, newer_fields=True)
-        (rewritten,) = for_earlier_agents(source_intention).permissions or ()
+        (rewritten,) = source_for_older_agents(source_intention).permissions or ()
         assert rewritten.http is not None and rewritten.http.header is not None
         as_regex = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Regex": rewritten.http.header[0].regex}]}}
         evasions: list[Headers] = [

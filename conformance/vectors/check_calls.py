@@ -282,7 +282,7 @@ def too_big(recorded_log: RecordedLog, op: Op) -> None:
     bench = left_nothing(recorded_log, op)
     limit, setting = bench.body_limit(op["path"])
     assert_true(op["body_len"] > limit, "the limit is below")
-    refusal = head.body_too_large(op["body_len"], limit, setting)
+    refusal = head.body_too_large_error(op["body_len"], limit, setting)
     assert_same((refusal.status, refusal.body.decode()), (op["status"], op["response"]), "answer")
 
 

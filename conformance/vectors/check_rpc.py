@@ -22,7 +22,7 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, Single, decode, encode, pack, to_plain, unpack
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, Single, decode, encode, pack, to_plain, unpack
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader, ResponseHeader
 from pyconsul_agent.wire.yamux import Session
 from pyconsul_agent.wire.yamux_frames import (
@@ -146,7 +146,7 @@ def cut(pairs: list[Vector]) -> None:
                 while (message := reader.next()) is not None:
                     actual.append((encode(message[0]), message[1]))
             assert_same(actual, messages, f"{kind}s in pieces of {step}")
-            assert_true(not reader.in_message, "a message is left open")
+            assert_true(not reader.is_mid_message, "a message is left open")
 
 
 def pair_cases(folder: Path) -> Iterator[Case | Skip]:
@@ -207,7 +207,7 @@ def to_vector_format(value: Any) -> Any:
         except UnicodeDecodeError:
             return {"$hex": value.hex()}
     if isinstance(value, str):  # carried through unread
-        return to_vector_format(value.encode(errors=TEXT_ERRORS)) if not value.isprintable() else value
+        return to_vector_format(value.encode(errors=TEXT_ERROR_HANDLER)) if not value.isprintable() else value
     if isinstance(value, Single):
         return value.value
     if isinstance(value, dict):

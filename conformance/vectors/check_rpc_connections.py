@@ -64,7 +64,7 @@ class Service:
                 raise LeadershipLost
             case "Test.Crash":
                 raise ZeroDivisionError("secret")
-        raise RPCError(netrpc.unknown_method(name, {"Status", "KVS", "Test"}))
+        raise RPCError(netrpc.unknown_method_text(name, {"Status", "KVS", "Test"}))
 
 
 class World:

@@ -26,7 +26,7 @@ from pyconsul_agent.wire.serf_snapshot import replay
 Vector = dict[str, Any]
 
 LATER_DENIAL = "leave-intent-about-self-is-refuted"
-"""A scenario with an intentional difference: pyconsul refutes a leave one Lamport tick later. See Serf._deny_leave."""
+"""An intentional difference: pyconsul refutes a leave one Lamport tick later. See Serf._refute_leave."""
 
 WORDS = {"Join": "join", "Leave": "leave", "Failed": "failed", "Update": "update", "Reap": "reap"}
 

@@ -18,7 +18,7 @@ from pyconsul_agent.swim.effects import LogLine, NotifyConflict, NotifyJoin, Not
 from pyconsul_agent.swim.members import Membership
 from pyconsul_agent.swim.streams import verify_protocol
 from pyconsul_agent.swim.timing import (
-    NANOSECONDS,
+    NANOSECONDS_PER_SECOND,
     push_pull_interval_ns,
     retransmit_limit,
     suspicion_span_ns,
@@ -147,11 +147,15 @@ def suspicion_timer(case: Vector, start: Vector) -> None:
     replay.members.handle_suspect(Suspect(1, "n0", "first"), replay.now)
     suspicion = replay.members.suspicions["n0"]
     longest = case["max_ns"] if case["k"] else case["min_ns"]
-    assert_true(math.isclose(suspicion.deadline, replay.now + longest / NANOSECONDS), f"deadline {suspicion.deadline}")
+    assert_true(
+        math.isclose(suspicion.deadline, replay.now + longest / NANOSECONDS_PER_SECOND),
+        f"deadline {suspicion.deadline}",
+    )
     confirmations = [suspicion.confirm(f"other{number}") for number in range(6)]
     assert_same(sum(confirmations), case["k"], "confirmations taken")
     assert_true(
-        math.isclose(suspicion.deadline, replay.now + case["min_ns"] / NANOSECONDS), f"end {suspicion.deadline}"
+        math.isclose(suspicion.deadline, replay.now + case["min_ns"] / NANOSECONDS_PER_SECOND),
+        f"end {suspicion.deadline}",
     )
 
 

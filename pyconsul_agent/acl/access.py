@@ -29,7 +29,7 @@ Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
 """A function that returns the visible part of a reply, and whether anything was removed."""
 
 DENIED_MESSAGE = "Permission denied"
-CALL_BYTES_FREE = 4 * 1024
+ANY_CALLER_CALL_BYTES_MAX = 4 * 1024
 ALLOWED_RESOURCES = (
     "acl",
     "agent",
@@ -72,7 +72,7 @@ class Access(Record, eq=False):
 
     See `large_requests`.
     """
-    free_bytes: int = CALL_BYTES_FREE
+    free_bytes: int = ANY_CALLER_CALL_BYTES_MAX
     """The size up to which an RPC call is decoded for any caller."""
 
     @property
@@ -95,7 +95,7 @@ class Access(Record, eq=False):
         """Return a copy whose endpoint checks the further permissions described by `description`."""
         return replace(self, endpoint_check=description)
 
-    def with_large_access(self, *permissions: str, free_bytes: int = CALL_BYTES_FREE) -> Access:
+    def with_large_access(self, *permissions: str, free_bytes: int = ANY_CALLER_CALL_BYTES_MAX) -> Access:
         """Return a copy with different requirements for large requests."""
         return replace(self, large_request_access=permissions, free_bytes=free_bytes)
 
@@ -174,6 +174,6 @@ def evaluate_permission(authorizer: Authorizer, resource: str, access: str, segm
 def _can_read_prefix(authorizer: Authorizer, resource: str, prefix: str) -> bool:
     """Return whether every name with this prefix may be read, whether it exists or not."""
     if resource == "key":
-        return authorizer.keys.lowest_below(prefix.encode("utf-8", "surrogateescape")) >= READ
+        return authorizer.keys.lowest_level_under(prefix.encode("utf-8", "surrogateescape")) >= READ
     rules = authorizer.services if resource == "service" else authorizer.intentions
-    return rules.lowest_below(prefix) >= READ
+    return rules.lowest_level_under(prefix) >= READ

@@ -32,15 +32,23 @@ As in Consul, only lowercase levels are recognized; see `merge_policies`.
 class NameRules(Generic[NameT]):
     """The access levels for one resource kind: exact rules, prefix rules and a default for all other names."""
 
-    __slots__ = ("_exact", "_parent_prefix_indexes", "_prefix_levels", "_prefixes", "default", "highest", "lowest")
+    __slots__ = (
+        "_exact_levels",
+        "_parent_prefix_indexes",
+        "_prefix_levels",
+        "_prefixes",
+        "default",
+        "highest",
+        "lowest",
+    )
 
-    def __init__(self, exact: Mapping[NameT, int], prefixes: Mapping[NameT, int], default: int) -> None:
-        self._exact: Mapping[NameT, int] = exact
+    def __init__(self, exact_levels: Mapping[NameT, int], prefixes: Mapping[NameT, int], default: int) -> None:
+        self._exact_levels: Mapping[NameT, int] = exact_levels
         self._prefixes: list[NameT] = sorted(prefixes)
         self._prefix_levels = [prefixes[prefix] for prefix in self._prefixes]
         self._parent_prefix_indexes = _longest_prefix_indexes(self._prefixes)
         self.default = default
-        levels = {*exact.values(), *prefixes.values()}
+        levels = {*exact_levels.values(), *prefixes.values()}
         if not self._prefixes or self._prefixes[0]:  # no rule for the empty prefix: some names have the default
             levels.add(default)
         self.lowest = min(levels)
@@ -49,7 +57,7 @@ class NameRules(Generic[NameT]):
 
     def level(self, name: NameT) -> int:
         """Return the access level for a name."""
-        exact_level = self._exact.get(name)
+        exact_level = self._exact_levels.get(name)
         return self.prefix_level(name) if exact_level is None else exact_level
 
     def prefix_level(self, name: NameT) -> int:
@@ -65,27 +73,27 @@ class NameRules(Generic[NameT]):
             index = self._parent_prefix_indexes[index]
         return self.default
 
-    def lowest_below(self, start: NameT) -> int:
+    def lowest_level_under(self, start: NameT) -> int:
         """Return the lowest level of any name with this prefix, whether it exists or not."""
-        return min(self._levels_below(start))
+        return min(self._levels_under(start))
 
-    def highest_below(self, start: NameT) -> int:
+    def highest_level_under(self, start: NameT) -> int:
         """Return the highest level of any name with this prefix."""
-        return max(self._levels_below(start))
+        return max(self._levels_under(start))
 
     def names(self) -> list[NameT]:
         """Return the names of all exact and prefix rules."""
-        return list(self._exact) + self._prefixes
+        return list(self._exact_levels) + self._prefixes
 
     def as_bytes(self: NameRules[str]) -> NameRules[bytes]:
         """Return a case-sensitive copy of these rules that matches UTF-8 encoded names."""
-        exact_levels = {_encode_name(name): level for name, level in self._exact.items()}
+        exact_levels = {_encode_name(name): level for name, level in self._exact_levels.items()}
         return NameRules(
             exact_levels, dict(zip(map(_encode_name, self._prefixes), self._prefix_levels, strict=True)), self.default
         )
 
-    def _levels_below(self, start: NameT) -> list[int]:
-        nested_levels: list[int] = [level for name, level in self._exact.items() if name.startswith(start)]
+    def _levels_under(self, start: NameT) -> list[int]:
+        nested_levels: list[int] = [level for name, level in self._exact_levels.items() if name.startswith(start)]
         index = bisect_right(self._prefixes, start)
         while index < len(self._prefixes) and self._prefixes[index].startswith(start):
             nested_levels.append(self._prefix_levels[index])
@@ -102,15 +110,17 @@ class CaselessRules(NameRules[str]):
 
     __slots__ = ("_casefolded_rules",)
 
-    def __init__(self, exact: Mapping[str, int], prefixes: Mapping[str, int], default: int) -> None:
-        super().__init__(exact, prefixes, default)
-        is_folded = all(name == name.casefold() for name in (*exact, *prefixes))
+    def __init__(self, exact_levels: Mapping[str, int], prefixes: Mapping[str, int], default: int) -> None:
+        super().__init__(exact_levels, prefixes, default)
+        is_folded = all(name == name.casefold() for name in (*exact_levels, *prefixes))
         self._casefolded_rules = (
-            None if is_folded else NameRules(_merge_casefolded_rules(exact), _merge_casefolded_rules(prefixes), default)
+            None
+            if is_folded
+            else NameRules(_merge_casefolded_rules(exact_levels), _merge_casefolded_rules(prefixes), default)
         )
 
     def level(self, name: str) -> int:
-        access_level = self._exact.get(name)
+        access_level = self._exact_levels.get(name)
         if access_level is None:
             access_level = self.prefix_level(name)
         folded_name = name.casefold()
@@ -240,7 +250,7 @@ class Authorizer:
 
     def key_write_prefix(self, prefix: bytes) -> bool:
         """Return whether every key with this prefix may be written, whether it exists or not."""
-        return self.keys.lowest_below(prefix) >= WRITE
+        return self.keys.lowest_level_under(prefix) >= WRITE
 
     def keyring_read(self) -> bool:
         """Return whether the gossip keys may be read."""
@@ -340,31 +350,36 @@ def merge_policies(policies: Iterable[Rules]) -> Rules:
         for kind, rules in policy.named.items():
             rules_by_name = named_rules.setdefault(kind, {})
             for rule in rules:
-                before = rules_by_name.get(rule.name)
-                rules_by_name[rule.name] = rule if before is None else _merge_rules(before, rule)
+                existing_rule = rules_by_name.get(rule.name)
+                rules_by_name[rule.name] = rule if existing_rule is None else _merge_rules(existing_rule, rule)
         for kind, level in policy.unnamed.items():
             if _PRECEDENCE_BY_LEVEL.get(level, 0) > _PRECEDENCE_BY_LEVEL.get(unnamed_levels.get(kind, ""), 0):
                 unnamed_levels[kind] = level
     return Rules({kind: tuple(rules.values()) for kind, rules in named_rules.items()}, unnamed_levels)
 
 
-def _merge_rules(rule: Rule, other: Rule) -> Rule:
+def _merge_rules(rule: Rule, other_rule: Rule) -> Rule:
     """Merge two rules for the same name. The access and intention levels are merged separately."""
     return Rule(
-        rule.name, _stronger_level(rule.policy, other.policy), _stronger_level(rule.intentions, other.intentions)
+        rule.name,
+        _stronger_level(rule.policy, other_rule.policy),
+        _stronger_level(rule.intentions, other_rule.intentions),
     )
 
 
-def _stronger_level(level: str, other: str) -> str:
-    return other if _PRECEDENCE_BY_LEVEL.get(other, 0) > _PRECEDENCE_BY_LEVEL.get(level, 0) else level
+def _stronger_level(level: str, other_level: str) -> str:
+    return other_level if _PRECEDENCE_BY_LEVEL.get(other_level, 0) > _PRECEDENCE_BY_LEVEL.get(level, 0) else level
 
 
 def _name_rules(
-    exact: Mapping[NameT, int], prefixes: Mapping[NameT, int], default: int, form: type[NameRules[Any]] = NameRules
+    exact_levels: Mapping[NameT, int],
+    prefixes: Mapping[NameT, int],
+    default: int,
+    form: type[NameRules[Any]] = NameRules,
 ) -> NameRules[NameT]:
     """Build the rules for one resource kind. The common case of one level for all names uses a shared object."""
-    if exact or any(prefixes):
-        return form(exact, prefixes, default)
+    if exact_levels or any(prefixes):
+        return form(exact_levels, prefixes, default)
     return _UNIFORM_RULES[next(iter(prefixes.values()), default)]
 
 

@@ -121,16 +121,16 @@ _KEY_FILTER = _list_filter("entries", can_see_key, "keys")
 def _filter_entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
     """Filter a list of keys. It skips the scan if everything under their common prefix is readable."""
     keys = [entry.key for entry in reply.entries or ()]
-    if keys and authorizer.keys.lowest_below(_common_prefix(min(keys), max(keys))) >= READ:
+    if keys and authorizer.keys.lowest_level_under(_common_prefix(min(keys), max(keys))) >= READ:
         return reply, False
     return _KEY_FILTER(reply, authorizer)
 
 
-def _common_prefix(first: bytes, last: bytes) -> bytes:
-    for length, (byte, other) in enumerate(zip(first, last, strict=False)):
-        if byte != other:
-            return first[:length]
-    return first
+def _common_prefix(first_key: bytes, last_key: bytes) -> bytes:
+    for length, (byte, other_byte) in enumerate(zip(first_key, last_key, strict=False)):
+        if byte != other_byte:
+            return first_key[:length]
+    return first_key
 
 
 # --- replies of other forms -------------------------------------------------------------------------------------
@@ -163,7 +163,9 @@ def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) ->
     return replace(reply, node_services=replace(node_services, services=visible_services)), True
 
 
-def _node_service_list(reply: IndexedNodeServiceList, authorizer: Authorizer) -> tuple[IndexedNodeServiceList, bool]:
+def _filter_node_service_list(
+    reply: IndexedNodeServiceList, authorizer: Authorizer
+) -> tuple[IndexedNodeServiceList, bool]:
     node_services = reply.node_services
     if node_services.node is not None and not authorizer.node_read(node_services.node.node):
         return replace(reply, node_services=NodeServiceList()), True
@@ -220,11 +222,15 @@ def _filter_mesh_gateways(
     reply: DatacenterIndexedCheckServiceNodes, authorizer: Authorizer
 ) -> tuple[DatacenterIndexedCheckServiceNodes, bool]:
     """Filter each datacenter's gateways, and drop datacenters that have none left."""
-    before = reply.datacenter_nodes or {}
-    after = {name: visible_rows(nodes, authorizer, can_see_instance) for name, nodes in before.items()}
-    if all(after[name] is nodes for name, nodes in before.items()):
+    nodes_by_datacenter = reply.datacenter_nodes or {}
+    visible_by_datacenter = {
+        name: visible_rows(nodes, authorizer, can_see_instance) for name, nodes in nodes_by_datacenter.items()
+    }
+    if all(visible_by_datacenter[name] is nodes for name, nodes in nodes_by_datacenter.items()):
         return reply, False
-    return replace(reply, datacenter_nodes={name: nodes for name, nodes in after.items() if nodes}), True
+    return replace(
+        reply, datacenter_nodes={name: nodes for name, nodes in visible_by_datacenter.items() if nodes}
+    ), True
 
 
 # --- secrets ----------------------------------------------------------------------------------------------------
@@ -289,7 +295,7 @@ FILTERS: dict[type, Filter] = {
     IndexedHealthChecks: _list_filter("health_checks", can_see_check, "nodes", "services"),
     IndexedIntentions: _list_filter("intentions", can_see_intention, "intentions"),
     IndexedNodeDump: _filter_node_dump,
-    IndexedNodeServiceList: _node_service_list,
+    IndexedNodeServiceList: _filter_node_service_list,
     IndexedNodeServices: _filter_node_services,
     IndexedNodes: _list_filter("nodes", can_see_node, "nodes"),
     IndexedNodesWithGateways: _chain_filters(

@@ -14,12 +14,12 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import READ, WRITE
 
-JSON_BYTES_FREE = 64 * 1024
-JSON_VALUES_FREE = 1000
+ANY_CALLER_JSON_BYTES_MAX = 64 * 1024
+ANY_CALLER_JSON_VALUES_MAX = 1000
 """The size limits within which an HTTP body is decoded without checking the caller's permissions."""
-JSON_VALUES_READ = 4000
+READER_JSON_VALUES_MAX = 4000
 """The maximum number of JSON values for a caller with read permission. Callers with write permission have no limit."""
-CALL_BYTES_READ = 256 * 1024
+READER_CALL_BYTES_MAX = 256 * 1024
 """The size limit of an RPC for a caller with a read permission. `Access.free_bytes` are decoded for any caller."""
 
 _RULES_BY_RESOURCE = {
@@ -42,20 +42,20 @@ def estimate_json_values(body: bytes) -> int:
 
 def is_large_json(body: bytes) -> bool:
     """Return whether the sender must be authorized before this body is decoded."""
-    return len(body) > JSON_VALUES_FREE and (
-        len(body) > JSON_BYTES_FREE or estimate_json_values(body) > JSON_VALUES_FREE
+    return len(body) > ANY_CALLER_JSON_VALUES_MAX and (
+        len(body) > ANY_CALLER_JSON_BYTES_MAX or estimate_json_values(body) > ANY_CALLER_JSON_VALUES_MAX
     )
 
 
 def may_send_json(access: Access, authorizer: Authorizer, body: bytes) -> bool:
     """Return whether this large body may be decoded for the caller."""
-    is_moderate = len(body) <= CALL_BYTES_READ and estimate_json_values(body) <= JSON_VALUES_READ
-    return _has_any_permission(authorizer, _required_permissions(access), reads_count=is_moderate)
+    is_within_reader_limit = len(body) <= READER_CALL_BYTES_MAX and estimate_json_values(body) <= READER_JSON_VALUES_MAX
+    return _has_any_permission(authorizer, _required_permissions(access), read_suffices=is_within_reader_limit)
 
 
 def may_send_call(access: Access, authorizer: Authorizer, size: int) -> bool:
     """Return whether a large RPC of this size may be decoded for the caller."""
-    return _has_any_permission(authorizer, _required_permissions(access), reads_count=size <= CALL_BYTES_READ)
+    return _has_any_permission(authorizer, _required_permissions(access), read_suffices=size <= READER_CALL_BYTES_MAX)
 
 
 def _required_permissions(access: Access) -> Sequence[str]:
@@ -73,16 +73,16 @@ def _parse_declared_permissions(declaration: str) -> Sequence[str]:
     return re.findall(r"[a-z]+:write", declaration) or re.findall(r"[a-z]+:read", declaration) or _READ_PERMISSIONS
 
 
-def _has_any_permission(authorizer: Authorizer, permissions: Sequence[str], *, reads_count: bool) -> bool:
+def _has_any_permission(authorizer: Authorizer, permissions: Sequence[str], *, read_suffices: bool) -> bool:
     if authorizer.acl_write():
         return True  # it can give itself any permission
     for permission in permissions:
         resource, _, level = permission.partition(":")
-        highest = (
+        highest_level = (
             getattr(authorizer, _RULES_BY_RESOURCE[resource]).highest
             if resource in _RULES_BY_RESOURCE
             else getattr(authorizer, resource)
         )
-        if highest >= WRITE if level == "write" else reads_count and highest >= READ:
+        if highest_level >= WRITE if level == "write" else read_suffices and highest_level >= READ:
             return True
     return False

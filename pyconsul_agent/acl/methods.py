@@ -21,8 +21,8 @@ from pyconsul_agent.structs.config_kinds import (
     Rights,
     entry_kind,
     entry_name,
+    permissions_for_kind,
     related_services,
-    rights_for_kind,
 )
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.intention_requests import IntentionQueryRequest
@@ -51,7 +51,7 @@ def _can_write_key(authorizer: Authorizer, request: KVSRequest) -> bool:
     return authorizer.key_write_prefix(key) if request.op == "delete-tree" else may_set_key(authorizer, key)
 
 
-def _reads_requested_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
+def _can_read_requested_service(authorizer: Authorizer, request: ServiceSpecificRequest) -> bool:
     """Require read access to a service when the request asks for its proxies or gateways."""
     if request.peer_name:
         return True  # imported rows have a rule of their own, which the query applies
@@ -67,7 +67,7 @@ def _can_check_intention(authorizer: Authorizer, request: IntentionQueryRequest)
     return request.check is None or authorizer.service_read(request.check.destination_name)
 
 
-def _reads_config_entry(authorizer: Authorizer, request: Any) -> bool:
+def _can_read_config_entry(authorizer: Authorizer, request: Any) -> bool:
     return can_read_config_entry(authorizer, request.kind, request.name)
 
 
@@ -80,23 +80,23 @@ def authorize_replacement(authorizer: Authorizer, entry: ConfigEntry, stored_ent
     require_mesh_write_for_extensions(authorizer, entry, stored_entry)
 
 
-def _writes_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) -> bool:
+def _can_write_config_entry(authorizer: Authorizer, request: ConfigEntryRequest) -> bool:
     """Require write access to a config entry and, for a service's entry, read access to the services it refers to."""
     entry = request.entry
     if entry is None:
         return True  # the endpoint refuses it
     kind, name = entry_kind(entry), entry_name(entry)
-    related_names = related_services(entry) - {name} if rights_for_kind(kind) is Rights.OF_SERVICE else ()
+    related_names = related_services(entry) - {name} if permissions_for_kind(kind) is Rights.OF_SERVICE else ()
     return can_write_config_name(authorizer, kind, name) and all(map(authorizer.service_read, related_names))
 
 
-def _reads_requested_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
+def _can_read_requested_gateway(authorizer: Authorizer, request: IntentionQueryRequest) -> bool:
     entries = request.match.entries if request.match is not None else None
     return not entries or authorizer.service_read(entries[0].name)
 
 
 _CONFIG_ENTRY_WRITE = needs_predicate(
-    "service:write, intention:write or mesh:write, depending on the kind", _writes_config_entry
+    "service:write, intention:write or mesh:write, depending on the kind", _can_write_config_entry
 ).with_endpoint_check("the same permission on the stored entry's name")
 _READS_ANY_INTENTION = needs_predicate(
     "intention:read on any service", lambda by, request: by.intentions.highest >= READ
@@ -106,9 +106,9 @@ _WRITES_ANY_INTENTION = needs_predicate(
 )
 _WRITES_ANY_SERVICE = needs_predicate("service:write on any service", lambda by, request: by.services.highest >= WRITE)
 _SERVICE_READ = needs("service:read", on="service_name")
-_INSTANCES_READ = needs_predicate("service:read on service_name, for connect and ingress", _reads_requested_service)
+_INSTANCES_READ = needs_predicate("service:read on service_name, for connect and ingress", _can_read_requested_service)
 _KEY_LIST_DESCRIPTION = "key:read on each key, before it is cut at the separator"
-_FLAT_BYTES, _NESTED_BYTES = 256 * 1024, 16 * 1024
+_FLAT_CALL_BYTES_MAX, _NESTED_CALL_BYTES_MAX = 256 * 1024, 16 * 1024
 """Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
 _READ_FILTERED = ANY_VALID_TOKEN.with_view(filter_reply)
 
@@ -120,7 +120,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ACL.AuthMethodSet": ACL_WRITE,
     "ACL.Authorize": ANY_VALID_TOKEN.with_endpoint_check(
         "nothing: the response lists the caller's own permissions"
-    ).with_large_access(free_bytes=_NESTED_BYTES),
+    ).with_large_access(free_bytes=_NESTED_CALL_BYTES_MAX),
     "ACL.BindingRuleDelete": ACL_WRITE,
     "ACL.BindingRuleList": ACL_READ,
     "ACL.BindingRuleRead": ACL_READ,
@@ -130,7 +130,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ACL.Get": ANYONE,
     "ACL.GetPolicy": ANYONE,
     "ACL.List": ACL_WRITE,
-    "ACL.Login": ANYONE.with_large_access(free_bytes=_FLAT_BYTES),
+    "ACL.Login": ANYONE.with_large_access(free_bytes=_FLAT_CALL_BYTES_MAX),
     "ACL.Logout": ANY_VALID_TOKEN.with_endpoint_check("a token created by a login"),
     "ACL.PolicyBatchRead": ACL_READ,
     "ACL.PolicyDelete": ACL_WRITE,
@@ -138,7 +138,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ACL.PolicyRead": ACL_READ,
     "ACL.PolicyResolve": ANY_VALID_TOKEN.with_endpoint_check(
         "none for the caller's own policies, otherwise acl:read"
-    ).with_large_access(free_bytes=_FLAT_BYTES),
+    ).with_large_access(free_bytes=_FLAT_CALL_BYTES_MAX),
     "ACL.PolicySet": ACL_WRITE,
     "ACL.ReplicationStatus": ANYONE,
     "ACL.RoleBatchRead": ACL_READ,
@@ -147,7 +147,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ACL.RoleRead": ACL_READ,
     "ACL.RoleResolve": ANY_VALID_TOKEN.with_endpoint_check(
         "none for the caller's own roles, otherwise acl:read"
-    ).with_large_access(free_bytes=_FLAT_BYTES),
+    ).with_large_access(free_bytes=_FLAT_CALL_BYTES_MAX),
     "ACL.RoleSet": ACL_WRITE,
     "ACL.TokenBatchRead": ACL_READ.with_filter(filter_reply),
     "ACL.TokenClone": ACL_WRITE,
@@ -177,7 +177,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "ConfigEntry.Apply": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Delete": _CONFIG_ENTRY_WRITE,
     "ConfigEntry.Get": needs_predicate(
-        "service:read or intention:read on name, depending on the kind", _reads_config_entry
+        "service:read or intention:read on name, depending on the kind", _can_read_config_entry
     ).with_view(),
     "ConfigEntry.List": _READ_FILTERED,
     "ConfigEntry.ListAll": _READ_FILTERED,
@@ -238,7 +238,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "Internal.ExportedServicesForPeer": ANY_VALID_TOKEN.with_endpoint_check(
         "mesh:write, or service:read on each service"
     ),
-    "Internal.GatewayIntentions": needs_predicate("service:read on the gateway", _reads_requested_gateway).with_view(
+    "Internal.GatewayIntentions": needs_predicate("service:read on the gateway", _can_read_requested_gateway).with_view(
         filter_reply
     ),
     "Internal.GatewayServiceDump": _SERVICE_READ.with_view(filter_reply),
@@ -293,7 +293,9 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "PreparedQuery.Execute": ANYONE.with_endpoint_check(
         "node:read and service:read on results, by the query's token if it has one"
     ),
-    "PreparedQuery.ExecuteRemote": ANYONE.with_endpoint_check("the same").with_large_access(free_bytes=_NESTED_BYTES),
+    "PreparedQuery.ExecuteRemote": ANYONE.with_endpoint_check("the same").with_large_access(
+        free_bytes=_NESTED_CALL_BYTES_MAX
+    ),
     "PreparedQuery.Explain": ANY_VALID_TOKEN.with_endpoint_check(
         "query:read on the name of the matching query"
     ).with_filter(filter_reply),

@@ -68,7 +68,7 @@ class OwnTokens:
         """The recovery secret, which only this agent knows, or empty if there is none."""
         return self._secret("recovery")
 
-    def is_recovery(self, secret: str) -> bool:
+    def is_recovery_secret(self, secret: str) -> bool:
         """Return whether a secret is one of this agent's two recovery secrets."""
         secret_bytes = secret.encode("utf-8", "surrogateescape")
         for recovery_secret in self._recovery_secrets:  # noqa: SIM110  # `any` with a generator takes twice as long
@@ -76,7 +76,7 @@ class OwnTokens:
                 return True
         return False
 
-    def add_recovery(self, secret: str) -> None:
+    def add_recovery_secret(self, secret: str) -> None:
         """Accept the secret from `recovery.token` in addition to the configured one."""
         self._generated_recovery_token = secret
         self._recovery_secrets = self._encode_recovery_secrets()
@@ -114,9 +114,9 @@ class OwnTokens:
         """The secrets set at runtime, including empty ones, keyed by the names in the module's table."""
         return self._runtime_secrets
 
-    def watch(self, changed: Callable[[], None]) -> None:
+    def watch(self, on_change: Callable[[], None]) -> None:
         """Register a callback that is invoked whenever the secrets change."""
-        self._watchers.append(changed)
+        self._watchers.append(on_change)
 
     def set_secret(self, kind: str, secret: str) -> None:
         """Override one kind of secret at runtime."""
@@ -126,21 +126,21 @@ class OwnTokens:
         """Set the secrets from enrollment, which apply where none is configured."""
         self._apply_and_notify(lambda: self._fallback_secrets.update(secrets))
 
-    def configure(self, configured: Mapping[str, str], *, keep_given: bool) -> None:
-        """Apply reloaded configuration. With `keep_given`, non-empty secrets set at runtime still take precedence."""
+    def configure(self, configured_secrets: Mapping[str, str], *, keep_runtime_secrets: bool) -> None:
+        """Apply reloaded configuration. With `keep_runtime_secrets`, non-empty secrets set at runtime win."""
 
         def change() -> None:
-            self._configured_secrets = dict(configured)
+            self._configured_secrets = dict(configured_secrets)
             self._runtime_secrets = {
-                kind: secret for kind, secret in self._runtime_secrets.items() if keep_given and secret
+                kind: secret for kind, secret in self._runtime_secrets.items() if keep_runtime_secrets and secret
             }
 
         self._apply_and_notify(change)
 
     def _apply_and_notify(self, change: Callable[[], None]) -> None:
-        before = [self._secret(kind) for kind in KINDS]
+        old_secrets = [self._secret(kind) for kind in KINDS]
         change()
         self.default, self._recovery_secrets = self._secret("default"), self._encode_recovery_secrets()
-        if before != [self._secret(kind) for kind in KINDS]:
+        if old_secrets != [self._secret(kind) for kind in KINDS]:
             for on_change in self._watchers:
                 on_change()

@@ -80,13 +80,13 @@ def parse_rules(text: str, *, legacy: bool = False, odd: ParseWarnings | None = 
     return parsed_rules
 
 
-def _validate_levels(rules: Rules, legacy: bool) -> None:
+def _validate_levels(rules: Rules, is_legacy: bool) -> None:
     """Reject invalid access levels, checking them in the same order as Consul."""
     _check_level("acl", rules)
     for base in NAMED_RESOURCES:
         for kind in (base, f"{base}_prefix"):
             for rule in rules.named.get(kind, ()):
-                if not _is_level(rule.policy, with_list=base == "key"):
+                if not _is_level(rule.policy, allow_list=base == "key"):
                     raise RPCError(f"Invalid {kind} policy: {_format_rule(base, rule)}")
                 if rule.intentions and not _is_level(rule.intentions):
                     raise RPCError(f"Invalid {kind} intentions policy: {_format_rule(base, rule)}")
@@ -100,9 +100,9 @@ def _check_level(kind: str, rules: Rules) -> None:
         raise RPCError(f"Invalid {kind} policy: {quote(level)}")
 
 
-def _is_level(text: str, *, with_list: bool = False) -> bool:
+def _is_level(text: str, *, allow_list: bool = False) -> bool:
     level = LEVELS.get(text.lower())
-    return level is not None and (with_list or level != LIST)
+    return level is not None and (allow_list or level != LIST)
 
 
 _GO_STRUCTS = {
@@ -130,26 +130,28 @@ def _format_rule(base: str, rule: Rule) -> str:
 # --- from text to items, from items to rules --------------------------------------------------------------------
 
 
-def _decode_rules(text: str, legacy: bool, warnings: ParseWarnings) -> Rules:
+def _decode_rules(text: str, is_legacy: bool, warnings: ParseWarnings) -> Rules:
     if len(text) > CHARACTERS_MAX:
         raise DecodeError(f"the rules are {len(text)} characters long, but the limit is {CHARACTERS_MAX}")
     text = text.removeprefix("\ufeff")
     is_json = text.lstrip().startswith("{")
     reader = _RuleReader("" if is_json else text, warnings)
-    by_kind: dict[str, list[Item]] = {}
+    items_by_kind: dict[str, list[Item]] = {}
     for item in json_to_hcl_items(text) if is_json else parse(text).items:
-        by_kind.setdefault(item.keys[0].lower(), []).append(item)
-    kinds = NAMED_RESOURCES if legacy else [kind for base in NAMED_RESOURCES for kind in (base, f"{base}_prefix")]
-    named_rules = {kind: reader.rules(kind, by_kind[kind]) for kind in kinds if kind in by_kind}
+        items_by_kind.setdefault(item.keys[0].lower(), []).append(item)
+    kinds = NAMED_RESOURCES if is_legacy else [kind for base in NAMED_RESOURCES for kind in (base, f"{base}_prefix")]
+    named_rules = {kind: reader.rules(kind, items_by_kind[kind]) for kind in kinds if kind in items_by_kind}
     unnamed_levels = {
-        kind: reader.text(f"root.{kind}", by_kind[kind], (kind, None, ""))
+        kind: reader.text(f"root.{kind}", items_by_kind[kind], (kind, None, ""))
         for kind in UNNAMED_RESOURCES
-        if kind in by_kind
+        if kind in items_by_kind
     }
-    if legacy:
+    if is_legacy:
         unnamed_levels.pop("acl", None)
-    warnings.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if legacy else UNNAMED_RESOURCES)]
-    warnings.unknown_kinds = [items[0].keys[0] for kind, items in by_kind.items() if kind not in warnings.known_kinds]
+    warnings.known_kinds = [*kinds, *(UNNAMED_RESOURCES[1:] if is_legacy else UNNAMED_RESOURCES)]
+    warnings.unknown_kinds = [
+        items[0].keys[0] for kind, items in items_by_kind.items() if kind not in warnings.known_kinds
+    ]
     return Rules(named_rules, unnamed_levels)
 
 
@@ -226,7 +228,7 @@ class _RuleReader:
 
 # --- the JSON form ----------------------------------------------------------------------------------------------
 
-_TEXT_OR_SPARE_COMMA = patterns.pattern(r'("(?:[^"\\]|\\.)*")|,(?=\s*[}\]])')
+_STRING_OR_TRAILING_COMMA = patterns.pattern(r'("(?:[^"\\]|\\.)*")|,(?=\s*[}\]])')
 
 
 def json_to_hcl_items(text: str) -> Sequence[Item]:
@@ -235,14 +237,14 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
     `{"key": {"a": {"policy": "read"}}}` becomes `key "a" { policy = "read" }`, and each object in a list is converted
     separately. Trailing commas are allowed.
     """
-    strict_json = _TEXT_OR_SPARE_COMMA.sub(lambda found: found[1] or "", text)
+    strict_json = _STRING_OR_TRAILING_COMMA.sub(lambda match: match[1] or "", text)
     try:
-        parsed = json.loads(strict_json, object_pairs_hook=_pairs_to_block)
+        document = json.loads(strict_json, object_pairs_hook=_pairs_to_block)
     except json.JSONDecodeError as error:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
     except (RecursionError, ValueError):
         raise DecodeError("the rules are nested too deeply, or contain a number that is too long") from None
-    return _flatten(parsed, 0).items
+    return _flatten(document, 0).items
 
 
 def _pairs_to_block(members: list[tuple[str, Any]]) -> Block:

@@ -8,7 +8,7 @@ from typing import TypeVar
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceNode
-from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, Rights, entry_kind, entry_name, rights_for_kind
+from pyconsul_agent.structs.config_kinds import KINDS, ConfigEntry, Rights, entry_kind, entry_name, permissions_for_kind
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck, ServiceInfo
 from pyconsul_agent.structs.intention import Intention
@@ -70,14 +70,14 @@ def can_see_config_entry(authorizer: Authorizer, entry: ConfigEntry | None) -> b
 
 def can_read_config_entry(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be read."""
-    rights = rights_for_kind(kind)
-    if rights is Rights.PUBLIC:
+    permissions = permissions_for_kind(kind)
+    if permissions is Rights.PUBLIC:
         return True
-    if rights is Rights.OF_INTENTIONS:
+    if permissions is Rights.OF_INTENTIONS:
         return authorizer.intention_read(name)
-    if rights in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
+    if permissions in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
         return authorizer.service_read(name)
-    return authorizer.mesh_read() or (rights is Rights.MESH_OR_ANY_WRITER and authorizer.services.highest >= WRITE)
+    return authorizer.mesh_read() or (permissions is Rights.MESH_OR_ANY_WRITER and authorizer.services.highest >= WRITE)
 
 
 def can_see_intention(authorizer: Authorizer, intention: Intention) -> bool:
@@ -137,9 +137,9 @@ def can_see_txn_result(authorizer: Authorizer, result: TxnResult) -> bool:
 
 def can_write_config_name(authorizer: Authorizer, kind: str, name: str) -> bool:
     """Return whether the config entry with this kind and name may be replaced or deleted."""
-    rights = rights_for_kind(kind)
-    if rights is Rights.OF_INTENTIONS:
+    permissions = permissions_for_kind(kind)
+    if permissions is Rights.OF_INTENTIONS:
         return authorizer.intention_write(name)
-    if rights is Rights.OF_SERVICE:
+    if permissions is Rights.OF_SERVICE:
         return authorizer.service_write(name)
     return authorizer.mesh_write()

@@ -44,7 +44,7 @@ from pyconsul_agent.structs.methods import (
     CATALOG_REGISTER,
     HEALTH_NODE_CHECKS,
 )
-from pyconsul_agent.structs.observations import OWN_NODE
+from pyconsul_agent.structs.observations import OWN_NODE_KEY
 from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
@@ -63,7 +63,7 @@ compat: Consul blocks each change for as long as its call to a server takes, whi
 """
 MAX_STALE_S = 2.0
 SCALE_THRESHOLD = 128
-WRITES_AT_ONCE = 64
+CONCURRENT_WRITES_MAX = 64
 """The number of concurrent writes. They reach the leader together, so they share one disk write."""
 
 EntryKey = tuple[str, str]
@@ -90,21 +90,21 @@ class AntiEntropy:
         *,
         cluster_size: Callable[[], int],
         agent_token: Callable[[], str] = lambda: "",
-        owns_node: Callable[[], Awaitable[None]] | None = None,
+        check_node_ownership: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Set up the task.
 
-        `owns_node` blocks until this agent may write its node's catalog entries. On a clone of another agent, it blocks
-        forever.
+        `check_node_ownership` blocks until this agent may write its node's catalog entries. On a clone of another
+        agent, it blocks forever.
         """
-        self._check_node_ownership = owns_node
+        self._check_node_ownership = check_node_ownership
         self._state = state
         self._caller = caller
         self._log = log
         self._random = random
         self._cluster_size = cluster_size
         self._agent_token = agent_token
-        self._is_full_due = self._is_partial_due = False
+        self._is_full_sync_due = self._is_partial_sync_due = False
         self._sync_requested = asyncio.Event()
         self._pause_count = 0
         self._next_sync_done = asyncio.Event()
@@ -112,7 +112,7 @@ class AntiEntropy:
         self._latest_sync_done: asyncio.Event | None = None
         """An event that is set when the sync that includes the latest change has finished."""
         self._is_stalled = self._is_leaving = False
-        self.has_compared = False
+        self.has_compared_catalog = False
         """Whether the local state has been compared with the catalog since the agent's start and the last restore.
 
         The first comparison reads from the leader, because a follower may not have applied its log or the snapshot yet.
@@ -126,13 +126,13 @@ class AntiEntropy:
         """Return the servers' error for each item (`service "web"`, `its node`) whose last write was refused."""
         self._prune_refusals(lambda entry: True)
         entries = sorted(self._refusals.items(), reverse=True)
-        return {f'{kind} "{name}"' if name else OWN_NODE: error for (kind, name), error in entries}
+        return {f'{kind} "{name}"' if name else OWN_NODE_KEY: error for (kind, name), error in entries}
 
-    def _prune_refusals(self, stays: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
-        """Drop the refusals of entries that no longer exist or for which `stays` returns False."""
+    def _prune_refusals(self, should_keep: Callable[[ServiceEntry | CheckEntry], bool]) -> None:
+        """Drop the refusals of entries that no longer exist or for which `should_keep` returns False."""
         for kind, name in list(self._refusals):
             entry = self._state.services.get(name) if kind == "service" else self._state.checks.get(name)
-            if name and (entry is None or not stays(entry)):
+            if name and (entry is None or not should_keep(entry)):
                 del self._refusals[kind, name]
 
     def _record_outcome(self, write: SyncRequest, error: RPCError | None) -> None:
@@ -142,17 +142,17 @@ class AntiEntropy:
             for entry in (*services, *checks):
                 self._refusals.pop(entry, None)
             if write.node:
-                self._node_is_there()
+                self._mark_node_registered()
         elif not write.is_deregistration:
             self.is_node_denied |= write.node and isinstance(error, Refused)
-            of_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
-            entry_keys = [NODE_ENTRY] if write.node else services or ([] if of_refused else checks)
+            is_service_refused = any(("service", self._service_of(id_)) in self._refusals for id_ in write.checks)
+            entry_keys = [NODE_ENTRY] if write.node else services or ([] if is_service_refused else checks)
             self._refusals.update(dict.fromkeys(entry_keys, strip_error_prefixes(str(error))))
 
     def _service_of(self, check_id: str) -> str:
         return check.service_id if (check := self._state.check(check_id)) else ""
 
-    def _node_is_there(self) -> None:
+    def _mark_node_registered(self) -> None:
         self._refusals.pop(NODE_ENTRY, None)
         self.is_node_denied = False
 
@@ -181,7 +181,7 @@ class AntiEntropy:
 
     def on_restored(self) -> None:
         """Schedule a full sync, because the catalog now lists the services that this node had in the snapshot."""
-        self.has_compared = False
+        self.has_compared_catalog = False
         self._restore_count += 1
         self._request_full_sync()
 
@@ -208,21 +208,21 @@ class AntiEntropy:
             self._request_partial_sync()
 
     def _request_partial_sync(self) -> None:
-        self._is_partial_due = True
+        self._is_partial_sync_due = True
         self._sync_requested.set()
 
     def _request_full_sync(self) -> None:
-        self._is_full_due = True
+        self._is_full_sync_due = True
         self._sync_requested.set()
 
     async def run(self) -> None:
         """Sync until cancelled."""
-        delay, failures = 0.0, 0
+        delay_s, failures = 0.0, 0
         while True:
-            if delay:
-                await self._run_partial_syncs(delay)
+            if delay_s:
+                await self._run_partial_syncs(delay_s)
             if self._pause_count:
-                delay = RETRY_S + self._stagger(RETRY_S)
+                delay_s = RETRY_S + self._stagger(RETRY_S)
                 continue
             try:
                 with self._track_sync():
@@ -230,10 +230,10 @@ class AntiEntropy:
             except ConsulError as error:
                 if not self._is_joining(error):
                     self._log.event("sync_failed", error=str(error))
-                delay, failures = backoff_s(failures, RETRY_MIN_S, RETRY_S), failures + 1
-                delay += self._stagger(delay)
+                delay_s, failures = backoff_s(failures, RETRY_MIN_S, RETRY_S), failures + 1
+                delay_s += self._stagger(delay_s)
             else:
-                delay, failures = INTERVAL_S + self._stagger(INTERVAL_S), 0
+                delay_s, failures = INTERVAL_S + self._stagger(INTERVAL_S), 0
 
     @contextmanager
     def _track_sync(self) -> Iterator[None]:
@@ -248,10 +248,10 @@ class AntiEntropy:
     def _stagger(self, seconds: float) -> float:
         return self._random.uniform(0, seconds * scale_factor(self._cluster_size()))
 
-    async def _run_partial_syncs(self, delay: float) -> None:
-        """Run partial syncs on demand until `delay` has elapsed or a full sync is due."""
+    async def _run_partial_syncs(self, delay_s: float) -> None:
+        """Run partial syncs on demand until `delay_s` has elapsed or a full sync is due."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + delay
+        deadline = loop.time() + delay_s
         while loop.time() < deadline:
             try:
                 async with timeout_at(deadline):
@@ -259,11 +259,11 @@ class AntiEntropy:
             except TimeoutError:
                 return
             self._sync_requested.clear()
-            if self._is_full_due:  # stagger the sync, because all agents learn of a new server at the same time
-                self._is_full_due = False
+            if self._is_full_sync_due:  # stagger the sync, because all agents learn of a new server at the same time
+                self._is_full_sync_due = False
                 deadline = min(deadline, loop.time() + self._stagger(SERVER_UP_STAGGER_S))
-            if self._is_partial_due:
-                self._is_partial_due = False
+            if self._is_partial_sync_due:
+                self._is_partial_sync_due = False
                 if not self._pause_count and not await self._sync_changes():
                     deadline = min(deadline, loop.time() + self._stagger(RETRY_S))
 
@@ -282,25 +282,27 @@ class AntiEntropy:
 
     def _is_joining(self, error: ConsulError) -> bool:
         """Return whether the error only means that the client has not joined yet. A failed join is logged elsewhere."""
-        return isinstance(error, NoServers) and not self.has_compared
+        return isinstance(error, NoServers) and not self.has_compared_catalog
 
     async def _sync_full(self) -> None:
-        self._is_partial_due = False
+        self._is_partial_sync_due = False
         restore_count = self._restore_count
         request = NodeSpecificRequest(
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
-            allow_stale=self.has_compared,
+            allow_stale=self.has_compared_catalog,
             max_stale_duration=duration(MAX_STALE_S),
         )
         node, services = await self._remote_services(request)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()
         self._state.compare(node, services, checks)
-        self.has_compared = self._restore_count == restore_count  # otherwise the replies may predate the restore
+        self.has_compared_catalog = (
+            self._restore_count == restore_count
+        )  # otherwise the replies may predate the restore
         self._prune_refusals(lambda entry: not entry.in_sync)
         if self._state.node_in_sync:
-            self._node_is_there()
+            self._mark_node_registered()
         await self._write(is_full=True)
 
     async def _remote_services(self, request: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
@@ -321,32 +323,34 @@ class AntiEntropy:
         checks: its error is raised at the end.
         """
         failures: list[tuple[SyncRequest, RPCError]] = []
-        over_quota: list[tuple[SyncRequest, RPCError]] = []
+        over_quota_writes: list[tuple[SyncRequest, RPCError]] = []
 
         async def attempt(write: SyncRequest) -> None:
             try:
                 await self._write_one(write, is_full)
             except QuotaExceeded as error:  # health updates of the registered services must still be sent
                 self._record_outcome(write, error)
-                over_quota.append((write, error))
+                over_quota_writes.append((write, error))
             except RPCError as error:
                 if type(error) is RPCError:
                     self._record_outcome(write, error)
-                may_be_its_own = type(error) is RPCError or isinstance(error, NotRegistered | Unsent | Disconnected)
-                if write.node or not may_be_its_own:  # the remaining writes would fail too
+                may_be_entry_specific = type(error) is RPCError or isinstance(
+                    error, NotRegistered | Unsent | Disconnected
+                )
+                if write.node or not may_be_entry_specific:  # the remaining writes would fail too
                     raise
                 failures.append((write, error))
 
         for _, kind in groupby(self._state.plan(), lambda write: (write.node, bool(write.services))):
             writes = list(kind)
-            for start in range(0, len(writes), WRITES_AT_ONCE):
-                before = len(failures)
-                await run_all([attempt(write) for write in writes[start : start + WRITES_AT_ONCE]])
+            for start in range(0, len(writes), CONCURRENT_WRITES_MAX):
+                prior_failure_count = len(failures)
+                await run_all([attempt(write) for write in writes[start : start + CONCURRENT_WRITES_MAX]])
                 # A whole batch failed, so the servers are probably unreachable.
-                if len(failures) - before == WRITES_AT_ONCE:
+                if len(failures) - prior_failure_count == CONCURRENT_WRITES_MAX:
                     break
-        if over_quota or failures:
-            write, error = (over_quota or failures)[0]
+        if over_quota_writes or failures:
+            write, error = (over_quota_writes or failures)[0]
             self._log.warn("Registration failed", write=_describe_write(write), error=str(error))
             raise error
 

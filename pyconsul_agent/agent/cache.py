@@ -70,7 +70,7 @@ STREAM_RETRY_S = 120.0
 
 It also limits how long an RPC blocks after subscriptions have failed.
 """
-STREAM_CALL_S = 1.0
+FALLBACK_WAIT_MIN_S = 1.0
 """The minimum blocking time of an RPC that stands in for a subscription."""
 STREAM_FAILURES_MAX = 3
 STREAM_PAUSE_S = 0.2
@@ -121,9 +121,9 @@ def _to_cache_result(entry: CacheEntry, *, hit: bool, age_s: float = 0.0) -> Cac
 class _FetchSlot:
     """An entry and its fetch task. `fetches` is notified after each fetch, and when the entry is evicted."""
 
-    def __init__(self, entry: CacheEntry, rights: Authorizer | None) -> None:
+    def __init__(self, entry: CacheEntry, authorizer: Authorizer | None) -> None:
         self.entry = entry
-        self.rights = rights
+        self.rights = authorizer
         """The permissions that the token had when the entry was created. None if ACLs are disabled."""
         self.task: asyncio.Task[None] | None = None
         self.fetches = Notifier()
@@ -137,7 +137,7 @@ class Cache:
         self,
         caller: Caller,
         clock: Clock,
-        draw: random.Random,
+        rng: random.Random,
         log: Log,
         limits: CacheLimits = DEFAULT_LIMITS,
         *,
@@ -150,7 +150,7 @@ class Cache:
         self._subscriber = subscriber
         self._stream_retry_at = 0.0
         self._clock = clock
-        self._random = draw
+        self._random = rng
         self._log = log
         self._table = CacheTable(limits)
         self._slots: dict[bytes, _FetchSlot] = {}
@@ -208,8 +208,8 @@ class Cache:
         """
         key = cache_key(kind, request)
         tokens = None if kind.public else self._tokens
-        rights = None if tokens is None else await self._current_permissions(tokens, key, request.token)
-        if self._closed or (tokens is not None and rights is None):
+        authorizer = None if tokens is None else await self._current_permissions(tokens, key, request.token)
+        if self._closed or (tokens is not None and authorizer is None):
             return CacheResult(await self._caller.call(kind.method, request), hit=False)
         now = self._clock.monotonic()
         self._remove_slots(self._table.expire(now))
@@ -219,13 +219,13 @@ class Cache:
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return cached_result
             return replace(cached_result, is_current=partial(self._is_current, entry, entry.rendering))
-        slot = self._ensure_fetch(kind, request, key, now, rights)
+        slot = self._ensure_fetch(kind, request, key, now, authorizer)
         pending_fetch = self._wait_for_fetch(slot, slot.fetches.version, slot.entry.index, kind, request)
         if tokens is None or not request.min_query_index:
             return await pending_fetch
         try:
             return await tokens.run_while_authorized(
-                request.token, lambda caller: _may_use_entry(caller, rights), pending_fetch
+                request.token, lambda caller: _may_use_entry(caller, authorizer), pending_fetch
             )
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
@@ -287,13 +287,18 @@ class Cache:
         return None if caller is None else caller.authorizer
 
     def _ensure_fetch(
-        self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, now: float, rights: Authorizer | None
+        self,
+        kind: CacheType[RequestT, ReplyT],
+        request: RequestT,
+        key: bytes,
+        now: float,
+        authorizer: Authorizer | None,
     ) -> _FetchSlot:
         """Return the slot for `key`, creating it and starting a fetch if necessary."""
         slot = self._slots.get(key)
         if slot is None:
             entry, evicted_entries = self._table.add(key, now, is_refreshed=kind.refreshed)
-            slot = self._slots[key] = _FetchSlot(entry, rights)
+            slot = self._slots[key] = _FetchSlot(entry, authorizer)
             self._remove_slots(evicted_entries)
         if slot.task is None:
             slot.task = asyncio.get_running_loop().create_task(self._fetch_loop(slot, kind, request))
@@ -329,8 +334,8 @@ class Cache:
                 await self._stream_updates(slot, request)
                 if entry.gone:
                     return
-            while (pause := self._table.fetch_delay_s(entry, self._clock.monotonic())) > 0:
-                await sleep(pause)
+            while (pause_s := self._table.fetch_delay_s(entry, self._clock.monotonic())) > 0:
+                await sleep(pause_s)
             started_at, index = self._clock.monotonic(), entry.index
             await self._fetch(slot, kind, request)
             slot.retry_now.clear()
@@ -340,10 +345,10 @@ class Cache:
             if not kind.refreshed or entry.gone:
                 return
             slot.fetches.notify()
-            pause = entry.backoff_s(self._random)
+            pause_s = entry.backoff_s(self._random)
             if entry.index == index and entry.error is None and self._clock.monotonic() - started_at < REFRESH_PAUSE_S:
-                pause = max(pause, REFRESH_PAUSE_S)
-            await _interruptible_sleep(pause, slot.retry_now)
+                pause_s = max(pause_s, REFRESH_PAUSE_S)
+            await _interruptible_sleep(pause_s, slot.retry_now)
 
     async def _stream_updates(self, slot: _FetchSlot, request: ServiceSpecificRequest) -> None:
         """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
@@ -409,7 +414,7 @@ class Cache:
     def _may_stream(self, entry: CacheEntry, request: ServiceSpecificRequest) -> bool:
         if entry.gone or self._closed or self._clock.monotonic() < self._stream_retry_at:
             return False
-        return can_be_followed(request)
+        return can_be_streamed(request)
 
     def _call_wait_s(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> float:
         """Return how long an RPC may block.
@@ -418,10 +423,10 @@ class Cache:
         """
         if self._subscriber is None or kind.method is not HEALTH_SERVICE_NODES:
             return REFRESH_WAIT_S
-        if not isinstance(request, ServiceSpecificRequest) or not can_be_followed(request):
+        if not isinstance(request, ServiceSpecificRequest) or not can_be_streamed(request):
             return REFRESH_WAIT_S
         remaining_s = self._stream_retry_at - self._clock.monotonic()
-        return max(remaining_s, STREAM_CALL_S) if remaining_s > 0 else STREAM_RETRY_S
+        return max(remaining_s, FALLBACK_WAIT_MIN_S) if remaining_s > 0 else STREAM_RETRY_S
 
     async def _fetch(self, slot: _FetchSlot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Make one RPC and store its reply or error in the entry."""
@@ -446,27 +451,27 @@ class Cache:
                 connected_timer.cancel()
 
 
-def _may_use_entry(caller: ResolvedToken, rights: Authorizer | None) -> bool:
-    """Return whether this caller may still use an entry that was created with the permissions in `rights`."""
-    return caller.authorizer is rights or caller.down_policy == "allow"
+def _may_use_entry(caller: ResolvedToken, authorizer: Authorizer | None) -> bool:
+    """Return whether this caller may still use an entry that was created with the permissions in `authorizer`."""
+    return caller.authorizer is authorizer or caller.down_policy == "allow"
 
 
 def _mark_connected(entry: CacheEntry) -> None:
     entry.lost_contact_at = None
 
 
-async def _interruptible_sleep(span_s: float, hurry: asyncio.Event) -> None:
-    """Sleep for `span_s`, or until `hurry` signals that a caller is waiting for the result."""
+async def _interruptible_sleep(span_s: float, wake_event: asyncio.Event) -> None:
+    """Sleep for `span_s`, or until `wake_event` signals that a caller is waiting for the result."""
     if span_s <= 0:
         return
     try:
         async with timeout(span_s):
-            await hurry.wait()
+            await wake_event.wait()
     except TimeoutError:
         return
 
 
-def can_be_followed(request: ServiceSpecificRequest) -> bool:
+def can_be_streamed(request: ServiceSpecificRequest) -> bool:
     """Return whether a subscription can serve the request.
 
     Subscriptions do not cover gateways, sorting by distance, config entries or peers.

@@ -24,7 +24,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Refused, RPCError, SigningRateLimited
 from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
-from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED, CASignRequest, IndexedCARoots, IssuedCert
+from pyconsul_agent.structs.connect_ca import NOT_INITIALIZED_ERROR, CASignRequest, IndexedCARoots, IssuedCert
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import WAIT_MAX, DCSpecificRequest
 from pyconsul_agent.telemetry.log_limits import OnceLog
@@ -32,7 +32,7 @@ from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
 
 LEAVES_MAX = 4096
 """The maximum number of cached leaf certificates. Beyond it, the least recently used one is evicted."""
-RENEW_FROM, RENEW_UNTIL = 0.6, 0.9
+RENEW_FRACTION_MIN, RENEW_FRACTION_MAX = 0.6, 0.9
 RENEWAL_SPREAD_S = 30.0
 """The period over which renewals are spread after a rotation or a failure."""
 RETRY_DELAY_S = 1.0
@@ -73,11 +73,11 @@ class _Entry(MutableRecord):
 class LeafCertificates:
     """Obtains and renews leaf certificates. It has no task of its own: callers do the work."""
 
-    def __init__(self, caller: Caller, cache: Cache, clock: Clock, draw: random.Random, log: Log) -> None:
+    def __init__(self, caller: Caller, cache: Cache, clock: Clock, rng: random.Random, log: Log) -> None:
         self._caller = caller
         self._cache = cache
         self._clock = clock
-        self._random = draw
+        self._random = rng
         self._failure_log = OnceLog(clock.monotonic, log.warn, "Cannot renew a leaf certificate")
         self._pacer = Pacer()
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)
@@ -90,13 +90,13 @@ class LeafCertificates:
         If the request has the leaf's own index, this waits for the next leaf.
         """
         deadline = self._clock.monotonic() + seconds(request.max_query_time or WAIT_MAX)
-        for_roots = DCSpecificRequest(datacenter=request.datacenter)
+        roots_request = DCSpecificRequest(datacenter=request.datacenter)
         key = (request.datacenter, request.token, service, dns_names)
         cached_leaf = self._ensure_entry(key).leaf
         while True:
             entry = self._ensure_entry(key)
             async with entry.lock:
-                roots = (await self._cache.get(CA_ROOTS, for_roots)).value
+                roots = (await self._cache.get(CA_ROOTS, roots_request)).value
                 leaf = await self._current_leaf(entry, service, request, roots)
                 seen_version = entry.renewals.version
             left_s = deadline - self._clock.monotonic()
@@ -105,28 +105,28 @@ class LeafCertificates:
                 hit = leaf is cached_leaf and request.min_query_index not in (0, leaf.modify_index)
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(ROOTS_WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
-            for_news = replace(for_roots, min_query_index=roots.index, max_query_time=duration(wait_s))
+            blocking_request = replace(roots_request, min_query_index=roots.index, max_query_time=duration(wait_s))
             await run_until_first_done(
-                self._wait_for_roots(for_news), entry.renewals.after(seen_version)
+                self._wait_for_roots(blocking_request), entry.renewals.after(seen_version)
             )  # another caller may renew it first
 
     def _ensure_entry(self, key: _Key) -> _Entry:
         return self._entries.get_and_touch(key) or self._entries.put(key, _Entry(key[3]))
 
-    async def _wait_for_roots(self, for_roots: DCSpecificRequest) -> None:
+    async def _wait_for_roots(self, roots_request: DCSpecificRequest) -> None:
         try:
-            await self._cache.get(CA_ROOTS, for_roots)
+            await self._cache.get(CA_ROOTS, roots_request)
         except ConsulError:  # the cache has logged the error, and the leaf stays valid without servers
-            await sleep(min(RETRY_DELAY_S, seconds(for_roots.max_query_time)))
+            await sleep(min(RETRY_DELAY_S, seconds(roots_request.max_query_time)))
 
     async def _current_leaf(
         self, entry: _Entry, service: str, request: DCSpecificRequest, roots: IndexedCARoots
     ) -> IssuedCert:
         """Return the entry's leaf, renewing it if due. If the servers cannot sign, fall back to a still valid one."""
-        active = next((root for root in roots.roots or () if root.active), None)
-        if active is None:
-            raise RPCError(NOT_INITIALIZED)
-        if entry.roots_index != roots.index and entry.signed_by != active.signing_key_id:
+        active_root = next((root for root in roots.roots or () if root.active), None)
+        if active_root is None:
+            raise RPCError(NOT_INITIALIZED_ERROR)
+        if entry.roots_index != roots.index and entry.signed_by != active_root.signing_key_id:
             entry.outdated = True
             # Every peer rejects a leaf whose root is gone.
             is_trusted = any(root.id == entry.root_id for root in roots.roots or ())
@@ -134,22 +134,22 @@ class LeafCertificates:
             entry.renew_at = min(entry.renew_at, self._now() + self._random.uniform(0, spread_s))
         entry.roots_index = roots.index
         entry.renew_at = min(entry.renew_at, self._renewal_deadline(entry))  # the clock may have been set back
-        old = entry.leaf
-        if old is not None and self._now() < entry.renew_at and (request.min_query_index or not entry.outdated):
-            return old
-        entry.outdated, entry.root_id = False, active.id
+        old_leaf = entry.leaf
+        if old_leaf is not None and self._now() < entry.renew_at and (request.min_query_index or not entry.outdated):
+            return old_leaf
+        entry.outdated, entry.root_id = False, active_root.id
         try:
             identity = Identity(roots.trust_domain, request.datacenter, service, role="" if service else MESH_GATEWAY)
             return await self._renew(entry, identity, request.token)
         except ConsulError as error:
-            if old is None or isinstance(error, Refused) or old.valid_before.unix_seconds <= self._now():
+            if old_leaf is None or isinstance(error, Refused) or old_leaf.valid_before.unix_seconds <= self._now():
                 entry.leaf = None
                 raise
             self._failure_log.emit((service, str(error)), service=service, error=str(error))
             entry.renew_at = min(
-                self._now() + self._random.uniform(RETRY_DELAY_S, RENEWAL_SPREAD_S), old.valid_before.unix_seconds
+                self._now() + self._random.uniform(RETRY_DELAY_S, RENEWAL_SPREAD_S), old_leaf.valid_before.unix_seconds
             )
-            return old
+            return old_leaf
 
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
         from pyconsul_agent.env import issuing
@@ -163,15 +163,19 @@ class LeafCertificates:
         request = CASignRequest(datacenter=identity.datacenter, token=token, csr=csr)
         leaf = await self._request_signature(request, attempts=RATE_ATTEMPTS_MAX if entry.leaf is None else 1)
         try:
-            signed_by = issuing.authority_key_id(leaf.cert_pem).hex(":")
+            authority_key_id = issuing.authority_key_id(leaf.cert_pem).hex(":")
         except ValueError as error:
             raise RPCError(f"invalid response from the CA: {error}") from None
-        if entry.leaf is not None and signed_by == entry.signed_by and self._should_keep_old_leaf(entry.leaf, leaf):
+        if (
+            entry.leaf is not None
+            and authority_key_id == entry.signed_by
+            and self._should_keep_old_leaf(entry.leaf, leaf)
+        ):
             entry.renew_at = self._now() + RENEWAL_SPREAD_S
             return entry.leaf
-        begin, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
-        entry.due_at = begin + (end - begin) * self._random.uniform(RENEW_FROM, RENEW_UNTIL)
-        entry.signed_by = signed_by
+        valid_after, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
+        entry.due_at = valid_after + (end - valid_after) * self._random.uniform(RENEW_FRACTION_MIN, RENEW_FRACTION_MAX)
+        entry.signed_by = authority_key_id
         entry.fetched_at = self._clock.monotonic()
         entry.leaf = replace(leaf, private_key_pem=issuing.key_pem(key))
         entry.renew_at = self._renewal_deadline(entry)
@@ -188,15 +192,15 @@ class LeafCertificates:
             return now + RENEWAL_SPREAD_S
         return max(entry.due_at, now + RENEWAL_SPREAD_S)
 
-    def _should_keep_old_leaf(self, old: IssuedCert, new: IssuedCert) -> bool:
+    def _should_keep_old_leaf(self, old_leaf: IssuedCert, new_leaf: IssuedCert) -> bool:
         """Return whether to keep the old leaf certificate.
 
         It is kept if the new one is not valid yet, and the old one is usable by both the local clock and the CA's
         clock.
         """
-        now, begin = self._now(), new.valid_after.unix_seconds
-        is_from_future = begin > now and begin >= old.valid_after.unix_seconds
-        return is_from_future and old.valid_before.unix_seconds > begin + KEEP_MARGIN_S
+        now, valid_after = self._now(), new_leaf.valid_after.unix_seconds
+        is_not_yet_valid = valid_after > now and valid_after >= old_leaf.valid_after.unix_seconds
+        return is_not_yet_valid and old_leaf.valid_before.unix_seconds > valid_after + KEEP_MARGIN_S
 
     async def _request_signature(self, request: CASignRequest, attempts: int) -> IssuedCert:
         for _ in range(attempts - 1):

@@ -52,7 +52,7 @@ class MeshGatewayWatch:
     def __init__(
         self,
         reads: ProxyReads,
-        sites: RemoteClusterReads,
+        remote_reads: RemoteClusterReads,
         base_request: DCSpecificRequest,
         *,
         chain_of: Callable[[Upstream], CompiledDiscoveryChain | None],
@@ -60,7 +60,7 @@ class MeshGatewayWatch:
         report: Callable[[str], None],
     ) -> None:
         self._reads = reads
-        self._remote_reads = sites
+        self._remote_reads = remote_reads
         self._base_request = base_request
         self._chain_of = chain_of
         self._leaf = leaf
@@ -84,14 +84,14 @@ class MeshGatewayWatch:
         )
         exports = [] if peer_trusts is None else self._read_exported_services(usable_trusts, refusals)
         leaf = None
-        if needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP_PROTOCOLS]:
-            answer = self._leaf()
-            leaf = None if answer.is_denied else answer.value
-            names = ", ".join(export.resolved.chain.service_name for export in needing_leaf)
-            if answer.is_denied:
+        if exports_needing_leaf := [export for export in exports if export.resolved.chain.protocol in HTTP_PROTOCOLS]:
+            leaf_result = self._leaf()
+            leaf = None if leaf_result.is_denied else leaf_result.value
+            names = ", ".join(export.resolved.chain.service_name for export in exports_needing_leaf)
+            if leaf_result.is_denied:
                 self._report_problem(f'peers cannot call {names}: for HTTP, the gateway\'s token needs mesh = "write"')
                 exports = [export for export in exports if export.resolved.chain.protocol not in HTTP_PROTOCOLS]
-            elif leaf is None and not answer.is_pending:
+            elif leaf is None and not leaf_result.is_pending:
                 # The exports stay, because a running Envoy still has the certificate from before the agent restarted.
                 self._report_problem(
                     f"the CA has not signed the gateway's certificate, which peers need to call {names}"
@@ -102,8 +102,8 @@ class MeshGatewayWatch:
 
     def _service_names(self, peer: str = "") -> list[str] | None:
         description = f"services of peer {peer}" if peer else "services"
-        answer = self._reads.cached(description, SERVICE_LIST, replace(self._base_request, peer_name=peer))
-        return None if answer.value is None else [service.name for service in answer.value.services or ()]
+        result = self._reads.cached(description, SERVICE_LIST, replace(self._base_request, peer_name=peer))
+        return None if result.value is None else [service.name for service in result.value.services or ()]
 
     def _instances(self, name: str, condition: str = "", *, connect: bool = True) -> tuple[CheckServiceNode, ...]:
         request = ServiceSpecificRequest(
@@ -169,15 +169,15 @@ class MeshGatewayWatch:
         self, usable_peers: Mapping[str, PeerTrust], refusals: Mapping[str, str]
     ) -> list[ExportedService]:
         reply = self._reads.cached("exported services", EXPORTS_CACHE_TYPE, self._base_request).value
-        by_service: dict[str, dict[str, PeerTrust]] = {}
+        trusts_by_service: dict[str, dict[str, PeerTrust]] = {}
         for peer, names in sorted(((reply.services if reply else None) or {}).items()):
             if peer.lower() not in usable_peers:
-                self._report_problem(f"exports to peer {peer}: {refusals.get(peer.lower(), peers.NO_BUNDLE)}")
+                self._report_problem(f"exports to peer {peer}: {refusals.get(peer.lower(), peers.NO_BUNDLE_MESSAGE)}")
                 continue
             for service_name in names or ():
-                by_service.setdefault(service_name.name, {})[peer] = usable_peers[peer.lower()]
+                trusts_by_service.setdefault(service_name.name, {})[peer] = usable_peers[peer.lower()]
         exports = []
-        for name, trusts in sorted(by_service.items()):
+        for name, trusts in sorted(trusts_by_service.items()):
             try:
                 if (upstream := self._resolve_export(name)) is not None:
                     exports.append(ExportedService(upstream, trusts))
@@ -200,12 +200,12 @@ class MeshGatewayWatch:
         """Return this cluster's servers and those of the peers that it dials, keyed by TLS server name."""
         if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
             return {}
-        servers_by_name, answer = {}, self._remote_reads.peerings()
-        if answer.is_denied:
+        servers_by_name, result = {}, self._remote_reads.peerings()
+        if result.is_denied:
             self._report_problem(
                 'this cluster cannot dial its peers through the gateway: its token needs peering = "read"'
             )
-        for peering in sorted(answer.value.peerings or () if answer.value else (), key=lambda row: row.modify_index):
+        for peering in sorted(result.value.peerings or () if result.value else (), key=lambda row: row.modify_index):
             if addresses := _parse_addresses(peering.dial_addresses):
                 servers_by_name[peering.peer_server_name.lower()] = PeeringServers(addresses, is_remote=True)
         local_addresses = [
@@ -219,10 +219,10 @@ class MeshGatewayWatch:
 
 
 def _parse_addresses(addresses: tuple[str, ...]) -> list[tuple[str, int]]:
-    split = (hostport.split(address, 0) for address in sorted(set(addresses)))
-    return [(host, int(port)) for host, port in split if host and port.isdecimal() and 0 < int(port) < 2**16]
+    host_ports = (hostport.split(address, 0) for address in sorted(set(addresses)))
+    return [(host, int(port)) for host, port in host_ports if host and port.isdecimal() and 0 < int(port) < 2**16]
 
 
-async def _wait_out_startup(last: bool | None) -> bool:
-    await sleep(FOREVER_S if last else REMOTE_WAIT_S)
+async def _wait_out_startup(last_value: bool | None) -> bool:
+    await sleep(FOREVER_S if last_value else REMOTE_WAIT_S)
     return True

@@ -75,22 +75,22 @@ def host_node_id(files: Files) -> str:
     return ""
 
 
-def node_id(env: Env, data_dir: str, configured_id: str, *, of_host: bool = False) -> str:
+def node_id(env: Env, data_dir: str, configured_id: str, *, use_host_id: bool = False) -> str:
     """Return the configured node ID, or the one stored in `node-id`, or create and store one. Raises ConfigError.
 
-    A new ID is random or, with `of_host`, derived from the host if possible.
+    A new ID is random or, with `use_host_id`, derived from the host if possible.
     """
     if configured_id:
         return validate_node_id(configured_id.lower())
     if not data_dir:
-        return (host_node_id(env.files) if of_host else "") or env.uuid()
+        return (host_node_id(env.files) if use_host_id else "") or env.uuid()
     path = f"{data_dir}/node-id"
     if env.files.exists(path):
         try:
             return validate_node_id(normalize_text(env.files.read(path)).strip().lower())
         except ConfigError as error:
             raise ConfigError(f"{error} ({path})") from None
-    new_id = (host_node_id(env.files) if of_host else "") or env.uuid()
+    new_id = (host_node_id(env.files) if use_host_id else "") or env.uuid()
     env.files.make_dirs(data_dir, mode=0o700)
     env.files.write_atomic(path, new_id.encode(), mode=0o600)
     return new_id
@@ -150,7 +150,7 @@ class Persistence:
 
     def __init__(self, files: Files, data_dir: str, worker: Worker, log: Log) -> None:
         self._files = files
-        self._dir = data_dir
+        self._data_dir = data_dir
         self._worker = worker
         self._log = log
         self._pending_writes: dict[str, _PendingWrite] = {}
@@ -163,10 +163,10 @@ class Persistence:
         self.queued_count = 0
         """The total number of changes queued so far."""
 
-    async def wait_persisted(self, since: int) -> None:
-        """Wait until all changes queued so far are on disk. Raises the OSError of a change numbered above `since`.
+    async def wait_persisted(self, start_count: int) -> None:
+        """Wait until all queued changes are on disk. Raises the OSError of a change numbered above `start_count`.
 
-        If `since` is the current `queued_count`, nothing is raised, even for changes that arrive during the wait.
+        If `start_count` is the current `queued_count`, nothing is raised, even for changes that arrive during the wait.
         """
         target_count = self.queued_count
         if self._written_count >= target_count and not self._failures:
@@ -177,7 +177,7 @@ class Persistence:
                 if self._written_count < target_count:
                     await self._write_batch()
             for change, error in self._failures:
-                if since < target_count and change.first <= target_count and change.last > since:
+                if start_count < target_count and change.first <= target_count and change.last > start_count:
                     raise error
         finally:
             self._waiter_count -= 1
@@ -186,12 +186,12 @@ class Persistence:
 
     async def _write_batch(self) -> None:
         """Write all pending changes as one batch."""
-        batch, last = dict(self._pending_writes), self.queued_count
+        batch, last_sequence = dict(self._pending_writes), self.queued_count
         errors_by_path = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
             if self._pending_writes.get(path) is change:
                 del self._pending_writes[path]
-        self._written_count = last
+        self._written_count = last_sequence
         if errors_by_path:
             self._ttl_states.clear()
         for path, error in errors_by_path.items():
@@ -237,7 +237,7 @@ class Persistence:
     def load_state(self, check_id: str, now_unix: int) -> TTLState | None:
         """Return a TTL check's last update, or None if it is missing, unreadable or expired."""
         path = self._path("checks/state", check_id)
-        if not self._dir or not self._exists(path):
+        if not self._data_dir or not self._exists(path):
             return None
         try:
             body = self._read_object(path)
@@ -258,9 +258,9 @@ class Persistence:
         """Save the statuses of `checks.saved_statuses` on a best-effort basis: no fsync, and a failure
         is only logged.
         """
-        if not self._dir:
+        if not self._data_dir:
             return
-        path, data = f"{self._dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
+        path, data = f"{self._data_dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
         try:
             await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:
@@ -271,9 +271,9 @@ class Persistence:
 
         The result is empty if the file is unreadable, for example after a power failure.
         """
-        path = f"{self._dir}/{STATUSES_FILE}"
+        path = f"{self._data_dir}/{STATUSES_FILE}"
         try:
-            if self._dir and self._files.exists(path):
+            if self._data_dir and self._files.exists(path):
                 body = self._read_object(path)
                 self._require_writable(path)
                 return int(body["Written"]), dict(body["Statuses"])
@@ -295,10 +295,10 @@ class Persistence:
         """Load all saved checks. Corrupt files are logged and set aside."""
         return list(self._load("checks", _parse_saved_check, lambda saved: saved.check.check_id))
 
-    def _load(self, folder: str, make: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
-        if not self._dir:
+    def _load(self, directory: str, parse: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
+        if not self._data_dir:
             return
-        for file in self._list_paths(f"{self._dir}/{folder}")[:FILES_MAX]:
+        for file in self._list_paths(f"{self._data_dir}/{directory}")[:FILES_MAX]:
             if file.endswith(("tmp", CORRUPT_SUFFIX)) or self._files.is_dir(file):
                 continue
             try:
@@ -307,10 +307,10 @@ class Persistence:
                     self._log.warn("definition has unknown source, purging", path=file, source=str(body["Source"]))
                     self._queue(file, None, sync=False)
                     continue
-                record = make(body)
+                record = parse(body)
                 if not identity(record):
                     raise ValueError("the definition has no ID")
-                self._rename_legacy_file(file, self._path(folder, identity(record)))
+                self._rename_legacy_file(file, self._path(directory, identity(record)))
             except OSError as error:
                 self._log.error("Ignoring unreadable definition file", path=file, error=str(error))
                 continue
@@ -319,14 +319,14 @@ class Persistence:
                 continue
             yield record
 
-    def _list_paths(self, folder: str) -> list[str]:
+    def _list_paths(self, directory: str) -> list[str]:
         """Return the sorted paths in a directory, as they will be once all pending changes are written."""
-        file_names = self._files.list_dir(folder) if self._files.is_dir(folder) else ()
-        paths = {f"{folder}/{name}" for name in file_names}
+        file_names = self._files.list_dir(directory) if self._files.is_dir(directory) else ()
+        paths = {f"{directory}/{name}" for name in file_names}
         for path, change in self._pending_writes.items():
             if change.data is None:
                 paths.discard(path)
-            elif path.rpartition("/")[0] == folder:
+            elif path.rpartition("/")[0] == directory:
                 paths.add(path)
         return sorted(paths)
 
@@ -363,46 +363,46 @@ class Persistence:
         except OSError as failure:
             self._log.error("Cannot move a corrupt file aside", path=file, error=str(failure))
 
-    def _path(self, folder: str, identity: str) -> str:
-        return f"{self._dir}/{folder}/{hashlib.sha256(identity.encode('utf-8', 'surrogateescape')).hexdigest()}"
+    def _path(self, directory: str, identity: str) -> str:
+        return f"{self._data_dir}/{directory}/{hashlib.sha256(identity.encode('utf-8', 'surrogateescape')).hexdigest()}"
 
-    def _write(self, folder: str, identity: str, body: dict[str, Any], *, sync: bool = True) -> None:
-        if self._dir:
-            self._queue(self._path(folder, identity), gojson.dump(body), sync=sync)
+    def _write(self, directory: str, identity: str, body: dict[str, Any], *, sync: bool = True) -> None:
+        if self._data_dir:
+            self._queue(self._path(directory, identity), gojson.dump(body), sync=sync)
 
-    def _queue_removal(self, folder: str, identity: str) -> None:
-        path = self._path(folder, identity)
-        if self._dir and self._exists(path):
+    def _queue_removal(self, directory: str, identity: str) -> None:
+        path = self._path(directory, identity)
+        if self._data_dir and self._exists(path):
             self._queue(path, None, sync=False)
 
     def _queue(self, path: str, data: bytes | None, *, sync: bool) -> None:
         self.queued_count += 1
-        before = self._pending_writes.get(path)
-        first = self.queued_count if before is None else before.first
-        self._pending_writes[path] = _PendingWrite(data, sync, first, self.queued_count)
+        previous_write = self._pending_writes.get(path)
+        first_sequence = self.queued_count if previous_write is None else previous_write.first
+        self._pending_writes[path] = _PendingWrite(data, sync, first_sequence, self.queued_count)
 
 
 def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, OSError]:
     """Apply a batch of changes, continuing after failures, and return the errors by path. Runs on a thread."""
     errors_by_path: dict[str, OSError] = {}
-    paths_by_folder: dict[str, list[str]] = {}
+    paths_by_directory: dict[str, list[str]] = {}
     for path, change in batch.items():
-        folder = path.rpartition("/")[0]
+        directory = path.rpartition("/")[0]
         try:
             if change.data is not None:
-                _make_directory(files, folder)
+                _make_directory(files, directory)
                 if change.sync:
                     files.write_atomic(path, change.data, mode=0o600, sync=True, sync_folder=False)
-                    paths_by_folder.setdefault(folder, []).append(path)
+                    paths_by_directory.setdefault(directory, []).append(path)
                 else:
                     _write_status(files, path, change.data)
             elif files.exists(path):
                 files.remove(path)
         except OSError as error:
             errors_by_path[path] = error
-    for folder, paths in paths_by_folder.items():
+    for directory, paths in paths_by_directory.items():
         try:
-            files.sync_dir(folder)
+            files.sync_dir(directory)
         except OSError as error:
             errors_by_path |= dict.fromkeys(paths, error)
     return errors_by_path
@@ -421,12 +421,12 @@ def _write_status(files: Files, path: str, data: bytes) -> None:
         raise
 
 
-def _make_directory(files: Files, folder: str) -> None:
+def _make_directory(files: Files, directory: str) -> None:
     """Create a directory and its parents so that they survive a power failure."""
-    if folder and not files.is_dir(folder):
-        parent = folder.rpartition("/")[0]
+    if directory and not files.is_dir(directory):
+        parent = directory.rpartition("/")[0]
         _make_directory(files, parent)
-        files.make_dirs(folder, mode=0o700)
+        files.make_dirs(directory, mode=0o700)
         files.sync_dir(parent or "/")
 
 
@@ -454,9 +454,9 @@ def _require_object(value: Any) -> Any:
     return value
 
 
-def _from_json(form: type[Any], value: Any) -> Any:
+def _from_json(struct_type: type[Any], value: Any) -> Any:
     """Build a struct from its JSON form by passing plain values under their Go names to the msgpack builder."""
-    return msgpack.build(form, _as_wire(value))
+    return msgpack.build(struct_type, _as_wire(value))
 
 
 def _as_wire(value: Any) -> Any:

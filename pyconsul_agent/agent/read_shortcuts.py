@@ -115,7 +115,7 @@ def decode_outcome(method: Method[Any, ReplyT], outcome: bytes | RPCError) -> Re
     try:
         return msgpack.decode(method.reply, outcome)
     except DecodeError as error:
-        return netrpc.undecodable_reply(error)
+        return netrpc.undecodable_reply_error(error)
 
 
 class PlainRead(Generic[ResultT]):
@@ -126,12 +126,12 @@ class PlainRead(Generic[ResultT]):
     def __init__(self, start: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
         """Run the handler, by calling `start`, up to its RPC. Raises NeedsGeneralPath, or what the handler raises."""
         self._start_handler = start
-        work = start().__await__()
-        call = next(work, None)
+        handler = start().__await__()
+        call = next(handler, None)
         if not isinstance(call, _SuspendedCall) or not is_plain_read(call.method, call.request, datacenter):
-            work.close()
+            handler.close()
             raise NeedsGeneralPath
-        self._suspended_handler: Generator[Any, Any, ResultT] | None = work
+        self._suspended_handler: Generator[Any, Any, ResultT] | None = handler
         self.method, self.request = call.method, call.request
         self._body = b""
 
@@ -146,17 +146,17 @@ class PlainRead(Generic[ResultT]):
 
         Raises NeedsGeneralPath if the handler makes a second RPC.
         """
-        work, self._suspended_handler = self._suspended_handler, None
-        if work is None:
-            work = self._start_handler().__await__()
-            next(work)
+        handler, self._suspended_handler = self._suspended_handler, None
+        if handler is None:
+            handler = self._start_handler().__await__()
+            next(handler)
         try:
             if isinstance(reply, RPCError):
-                work.throw(reply.with_traceback(None))
+                handler.throw(reply.with_traceback(None))
             else:
-                work.send(reply)
+                handler.send(reply)
         except StopIteration as done:
             result: ResultT = done.value
             return result
-        work.close()
+        handler.close()
         raise NeedsGeneralPath

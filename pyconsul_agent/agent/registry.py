@@ -23,7 +23,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_probe,
 )
 from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, SavedStatuses, digest
-from pyconsul_agent.agent.checks.status import is_first_reason
+from pyconsul_agent.agent.checks.status import is_first_failure_output
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
 from pyconsul_agent.agent.rollback import Rollbacks, UndoLog
@@ -37,8 +37,8 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import (
     ALIAS,
-    LOCAL_SCRIPTS_OFF,
-    REMOTE_SCRIPTS_OFF,
+    LOCAL_SCRIPTS_OFF_ERROR,
+    REMOTE_SCRIPTS_OFF_ERROR,
     CheckType,
     check_kinds,
     check_problem,
@@ -47,7 +47,7 @@ from pyconsul_agent.structs.checks import (
     runs_code,
 )
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.node_operations import SERVICE_MAINTENANCE, maintenance_check
+from pyconsul_agent.structs.node_operations import SERVICE_MAINTENANCE_PREFIX, maintenance_check
 from pyconsul_agent.wire.expectations import expectation_problem, new_expectation_problem
 
 REAP_INTERVAL_S = 30.0
@@ -55,7 +55,7 @@ CHECKS_MAX = 16_384
 
 T = TypeVar("T")
 
-FIRST_REASON_S = 5.0
+FIRST_FAILURE_DELAY_S = 5.0
 """How long the first output of a failing TTL or alias check is deferred. Consul defers it for minutes."""
 
 
@@ -95,7 +95,7 @@ class Registry:
         state: LocalState,
         persistence: Persistence,
         settings: CheckSettings,
-        tools: CheckDependencies,
+        dependencies: CheckDependencies,
         log: Log,
         *,
         sidecar_ports: tuple[int, int] = sidecars.DEFAULT_PORT_RANGE,
@@ -110,7 +110,7 @@ class Registry:
         self.sidecar_ports = sidecar_ports
         self._persistence = persistence
         self._settings = settings
-        self._dependencies = tools
+        self._dependencies = dependencies
         self._log = log
         self._definitions: dict[str, CheckType] = {}
         self._runners: dict[str, asyncio.Task[None]] = {}
@@ -119,10 +119,10 @@ class Registry:
         self._ttl_timers: dict[str, TTLTimer] = {}
         self._alias_changed: dict[str, asyncio.Event] = {}
         self._tasks = TaskOwner(log)
-        self._stopped = False
+        self._is_stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
-        self.saved_statuses = SavedStatuses(state, self._definitions, persistence, tools.clock)
+        self.saved_statuses = SavedStatuses(state, self._definitions, persistence, dependencies.clock)
         state.watch(self._wake_aliases)
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -145,36 +145,36 @@ class Registry:
 
     async def stop(self) -> None:
         """Stop all runners and prevent new ones, since HTTP requests are still served during shutdown."""
-        was_running, self._stopped = not self._stopped, True
+        was_running, self._is_stopped = not self._is_stopped, True
         if was_running:
             await self.saved_statuses.write()
         for identity in list(self._runners):
             self._stop_runner(identity)
         self._detached_probes.cancel()
-        for handle in self._deferral_timers.values():
-            handle.cancel()
+        for timer in self._deferral_timers.values():
+            timer.cancel()
         self._deferral_timers.clear()
         await self._tasks.wait_cancelled()
         await self._persistence.wait_persisted(self._persistence.queued_count)
 
-    async def run_durably(self, work: Callable[[], T]) -> T:
-        """Run `work`, which changes the registry, and wait until its changes are durable.
+    async def run_durably(self, apply_change: Callable[[], T]) -> T:
+        """Run `apply_change`, which changes the registry, and wait until its changes are durable.
 
-        On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `work` raises,
-        or OSError. After an OSError, the services and checks that it registered are rolled back.
+        On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `apply_change`
+        raises, or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
-        start_count, journal, is_lost = self._persistence.queued_count, UndoLog(), False
+        start_count, journal, has_save_failed = self._persistence.queued_count, UndoLog(), False
         try:
-            result = self._rollbacks.record(journal, work)
+            result = self._rollbacks.record(journal, apply_change)
         finally:
             try:
                 await self._persistence.wait_persisted(start_count)
             except OSError:
-                is_lost = True
+                has_save_failed = True
                 raise
             finally:
-                self._rollbacks.close(journal, undo=is_lost)
-                if is_lost:
+                self._rollbacks.close(journal, undo=has_save_failed)
+                if has_save_failed:
                     await self._persistence.wait_persisted(self._persistence.queued_count)
         if self.central is not None:
             await self.central.wait_for_defaults()
@@ -209,15 +209,15 @@ class Registry:
         for check in new_checks:
             row = definitions.catalog_row(check, self.state.node.name, service_id=service.id, of_service=True)
             row = definitions.with_timing(row, check) if self._settings.shows_timing else row
-            before = existing_checks.get(check.check_id)
-            if before is not None and not self.saved_statuses.is_unconfirmed(row.check_id):
-                row = replace(row, status=before.status, output=before.output)
+            old_check = existing_checks.get(check.check_id)
+            if old_check is not None and not self.saved_statuses.is_unconfirmed(row.check_id):
+                row = replace(row, status=old_check.status, output=old_check.output)
             self._save_check_undo(row.check_id)
             self._put_check(row, check, token, from_config=from_config, persist=persist)
         if replace_checks:
             # compat: Consul also removes the service's maintenance check, even though an operator set it.
             for identity in existing_checks.keys() - {
-                SERVICE_MAINTENANCE + service.id,
+                SERVICE_MAINTENANCE_PREFIX + service.id,
                 *(check.check_id for check in new_checks),
             }:
                 self._save_check_undo(identity)
@@ -250,8 +250,8 @@ class Registry:
     def assigned_port(self, service_id: str) -> int:
         """Return the port of a service's current sidecar if it is within `sidecar_ports`, otherwise 0."""
         sidecar = self.state.service(service_id + sidecars.SUFFIX)
-        lowest, highest = self.sidecar_ports
-        return sidecar.port if sidecar is not None and 0 < lowest <= sidecar.port <= highest else 0
+        min_port, max_port = self.sidecar_ports
+        return sidecar.port if sidecar is not None and 0 < min_port <= sidecar.port <= max_port else 0
 
     def remove_service(self, identity: str) -> bool:
         """Remove a service, its checks and its sidecar. Return False if the service does not exist."""
@@ -275,27 +275,31 @@ class Registry:
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
-        before, old_definition = self.state.check(row.check_id), self._definitions.get(row.check_id)
+        old_check, old_definition = self.state.check(row.check_id), self._definitions.get(row.check_id)
         is_same = (
-            before is not None and old_definition is not None and digest(old_definition, before) == digest(check, row)
+            old_check is not None
+            and old_definition is not None
+            and digest(old_definition, old_check) == digest(check, row)
         )
-        if before is not None and is_same and not self.saved_statuses.is_unconfirmed(row.check_id):
-            row = replace(row, status=before.status, output=before.output)
+        if old_check is not None and is_same and not self.saved_statuses.is_unconfirmed(row.check_id):
+            row = replace(row, status=old_check.status, output=old_check.output)
         self._save_check_undo(row.check_id)
         self._put_check(row, check, token, from_config=from_config, persist=True)
 
     def _validate_check(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Raise ValueError if the check is invalid or may not run on this agent."""
-        of_expectation = expectation_problem if is_stored else new_expectation_problem
-        if problem := check_problem(check, newer_wording=self._settings.reworded_errors) or of_expectation(check):
+        find_expectation_problem = expectation_problem if is_stored else new_expectation_problem
+        if problem := check_problem(check, newer_wording=self._settings.reworded_errors) or find_expectation_problem(
+            check
+        ):
             raise ValueError(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")
         if runs_code(check):
             if from_config and not (self._settings.scripts_local or self._settings.scripts_remote):
-                raise ValueError(LOCAL_SCRIPTS_OFF)
+                raise ValueError(LOCAL_SCRIPTS_OFF_ERROR)
             if not from_config and not self._settings.scripts_remote:
-                raise ValueError(REMOTE_SCRIPTS_OFF)
+                raise ValueError(REMOTE_SCRIPTS_OFF_ERROR)
 
     def _put_check(
         self, row: HealthCheck, check: CheckType | None, token: str, *, from_config: bool, persist: bool
@@ -318,12 +322,12 @@ class Registry:
         if check is not None:
             if 0 < check.interval < definitions.INTERVAL_MIN:
                 self._log.warn("check has interval below minimum", check=identity, minimum_interval="1s")
-            if probe_task is None and (ignored := ignored_kinds(check)):
+            if probe_task is None and (ignored_kind_names := ignored_kinds(check)):
                 self._log.warn(
                     "check has several kinds, but only one is run; define a separate check for each kind",
                     check=identity,
                     runs=check_kinds(check)[0].name,
-                    ignored=" ".join(ignored),
+                    ignored=" ".join(ignored_kind_names),
                 )
             self._definitions[identity] = check
             self.exposed.refresh(row.service_id)
@@ -346,8 +350,8 @@ class Registry:
         if timer is None:
             raise NotTTL(f'CheckID "{identity}" does not have associated TTL')
         stored_output = timer.update(status, output)
-        expires = self._dependencies.clock.wall_ns() // 1_000_000_000 + int(timer.ttl_s)
-        self._persistence.save_state(TTLState(identity, status, stored_output, expires))
+        expires_at = self._dependencies.clock.wall_ns() // 1_000_000_000 + int(timer.ttl_s)
+        self._persistence.save_state(TTLState(identity, status, stored_output, expires_at))
 
     # --- undoing ----------------------------------------------------------------------------------------------
 
@@ -360,26 +364,30 @@ class Registry:
             service if self.central is None else self.central.as_registered(service),
         )
 
-        def put_back() -> None:
+        def restore_entry() -> None:
             self.state.add_service(self._with_defaults(registered_service), entry.token, from_config=entry.from_config)
             if entry.from_config:
                 self._persistence.remove_service(identity)
             else:
                 self._persistence.save_service(registered_service, entry.token)
 
-        self._rollbacks.record_undo(("service", identity), put_back)
+        self._rollbacks.record_undo(("service", identity), restore_entry)
 
     def _save_check_undo(self, identity: str) -> None:
         entry, definition = self.state.checks.get(identity), self._definitions.get(identity)
-        before = None if entry is None or entry.deleted else replace(entry)
+        old_entry = None if entry is None or entry.deleted else replace(entry)
 
-        def put_back() -> None:
-            if before is None or before.from_config:
+        def restore_entry() -> None:
+            if old_entry is None or old_entry.from_config:
                 self.remove_check(identity)
-            if before is not None and (not before.check.service_id or self.state.service(before.check.service_id)):
-                self._put_check(before.check, definition, before.token, from_config=before.from_config, persist=True)
+            if old_entry is not None and (
+                not old_entry.check.service_id or self.state.service(old_entry.check.service_id)
+            ):
+                self._put_check(
+                    old_entry.check, definition, old_entry.token, from_config=old_entry.from_config, persist=True
+                )
 
-        self._rollbacks.record_undo(("check", identity), put_back)
+        self._rollbacks.record_undo(("check", identity), restore_entry)
 
     # --- maintenance ------------------------------------------------------------------------------------------
 
@@ -419,7 +427,7 @@ class Registry:
         checks = {
             identity: entry for identity, entry in checks.items() if not self.saved_statuses.is_unconfirmed(identity)
         }
-        before = PreReloadState(
+        previous_state = PreReloadState(
             services, checks, {identity: timer.last_output for identity, timer in self._ttl_timers.items()}
         )
         for identity in list(self._runners):
@@ -428,13 +436,13 @@ class Registry:
             self.state.remove_service(identity)
         for identity in self.state.live_checks():
             self.state.remove_check(identity)
-        return before
+        return previous_state
 
-    def carry_over(self, before: PreReloadState) -> None:
+    def carry_over(self, previous_state: PreReloadState) -> None:
         """Restore the status and output of checks that survived a reload. Unchanged entries need no sync."""
         self._detached_probes.cancel()
-        self.state.carry_over(before.services, before.checks)
-        for identity, text in before.ttl_outputs.items():
+        self.state.carry_over(previous_state.services, previous_state.checks)
+        for identity, text in previous_state.ttl_outputs.items():
             if (timer := self._ttl_timers.get(identity)) is not None:
                 timer.restore(text)
 
@@ -476,15 +484,15 @@ class Registry:
     # --- runners ----------------------------------------------------------------------------------------------
 
     def _start_runner(self, identity: str, check: CheckType, token: str, saved_state: TTLState | None) -> None:
-        work = (
+        coroutine = (
             self._ttl_runner(identity, check, saved_state)
             if check.ttl > 0
             else self._check_runner(identity, check, token)
         )
-        if self._stopped:
-            work.close()
+        if self._is_stopped:
+            coroutine.close()
         else:
-            self._runners[identity] = self._tasks.start_task(work, f"check {identity}")
+            self._runners[identity] = self._tasks.start_task(coroutine, f"check {identity}")
 
     def _ttl_runner(self, identity: str, check: CheckType, saved_state: TTLState | None) -> Coroutine[Any, Any, None]:
         timer = TTLTimer(
@@ -502,8 +510,10 @@ class Registry:
             probe = self.exposed.probe(
                 check, lambda routed_check: create_probe(routed_check, self._dependencies, limit)
             )
-            first_s_max = FIRST_RUN_S if self.saved_statuses.is_unconfirmed(identity) else math.inf
-            return run_probe(check, probe, self._report_result, self._dependencies.random, first_s_max=first_s_max)
+            first_delay_s_max = FIRST_RUN_S if self.saved_statuses.is_unconfirmed(identity) else math.inf
+            return run_probe(
+                check, probe, self._report_result, self._dependencies.random, first_s_max=first_delay_s_max
+            )
         if check.alias_node:
             return run_remote_alias(
                 check,
@@ -522,8 +532,8 @@ class Registry:
                 for check in self.state.live_checks().values()
                 if check.service_id in (service_id, "") and not self._is_alias(check.check_id)
             ]
-            exists = self.state.service(service_id) is not None
-            return alias_result(service_id, exists, checks)
+            service_exists = self.state.service(service_id) is not None
+            return alias_result(service_id, service_exists, checks)
 
         return evaluate
 
@@ -550,28 +560,28 @@ class Registry:
             self._detached_probes.put(identity, digest(check, row), self._runners.pop(identity))
         self._ttl_timers.pop(identity, None)
         self._alias_changed.pop(identity, None)
-        if (handle := self._deferral_timers.pop(identity, None)) is not None:
-            handle.cancel()
+        if (timer := self._deferral_timers.pop(identity, None)) is not None:
+            timer.cancel()
         if (task := self._runners.pop(identity, None)) is not None:
             task.cancel()
 
     def _report_result(self, identity: str, status: str, output: str) -> None:
-        defer = self._settings.update_interval_s > 0 and not self.saved_statuses.is_unconfirmed(identity)
+        should_defer = self._settings.update_interval_s > 0 and not self.saved_statuses.is_unconfirmed(identity)
         check, row = self._definitions.get(identity), self.state.check(identity)
-        is_urgent = row is not None and is_first_reason(status, row.output, output)
+        is_urgent = row is not None and is_first_failure_output(status, row.output, output)
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
-            defer = False
+            should_defer = False
         self.saved_statuses.confirm(identity)
         now = self._dependencies.clock.boottime()
-        if self.state.update_check(identity, status, output, now, defer_output=defer):
-            interval = self._settings.update_interval_s
-            delay = interval / 2 + self._dependencies.random.uniform(0, interval)
+        if self.state.update_check(identity, status, output, now, defer_output=should_defer):
+            interval_s = self._settings.update_interval_s
+            delay_s = interval_s / 2 + self._dependencies.random.uniform(0, interval_s)
             if is_urgent:
-                delay = min(delay, FIRST_REASON_S)
+                delay_s = min(delay_s, FIRST_FAILURE_DELAY_S)
             loop = asyncio.get_running_loop()
-            if (before := self._deferral_timers.pop(identity, None)) is not None:
-                before.cancel()  # the deferred output was already sent with a status change
-            self._deferral_timers[identity] = loop.call_later(delay, self._end_deferral, identity)
+            if (old_timer := self._deferral_timers.pop(identity, None)) is not None:
+                old_timer.cancel()  # the deferred output was already sent with a status change
+            self._deferral_timers[identity] = loop.call_later(delay_s, self._end_deferral, identity)
 
     def _end_deferral(self, identity: str) -> None:
         self._deferral_timers.pop(identity, None)

@@ -70,16 +70,16 @@ class RemoteClusterReads:
         request = ServiceDumpRequest(
             datacenter=datacenter, token=self._token, service_kind=MESH_GATEWAY_KIND, use_service_kind=True
         )
-        answer = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, request, is_needed=is_needed)
-        return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
+        result = self._reads.cached(f"mesh gateways of {datacenter}", SERVICE_DUMP, request, is_needed=is_needed)
+        return None if result.is_pending else (result.value.nodes if result.value else None) or ()
 
     def imported_instances(self, peer: str, service: str) -> Instances | None:
         """Return the instances of a mesh service imported from a peer. There is one for each of the peer's gateways."""
         request = ServiceSpecificRequest(
             datacenter=self._datacenter, token=self._token, service_name=service, peer_name=peer, connect=True
         )
-        answer = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, request)
-        return None if answer.is_pending else (answer.value.nodes if answer.value else None) or ()
+        result = self._reads.cached(f"instances of {service} at peer {peer}", HEALTH_NODES, request)
+        return None if result.is_pending else (result.value.nodes if result.value else None) or ()
 
     def peerings(self) -> LatestResult[IndexedPeerings]:
         """Return the cluster's peerings. Requires `peering:read`."""
@@ -93,10 +93,10 @@ class RemoteClusterReads:
         request = ServiceSpecificRequest(
             token=self._token, service_name=service or self._own_name, service_kind=kind, allow_stale=True
         )
-        answer = self._watch_query(f"trust bundles of {service or 'all peers'}", methods.PEERING_TRUST_BUNDLES, request)
-        if answer.is_pending:
+        result = self._watch_query(f"trust bundles of {service or 'all peers'}", methods.PEERING_TRUST_BUNDLES, request)
+        if result.is_pending:
             return None
-        messages = answer.value.messages if answer.value and not answer.is_denied else ()
+        messages = result.value.messages if result.value and not result.is_denied else ()
         return peers.peer_trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
     def _watch_query(self, label: str, method: Method[Any, ReplyT], request: QueryOptions) -> LatestResult[ReplyT]:
@@ -105,17 +105,17 @@ class RemoteClusterReads:
         The cache cannot be used, because Consul servers offer these methods only over gRPC.
         """
 
-        async def after(last: ReplyT | None) -> ReplyT:
-            index = 0 if last is None else last.index
+        async def after(last_reply: ReplyT | None) -> ReplyT:
+            index = 0 if last_reply is None else last_reply.index
             try:
                 reply: ReplyT = await self._call(method, replace(request, min_query_index=index))
             except RPCError as error:
                 if not isinstance(error, UnknownMethod) and not has_code(error, ErrorCode.PEERING_DISABLED):
                     raise
-                if last is None or last.index:
+                if last_reply is None or last_reply.index:
                     return method.reply()
                 await sleep(NO_PEERING_POLL_S)
-                return last
+                return last_reply
             if reply.index == index:
                 await sleep(REREAD_PAUSE_S)
             return reply
@@ -141,17 +141,17 @@ class RemoteClusterReads:
     ) -> ResolvedUpstream | None:
         """Resolve an upstream, adding the data for its targets in peer clusters and the gateways known so far."""
         targets = dict(chain.targets or {})
-        at_peers = [target for target in targets.values() if target.peer]
-        imports = {target.id: self.imported_instances(target.peer, target.service) for target in at_peers}
+        peer_targets = [target for target in targets.values() if target.peer]
+        imports = {target.id: self.imported_instances(target.peer, target.service) for target in peer_targets}
         gateways = {
             key: self.gateways(datacenter, is_needed=is_needed)
             for key, target in targets.items()
             if (datacenter := clusters.gateway_datacenter(target, self._datacenter))
         }
-        peer_trusts = self.trusts() if at_peers else ({}, {})
+        peer_trusts = self.trusts() if peer_targets else ({}, {})
         if peer_trusts is None or None in imports.values():
             return None
-        for target in at_peers:
+        for target in peer_targets:
             targets[target.id] = self._with_cluster_name(target, imports[target.id] or (), *peer_trusts)
         return ResolvedUpstream(
             upstream,
@@ -190,7 +190,7 @@ class RemoteClusterReads:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
         subject, trust = f"service {target.service} at peer {target.peer}", usable_peers.get(target.peer.lower())
         if trust is None:
-            self._report_problem(f"{subject}: {refusals.get(target.peer.lower(), peers.NO_BUNDLE)}")
+            self._report_problem(f"{subject}: {refusals.get(target.peer.lower(), peers.NO_BUNDLE_MESSAGE)}")
             return target
         if not instances:
             self._report_problem(

@@ -39,9 +39,9 @@ BACKLOG_BYTES_MAX = 4 * 1024 * 1024
 OUTPUT_DROPPED_NOTICE = b"\n[output dropped: the cluster takes it too slowly]\n"
 NAME_CHARACTERS_MAX = 512
 WAIT_S_MIN, WAIT_S_MAX = 0.1, 3600.0
-COULD_NOT_RUN = 255
+EXIT_COULD_NOT_RUN = 255
 SHELL = "/bin/sh"
-TEMPORARY_FOLDER = "/tmp"  # noqa: S108 - the file names are unpredictable
+TEMP_DIRECTORY = "/tmp"  # noqa: S108 - the file names are unpredictable
 WriteKey = Callable[[str, bytes], Awaitable[None]]
 
 
@@ -73,18 +73,18 @@ def read_job(value: bytes | None) -> Job:
     """Parse a job from a key's value. Raises DecodeError."""
     spec = _parse_json_object(value or b"")
     command, arguments, script, wait = (spec.get(key) for key in ("Command", "Args", "Script", "Wait"))
-    words = arguments if isinstance(arguments, list) else []
-    if not all(isinstance(word, str) and "\0" not in word for word in words):
+    argv = arguments if isinstance(arguments, list) else []
+    if not all(isinstance(word, str) and "\0" not in word for word in argv):
         raise DecodeError("arguments of a remote exec job are not strings")
     try:
-        decoded = base64.b64decode(script, validate=True) if isinstance(script, str) else b""
+        script_bytes = base64.b64decode(script, validate=True) if isinstance(script, str) else b""
     except (binascii.Error, ValueError):
         raise DecodeError("the script of a remote exec job is not valid base64") from None
     if isinstance(command, str) and "\0" in command:
         raise DecodeError("the command of a remote exec job contains a NUL character")
     wait_s = wait / 1e9 if isinstance(wait, int | float) and not isinstance(wait, bool) else 0.0
     text = command if isinstance(command, str) else ""
-    return Job(text, tuple(words), decoded, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
+    return Job(text, tuple(argv), script_bytes, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
 
 
 def _parse_json_object(data: bytes) -> dict[str, object]:
@@ -102,7 +102,7 @@ class _OutputBuffer:
 
     def __init__(self) -> None:
         self._pending_bytes = bytearray()
-        self._dropping = False
+        self._is_dropping = False
         self._wake = asyncio.Event()
         self.ended = False
 
@@ -111,10 +111,10 @@ class _OutputBuffer:
         free_bytes = BACKLOG_BYTES_MAX - len(self._pending_bytes)
         self._pending_bytes += data[: max(free_bytes, 0)]
         if len(data) <= free_bytes:
-            self._dropping = self._dropping and free_bytes < BACKLOG_BYTES_MAX // 2
-        elif not self._dropping:
+            self._is_dropping = self._is_dropping and free_bytes < BACKLOG_BYTES_MAX // 2
+        elif not self._is_dropping:
             self._pending_bytes += OUTPUT_DROPPED_NOTICE
-            self._dropping = True
+            self._is_dropping = True
         self._wake.set()
 
     def end(self) -> None:
@@ -122,10 +122,10 @@ class _OutputBuffer:
         self.ended = True
         self._wake.set()
 
-    async def chunk(self, quiet_s: float) -> bytes | None:
-        """Return the next chunk: empty if there was no output for `quiet_s`, or None after the last one."""
+    async def chunk(self, idle_timeout_s: float) -> bytes | None:
+        """Return the next chunk: empty if there was no output for `idle_timeout_s`, or None after the last one."""
         if not self._pending_bytes and not self.ended:
-            await self._wait_for_wakeup(quiet_s)
+            await self._wait_for_wakeup(idle_timeout_s)
         if self._pending_bytes and len(self._pending_bytes) < CHUNK_BYTES and not self.ended:
             try:
                 async with timeout(CHUNK_DEADLINE_S):
@@ -193,14 +193,14 @@ class RemoteExec:
         if job is None:
             self._log.debug("remote exec aborted, job spec missing", id=event.id)
             return
-        folder = f"{prefix}/{session}/{self._node}"
+        node_prefix = f"{prefix}/{session}/{self._node}"
 
         async def write(name: str, value: bytes) -> None:
-            await self._write(f"{folder}/{name}", value, session)
+            await self._write(f"{node_prefix}/{name}", value, session)
 
         await write("ack", b"")
-        code = await self._execute(job, write)
-        await write("exit", str(code).encode())
+        exit_code = await self._execute(job, write)
+        await write("exit", str(exit_code).encode())
 
     async def _read_job(self, prefix: str, session: str) -> Job | None:
         """Read the job from any server, and fall back to the leader if that server does not have it yet."""
@@ -249,7 +249,7 @@ class RemoteExec:
             )
         except OSError as error:
             self._log.debug("failed to start remote exec", error=str(error))
-            return COULD_NOT_RUN
+            return EXIT_COULD_NOT_RUN
         finally:
             output.end()
         return max(result.exit_code, -1)

@@ -22,14 +22,14 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.watch import handler as handlers
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX, Script
-from pyconsul_agent.watch.plan import MESH_TYPES, BadWatch, Failure, Plan, Request, WatchUpdate, parse
+from pyconsul_agent.watch.plan import MESH_TYPES, Failure, InvalidWatchError, Plan, Request, WatchUpdate, parse
 from pyconsul_agent.wire.go.gotypes import format_duration
 from pyconsul_agent.wire.redaction import redacted_url
 
 WATCHES_MAX = 1024
 HANDLER_S_MAX = 24 * 3600.0
 """How long a handler program may run before it is killed. The next change starts it again."""
-HANDLER_IS_OLD = (
+HANDLER_DEPRECATED_WARNING = (
     "The 'handler' field in watches has been deprecated and replaced with the 'args' field. "
     "See https://www.consul.io/docs/agent/watches.html"
 )
@@ -80,16 +80,16 @@ def parse_watches(
         label = f"watches[{number}]"
         try:
             if kind in MESH_TYPES:
-                raise BadWatch(f"Watch type {kind} is not allowed in agent config")
+                raise InvalidWatchError(f"Watch type {kind} is not allowed in agent config")
             parse(block, exempt=handlers.HANDLER_KEYS)
-        except BadWatch as error:
+        except InvalidWatchError as error:
             raise ConfigError(f"Failed to parse watch ({label}): {error}") from None
         try:
             handler = handlers.parse(block, environ)
-        except BadWatch as error:
+        except InvalidWatchError as error:
             raise ConfigError(f"{label} (type {kind}): {error}") from None
         if log is not None and params.get("handler"):
-            log.warn(HANDLER_IS_OLD, watch=label)
+            log.warn(HANDLER_DEPRECATED_WARNING, watch=label)
         definitions.append(Definition(json.dumps(block, sort_keys=True, default=str), block, handler, label))
     return tuple(definitions)
 
@@ -144,10 +144,10 @@ class Watches:
 
     async def _run_query(self, plan: Plan) -> WatchUpdate | Failure | None:
         try:
-            answer = await self._fetch(plan.request())
+            response = await self._fetch(plan.request())
         except ConsulError as error:
             return plan.handle_failure(str(error))
-        return plan.handle_response(answer.status, answer.index, answer.body)
+        return plan.handle_response(response.status, response.index, response.body)
 
     async def _run_handler(self, definition: Definition, update: WatchUpdate) -> None:
         """Call the handler and wait for it to finish. A failure is logged and does not stop the watch."""
@@ -186,5 +186,5 @@ class Watches:
             self._log.error("http watch handler failed with output", http_handler=url, status=status, output=output)
 
 
-def _describe_exit(code: int) -> str:
-    return f"signal: {-code}" if code < 0 else f"exit status {code}"
+def _describe_exit(exit_code: int) -> str:
+    return f"signal: {-exit_code}" if exit_code < 0 else f"exit status {exit_code}"

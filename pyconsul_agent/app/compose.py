@@ -85,7 +85,7 @@ class Agent:
             from pyconsul_agent.env.isolation import isolated_env
 
             env = isolated_env(env, (options.resolved.advertise, options.ports.server))
-        self.options = self._started_with = options
+        self.options = self._startup_options = options
         self._env = env
         self._issued_certificate: IssuedCertificate | None = None
         self._tls = AgentTLS(self._load_tls_contexts(options), domain=options.domain)
@@ -99,7 +99,7 @@ class Agent:
         self._storage_factory = storage
         self._log = logs.logger()
         self._unlock_data_dir = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
-        self.node_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
+        self.node_id = node_id(env, options.data_dir, options.node_id, use_host_id=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
         self._own_tokens = factories.make_own_tokens(options, env, self._log)
         self._connectivity_changed = Notifier()
@@ -177,8 +177,8 @@ class Agent:
         self._events = Events(options.node_name, self.state.live_services)
         self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
         self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
-        execute = None if options.disable_remote_exec else self._start_remote_exec
-        self._user_events = UserEventHandler(self._events, execute, log)
+        start_remote_exec = None if options.disable_remote_exec else self._start_remote_exec
+        self._user_events = UserEventHandler(self._events, start_remote_exec, log)
         self._client = factories.make_http_client(env, self._tls)
         self._registry = factories.make_registry(
             options, env, self.state, self._sync, node, self._client, self._tls, log
@@ -200,9 +200,9 @@ class Agent:
             AgentActions(self.request_leave, self.stats, self.monitor, self.reload, self.host),
             http_defaults(options, tokens),
         )
-        leaves = factories.make_leaf_certificates(env, node, self._cache, log)
+        leaf_source = factories.make_leaf_certificates(env, node, self._cache, log)
         self._grpc = xds.make_grpc_port(
-            options, env, self._registry, self._cache, leaves, node, log.named("envoy"), self._proxies
+            options, env, self._registry, self._cache, leaf_source, node, log.named("envoy"), self._proxies
         )
         if not isinstance(node, ClientNode):
             self._grpc.claim = node.peering.claim
@@ -211,7 +211,7 @@ class Agent:
             node,
             self._registry,
             self._cache,
-            leaves,
+            leaf_source,
             self._events,
             self._metrics,
             self._self_endpoints,
@@ -229,7 +229,7 @@ class Agent:
         )
         shortcut_parts = shortcuts(options, node, self._cache, tokens) if has_shortcuts(env.environ) else None
         self._http = factories.make_http(options, env, self._pipeline, shortcut_parts, log)
-        self._logs.watch_debug(self._http.log_requests)
+        self._logs.watch_debug(self._http.set_request_logging)
         self._dns = factories.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
         self._ipc = None
         if options.ports.rpc > 0:
@@ -275,7 +275,7 @@ class Agent:
             raise
         if self._enrollment is not None:
             self._enrollment.start(self._tasks, self.delegate, self._joins.find, self._fatal)
-        self._tasks.start(self._stop_if_copy(), "twin watch")
+        self._tasks.start(self._stop_if_duplicate(), "twin watch")
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
         self._start_background_tasks(options)
@@ -378,9 +378,9 @@ class Agent:
 
     async def _reloadable_file_contents(self) -> object:
         """Return the current contents of the files that a reload would read, to detect changes."""
-        rpc, https, _ = tls_settings(self.options)
+        rpc_tls, https_tls, _ = tls_settings(self.options)
         return await self._reloader.on_disk(), file_contents(
-            self._env.files, rpc, https, grpc_tls_settings(self.options)
+            self._env.files, rpc_tls, https_tls, grpc_tls_settings(self.options)
         )
 
     async def wait_restored(self) -> None:
@@ -392,19 +392,21 @@ class Agent:
         """Perform a quorum recovery if an operator has requested one. This must happen before Raft starts."""
         options = self.options
         if options.server and options.data_dir:
-            from pyconsul_agent.server.recovery import recover_if_asked
+            from pyconsul_agent.server.recovery import recover_if_requested
 
             log = self._log.named("server").named("raft")
-            await recover_if_asked(self._env, f"{options.data_dir}/raft", lambda: self._storage_factory(options), log)
+            await recover_if_requested(
+                self._env, f"{options.data_dir}/raft", lambda: self._storage_factory(options), log
+            )
 
-    async def _stop_if_copy(self) -> None:
+    async def _stop_if_duplicate(self) -> None:
         duplicate_name = await self.delegate.wait_for_duplicate_id()
         text = (
             f"Member {duplicate_name} has this agent's node ID '{self.node_id}': "
             "is this data directory a copy of another agent's?"
         )
         if self._enrollment is not None:
-            self._enrollment.stop_as_copy(text, self._fatal)
+            self._enrollment.stop_as_duplicate(text, self._fatal)
         elif self._env.environ.get(CLEAN_STOP_ENV_VAR) == "1":
             self._fatal(Removed(text))
         else:
@@ -480,7 +482,7 @@ class Agent:
         level = parse_level(new_options.log_level)
         assert level is not None, "the log level was already validated"
         self._logs.set_level(level)
-        warn_of_restart(self._started_with, new_options, self._log)
+        warn_of_restart(self._startup_options, new_options, self._log)
         self.options = options
         self._tls.now = contexts
         self._certificates.log_findings()
@@ -493,7 +495,7 @@ class Agent:
         self._metrics.registry.set_filter(new_options.telemetry.prefix_filter)
         self._non_api_handler.set_ui(factories.make_ui(options, self._env))
         self._pipeline.set_response_headers(new_options.http_config.response_headers)
-        self._own_tokens.configure(own_secrets(options), keep_given=options.acl.enable_token_persistence)
+        self._own_tokens.configure(own_secrets(options), keep_runtime_secrets=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))
         self._watches.replace_watches(watches)
         self._configure_notifications()

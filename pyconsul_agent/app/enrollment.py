@@ -63,7 +63,7 @@ class Enrollment:
         log: Log,
         tokens: OwnTokens,
         tls: AgentTLS,
-        show: Callable[[IssuedCertificate], None],
+        install_certificate: Callable[[IssuedCertificate], None],
     ) -> None:
         identity = stored_identity(env.files, options.data_dir)
         if identity is None:
@@ -74,7 +74,7 @@ class Enrollment:
         self._env = env
         self._log = log.named("enrollment")
         self._tokens = tokens
-        self._install_certificate = show
+        self._install_certificate = install_certificate
         self._lifetime_s = int(options.enrollment.certificate_ttl)
         self._peers = PeerAuthorizer(trust)
         tls.accepts, tls.accepts_user = self._peers.admit, self._peers.admit_user
@@ -116,7 +116,7 @@ class Enrollment:
             self._require_restore_rejoin,
             self._backups,
             https_names=self._options.enrollment.https_names,
-            keys_changed=self._peers.close_rejected,
+            on_keys_changed=self._peers.close_rejected,
             recover=self._serve_recovery,
         )
         self._recovery = RecoveryService(
@@ -148,29 +148,33 @@ class Enrollment:
         return None if self._renewal is None else self._renewal.error or None
 
     def start(
-        self, tasks: TaskOwner, node: Node, find: ResolveAddresses, fatal: Callable[[BaseException], None]
+        self,
+        tasks: TaskOwner,
+        node: Node,
+        resolve_addresses: ResolveAddresses,
+        on_fatal_error: Callable[[BaseException], None],
     ) -> None:
         """Start the background tasks. The node's gossip pool must already be running."""
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
-        self._fatal = fatal = with_stop_recording(env.files, options.data_dir, log, fatal)
+        self._fatal = on_fatal_error = with_stop_recording(env.files, options.data_dir, log, on_fatal_error)
         seeds, exchange = (
-            configured_seeds(options, env, find),
+            configured_seeds(options, env, resolve_addresses),
             create_enrollment_client(options, env, identity_store.key),
         )
-        census, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
-        renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, fatal)
+        prober, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
+        renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, on_fatal_error)
         survivor = SurvivingNode(
             options,
             env,
             log,
             identity_store,
             exchange,
-            census,
+            prober,
             lan,
             record,
             lacks_log=self._lacks_raft_log,
-            fatal=fatal,
+            fatal=on_fatal_error,
         )
         self._renewal, self._survivor = renewal, survivor
         tasks.start(renewal.persist_changes(), "enrollment's file")
@@ -180,18 +184,20 @@ class Enrollment:
         tasks.start(survivor.run(), "search for a restored cluster")
         if self._service is None:
             tasks.start(renewal.follow(), "enrollment")
-            tasks.start(self._complete_promotion(fatal), "interrupted promotion")
+            tasks.start(self._complete_promotion(on_fatal_error), "interrupted promotion")
         else:
-            self._restore_rejoin = RestoreRejoin(options, env, log, identity_store, census, lan, record, fatal=fatal)
+            self._restore_rejoin = RestoreRejoin(
+                options, env, log, identity_store, prober, lan, record, fatal=on_fatal_error
+            )
             tasks.start(self._service.follow(), "enrollment")
-            tasks.start(self._service.catch_up(renewal.ask_all), "enrollment without a leader")
-            tasks.start(yield_to_older_cluster(identity_store, census, fatal), "search for an earlier cluster")
+            tasks.start(self._service.catch_up(renewal.poll_all_servers), "enrollment without a leader")
+            tasks.start(yield_to_older_cluster(identity_store, prober, on_fatal_error), "search for an earlier cluster")
             tasks.start(self._restore_rejoin.call(self._service.hosts), "call after a restore")
             tasks.start(self._restore_rejoin.watch_for_rivals(), "search for earlier servers")
         if self._backups is not None:
             tasks.start(self._backups.run(), "backups")
 
-    async def _complete_promotion(self, fatal: Callable[[BaseException], None]) -> None:
+    async def _complete_promotion(self, on_fatal_error: Callable[[BaseException], None]) -> None:
         """Restart this client as a server once a renewal has returned server credentials and they are saved to disk.
 
         The servers record a promotion before the machine does. If it misses their response and then starts without the
@@ -201,16 +207,16 @@ class Enrollment:
         await store.changed.until(lambda: store.identity.grant.role == SERVER)
         while store.stored.grant.role != SERVER:
             await sleep(STORED_POLL_S)
-        fatal(StartAgain("the servers recorded this client's promotion; restarting it as a server"))
+        on_fatal_error(StartAgain("the servers recorded this client's promotion; restarting it as a server"))
 
-    def stop_as_copy(self, cause: str, fatal: Callable[[BaseException], None]) -> None:
+    def stop_as_duplicate(self, cause: str, on_fatal_error: Callable[[BaseException], None]) -> None:
         """Stop this agent permanently, because a running agent has the same identity."""
         data_dir = self._options.data_dir
         advice = (
             f"If this machine is a copy, empty {data_dir} and enroll it under another name. If this is the original, "
             f"stop the other agent and delete {data_dir}/{STOPPED_FILE}"
         )
-        with_stop_recording(self._env.files, data_dir, self._log, fatal)(Removed(f"{cause} {advice}"))
+        with_stop_recording(self._env.files, data_dir, self._log, on_fatal_error)(Removed(f"{cause} {advice}"))
 
     async def _serve_recovery(self, request: RecoveryRequest) -> ServerReport:
         if self._recovery is None or self._fatal is None:

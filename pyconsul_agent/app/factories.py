@@ -124,9 +124,11 @@ def make_node(
             http=providers.request,
             enrolling=None if enrollment is None else enrollment.service,
         )
-    of_client = client_config(options, node_id)
+    client_node_config = client_config(options, node_id)
     return ClientNode(
-        of_client if enrollment is None else replace(of_client, keyring=enrollment.keyring, keyring_dir=""),
+        client_node_config
+        if enrollment is None
+        else replace(client_node_config, keyring=enrollment.keyring, keyring_dir=""),
         env,
         log.named("client"),
         listeners,
@@ -140,11 +142,11 @@ def make_auto_encrypt(
     options: Options,
     env: Env,
     tls: AgentTLS,
-    take: Callable[[IssuedCertificate], None],
+    install_certificate: Callable[[IssuedCertificate], None],
     tokens: OwnTokens,
     node: Delegate,
     log: Log,
-    find: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
+    resolve_addresses: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
 ) -> AutoEncrypt:
     """Create the `auto_encrypt` client, which obtains a certificate from the servers."""
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
@@ -158,10 +160,10 @@ def make_auto_encrypt(
         env.clock,
         env.random,
         logger,
-        take,
+        install_certificate,
         lambda: tokens.agent,
         node.lan_members,
-        find,
+        resolve_addresses,
     )
 
 
@@ -171,7 +173,7 @@ def make_own_tokens(options: Options, env: Env, log: Log) -> OwnTokens:
     tokens = OwnTokens(own_secrets(options), load_tokens(env.files, options.data_dir) if is_persistent else {})
     if options.acl.enabled and options.data_dir:
         try:
-            tokens.add_recovery(recovery_token(env.files, options.data_dir, env.uuid))
+            tokens.add_recovery_secret(recovery_token(env.files, options.data_dir, env.uuid))
         except OSError as error:
             log.warn("recovery.token is not available, so `troubleshoot` will need another token", error=str(error))
     return tokens
@@ -201,13 +203,13 @@ def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens
         env.random,
         cluster_size=lambda: len(node.lan_members()),
         agent_token=lambda: tokens.agent,
-        owns_node=node.lan.wait_until_id_is_uncontested,
+        check_node_ownership=node.lan.wait_until_id_is_uncontested,
     )
 
 
 def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, log: Log) -> RemoteExec:
     """Create the runner for `consul exec` jobs."""
-    from pyconsul_agent.agent.remote_exec import TEMPORARY_FOLDER, RemoteExec
+    from pyconsul_agent.agent.remote_exec import TEMP_DIRECTORY, RemoteExec
 
     return RemoteExec(
         node,
@@ -217,7 +219,7 @@ def make_remote_exec(options: Options, env: Env, node: Node, tokens: OwnTokens, 
         node=options.node_name,
         datacenter=options.datacenter,
         token=lambda: tokens.agent,
-        temporary=lambda: f"{env.environ.get('TMPDIR') or TEMPORARY_FOLDER}/pyconsul-rexec-{env.uuid()}",
+        temporary=lambda: f"{env.environ.get('TMPDIR') or TEMP_DIRECTORY}/pyconsul-rexec-{env.uuid()}",
     )
 
 
@@ -230,7 +232,7 @@ def make_registry(
     options: Options,
     env: Env,
     state: LocalState,
-    sync: AntiEntropy,
+    anti_entropy: AntiEntropy,
     node: Node,
     client: Client,
     tls: AgentTLS,
@@ -252,7 +254,7 @@ def make_registry(
         log,
         sidecar_ports=(options.ports.sidecar_min_port, options.ports.sidecar_max_port),
         expose_ports=(options.ports.expose_min_port, options.ports.expose_max_port),
-        synced=sync.wait_synced,
+        synced=anti_entropy.wait_synced,
         central=CentralConfig(state, node, log, options.presented) if options.enable_central_service_config else None,
     )
 
@@ -305,9 +307,9 @@ def make_container_registrar(
         caller = await resolver.resolve(registry.state.secret_of(secret, from_config=False))
         return lambda service, checks: require_registration(caller.authorizer, registry.state, service, checks)
 
-    direct = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())  # never through a proxy
+    direct_client = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())  # never through a proxy
     return ContainerRegistrar(
-        DockerEngine(direct, env.environ.get("DOCKER_HOST", "")),
+        DockerEngine(direct_client, env.environ.get("DOCKER_HOST", "")),
         registry,
         log.named("containers"),
         "internal" if options.register_containers == "internal" else "published",

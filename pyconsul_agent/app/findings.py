@@ -130,10 +130,10 @@ class Findings:
         self._backup_status = sources.enrollment.backup_status if sources.enrollment else BackupStatus
         self._disk = DiskProbe(options, env, log) if options.data_dir else None
         self._tracker = FindingTracker()
-        self._reverts = RevertDetector()
+        self._revert_detector = RevertDetector()
         self._poll_lock = asyncio.Lock()
         self._interval_scale = 1
-        self._reused_until = self._wide_until = self._retry_due = self._requested_at = -math.inf
+        self._reused_until = self._query_clients_until = self._retry_due_at = self._requested_at = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
         """Whether the servers know each secret, and when to ask again."""
         self._denied_secret: str | None = None
@@ -169,11 +169,11 @@ class Findings:
     async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return fresh findings for all members, filtered to the nodes that `may_read` accepts."""
         clock = self._env.clock.monotonic
-        if clock() >= self._retry_due and self._sync.refusals():  # the operator may have just fixed the problem
-            self._retry_due = clock() + RECHECK_S
+        if clock() >= self._retry_due_at and self._sync.refusals():  # the operator may have just fixed the problem
+            self._retry_due_at = clock() + RECHECK_S
             self._sync.tokens_changed()
         async with self._poll_lock:
-            self._wide_until = clock() + QUERY_CLIENTS_FOR_S
+            self._query_clients_until = clock() + QUERY_CLIENTS_FOR_S
             if clock() >= self._reused_until:
                 await self._poll(is_requested=True)
                 self._reused_until = clock() + RESULT_REUSE_S * self._interval_scale
@@ -189,21 +189,21 @@ class Findings:
 
     async def _poll(self, *, is_requested: bool = False) -> None:
         options, node, clock = self._options, self._node, self._env.clock
-        others = [member for member in node.lan_members() if member.name != options.node_name]
-        self._interval_scale = 1 + len(others) // MEMBERS_PER_INTERVAL
-        is_alone = not any(member.status is MemberStatus.ALIVE for member in others)
-        if not options.server and clock.monotonic() >= self._wide_until:
-            others = [member for member in others if _is_server(member)]
-        asked_at = clock.monotonic()
+        other_members = [member for member in node.lan_members() if member.name != options.node_name]
+        self._interval_scale = 1 + len(other_members) // MEMBERS_PER_INTERVAL
+        is_alone = not any(member.status is MemberStatus.ALIVE for member in other_members)
+        if not options.server and clock.monotonic() >= self._query_clients_until:
+            other_members = [member for member in other_members if _is_server(member)]
+        queried_at = clock.monotonic()
         await node.reports.ask(
             [
                 member
-                for member in others
+                for member in other_members
                 if member.status is MemberStatus.ALIVE and supports(member, Capability.REPORTS)
             ]
         )
         if is_requested:
-            await self._retry_silent_members(others, asked_at)
+            await self._retry_silent_members(other_members, queried_at)
         observations = Observations(
             node=options.node_name, is_server=options.server, is_enrolled=options.enrolled is not None
         )
@@ -216,9 +216,10 @@ class Findings:
             observations = replace(observations, notification_settings=self._sources.notification_settings())
         observations = replace(
             self._with_overload(observations),
-            has_leader_report=observations.server.leads or any(self._reports_leading(member) for member in others),
+            has_leader_report=observations.server.leads
+            or any(self._reports_leading(member) for member in other_members),
             wall_s=clock.wall_ns() / 1e9,
-            peers=tuple(self._describe_peer(member, asked_at) for member in others),
+            peers=tuple(self._describe_peer(member, queried_at) for member in other_members),
             join_error=self._sources.join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
             wrong_keys=node.wrong_keys(CATCH_UP_S if observations.is_enrolled else 0.0),
@@ -226,7 +227,7 @@ class Findings:
             unfit_certificates=tuple(self._certificates.usage_problems()),
             acls=options.acl.default_policy if options.acl.enabled else ACLS_OFF,
             lacks_agent_token=not self._tokens.agent,
-            has_synced=self._sync.has_compared,
+            has_synced=self._sync.has_compared_catalog,
             node_denied=self._sync.is_node_denied,
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
@@ -244,12 +245,12 @@ class Findings:
 
     def _with_lost_index(self, observations: Observations) -> Observations:
         now = self._env.clock.monotonic()
-        known_index = self._reverts.lost_index(now)
+        known_index = self._revert_detector.lost_index(now)
         for peer in observations.peers:
             # `leads` is false in a report that was requested by an earlier poll, which may have been overtaken.
             if peer.report and peer.report.leads and peer.report.position:
-                self._reverts.observe(peer.report.position, now)
-        if (lost_index := self._reverts.lost_index(now)) != known_index:
+                self._revert_detector.observe(peer.report.position, now)
+        if (lost_index := self._revert_detector.lost_index(now)) != known_index:
             self._log.warn("the leader lacks log entries that were committed, so writes may be lost", index=lost_index)
         return replace(observations, lost_index=lost_index)
 
@@ -267,15 +268,15 @@ class Findings:
             valid_s=DIAGNOSIS_VALID_INTERVALS * INTERVAL_S * self._interval_scale,
         )
 
-    async def _retry_silent_members(self, members: Sequence[Member], asked_at: float) -> None:
+    async def _retry_silent_members(self, members: Sequence[Member], queried_at: float) -> None:
         """Repeat the request to members that have just stopped responding, so that one lost packet is no finding."""
         late_members = [
             member
             for member in members
             if (received_report := self._recent_report(member))
-            and self._requested_at <= received_report.report.stamp < asked_at
+            and self._requested_at <= received_report.report.stamp < queried_at
         ]
-        self._requested_at = asked_at
+        self._requested_at = queried_at
         await asyncio.gather(*map(self._node.reports.responds, late_members))
 
     def _recent_report(self, member: Member) -> ReceivedReport | None:
@@ -292,11 +293,11 @@ class Findings:
         received_report = self._recent_report(member)
         return received_report is not None and received_report.report.leads
 
-    def _describe_peer(self, member: Member, asked_at: float) -> Peer:
+    def _describe_peer(self, member: Member, queried_at: float) -> Peer:
         received_report = self._recent_report(member)
         report = received_report.report if received_report else None
         # An outdated report's faults still apply, but its claim to leadership does not.
-        if report and report.leads and report.stamp < asked_at:
+        if report and report.leads and report.stamp < queried_at:
             report = replace(report, leads=False)
         return Peer(
             name=member.name,
@@ -330,7 +331,7 @@ class Findings:
         servers = node.servers_to_call()
         unreachable_names = self._unreachable_servers()
         in_use = node.servers_in_use() if isinstance(node, ClientNode) else servers[:1]
-        at_once = [server for server in servers if server in in_use or server.name in unreachable_names]
+        priority_servers = [server for server in servers if server in in_use or server.name in unreachable_names]
         leaders: dict[str, str] = {}
         errors: dict[str, str] = {}
 
@@ -342,16 +343,18 @@ class Findings:
             except (ConsulError, TimeoutError) as error:
                 errors[server.name] = _error_reason(error)
 
-        for batch in (at_once, [server for server in servers if server not in at_once]):
+        for batch in (priority_servers, [server for server in servers if server not in priority_servers]):
             if batch and not any(leaders.values()):
                 await run_all([call(server) for server in batch])
         reason = self._node.diagnosis(brief=True).reason
         if not self._options.server and leaders and not any(leaders.values()):
             reason = f"{', '.join(sorted(leaders))} responded but reported no leader"
         if isinstance(node, ClientNode):
-            unreachable = [server for server in servers if leaders and server.name in errors]
-            node.avoid_servers(unreachable)
-            links = tuple(BrokenLink(observations.node, server.name, errors[server.name]) for server in unreachable)
+            unreachable_servers = [server for server in servers if leaders and server.name in errors]
+            node.avoid_servers(unreachable_servers)
+            links = tuple(
+                BrokenLink(observations.node, server.name, errors[server.name]) for server in unreachable_servers
+            )
             observations = replace(observations, broken_client_links=links)
         return replace(observations, leaderless=reason, call_errors={} if leaders else dict(sorted(errors.items())))
 
@@ -388,22 +391,24 @@ class Findings:
         ]
         if due_secrets:
             await run_all([check(secret) for secret in due_secrets])
-        unknown = tuple(
+        unknown_tokens = tuple(
             name for name, secret in used_tokens.items() if secret in known_tokens and not known_tokens[secret][0]
         )
-        unseen = (
+        unobserved_items = (
             () if known_tokens.keys() >= set(used_tokens.values()) else ("whether the servers recognize its tokens",)
         )
-        return replace(observations, unknown_tokens=unknown, unseen=observations.unseen + unseen)
+        return replace(observations, unknown_tokens=unknown_tokens, unseen=observations.unseen + unobserved_items)
 
     def _used_tokens(self) -> dict[str, str]:
         """Return the secrets that the servers must know, by configuration key."""
         secrets_by_setting = {
             f"acl.tokens.{name}": secret for name, secret in self._tokens.secrets_for_servers().items()
         }
-        external = self._options.external_checks
+        external_checks = self._options.external_checks
         return secrets_by_setting | (
-            {"external_checks.token": external.token} if external.enabled and external.token else {}
+            {"external_checks.token": external_checks.token}
+            if external_checks.enabled and external_checks.token
+            else {}
         )
 
     def _with_overload(self, observations: Observations) -> Observations:
@@ -425,11 +430,11 @@ class Findings:
         )
 
 
-async def _token_exists(look_up: Awaitable[object]) -> bool | None:
+async def _token_exists(lookup: Awaitable[object]) -> bool | None:
     """Return whether the servers know a token, or None if they did not respond."""
     try:
         async with timeout(WAIT_TIMEOUT_S):
-            return await look_up is not None
+            return await lookup is not None
     except UnknownToken:
         return False
     except ACLsDisabled:

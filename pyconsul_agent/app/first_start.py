@@ -63,7 +63,7 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     try:
         key = load_machine_key(env.files, options.data_dir, make=True)
         restore.clear_unfinished(env.files, options.data_dir)
-        census = _make_server_prober(options, env, log, key)
+        prober = _make_server_prober(options, env, log, key)
         if token is not None:
             identity = await _join_cluster(options, env, log, key, token)
         elif options.enrolled.restore:
@@ -73,17 +73,17 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
                 env,
                 log,
                 key,
-                census=census,
+                census=prober,
                 storage=storage,
                 raft_server=lambda own_id: server_config(options, own_id).raft_server,
             )
         elif options.enrolled.init_file:
-            identity = await _init_cluster_from_file(options, env, log, key, options.enrolled.init_file, census)
+            identity = await _init_cluster_from_file(options, env, log, key, options.enrolled.init_file, prober)
         else:
-            await check_no_running_servers(census, options.node_name)
+            await check_no_running_servers(prober, options.node_name)
             identity = _create_cluster(options, env, key)
         try:
-            reenrollment.keep_token(env.files, options.data_dir, identity, options.enrolled.join_token)
+            reenrollment.save_token_if_ephemeral(env.files, options.data_dir, identity, options.enrolled.join_token)
             write_identity(env.files, path, identity)
         except OSError as error:
             raise ConfigError(
@@ -108,7 +108,7 @@ async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callabl
         _report_unused_token(options, env, log)
     if options.enrolled is not None and options.enrolled.is_trial:
         log.warn(TRIAL_NOTICE)
-    elif env.files.exists(f"{options.data_dir}/{restore.NEXT_FILE}"):
+    elif env.files.exists(f"{options.data_dir}/{restore.NEXT_IDENTITY_FILE}"):
         _reset_for_restored_cluster(options.data_dir, env, log)
     elif reenrollment.is_due(options, env.files):
         seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
@@ -166,7 +166,7 @@ def _make_server_prober(options: Options, env: Env, log: Log, key: issuing.Key) 
 def _reset_for_restored_cluster(data_dir: str, env: Env, log: Log) -> None:
     unlock = lock_data_dir(env.files, data_dir)
     try:
-        folder = restore.set_aside(env.files, data_dir)
+        directory = restore.set_aside(env.files, data_dir)
     except OSError as error:
         raise ConfigError(
             f"cannot join the restored cluster: {format_os_error(error)}; fix this and restart the agent"
@@ -175,7 +175,7 @@ def _reset_for_restored_cluster(data_dir: str, env: Env, log: Log) -> None:
         unlock()
     log.warn(
         "Joining the restored cluster. Writes made after its backup exist only in the data that was set aside",
-        folder=folder,
+        folder=directory,
     )
 
 
@@ -184,22 +184,22 @@ def create_enrollment_client(options: Options, env: Env, key: issuing.Key) -> En
     return EnrollmentClient(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
 
 
-def configured_seeds(options: Options, env: Env, find: ResolveAddresses) -> Seeds:
+def configured_seeds(options: Options, env: Env, resolve_addresses: ResolveAddresses) -> Seeds:
     """Return the servers named in the configuration."""
-    return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, find)
+    return Seeds((*options.retry_join, *options.start_join), options.ports.server, env.resolver, resolve_addresses)
 
 
 def _create_cluster(options: Options, env: Env, key: issuing.Key) -> Identity:
-    now, public = env.clock.wall_ns() // 10**9, key.public_key()
+    now, public_key = env.clock.wall_ns() // 10**9, key.public_key()
     trust = grants.initial_trust(
-        options.datacenter, options.domain.strip("."), certificates.fingerprint(public), now, env.token_bytes
+        options.datacenter, options.domain.strip("."), certificates.fingerprint(public_key), now, env.token_bytes
     )
-    grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
+    grant = grants.make_grant(trust, SERVER, public_key, now, int(options.enrollment.certificate_ttl))
     return Identity(name=options.node_name, grant=grant, founding=True)
 
 
 async def _init_cluster_from_file(
-    options: Options, env: Env, log: Log, key: issuing.Key, path: str, census: ServerProber
+    options: Options, env: Env, log: Log, key: issuing.Key, path: str, prober: ServerProber
 ) -> Identity:
     try:
         init_secret = parse_init_secret(env.files.read(path, bytes_max=FILE_BYTES_MAX))
@@ -210,10 +210,10 @@ async def _init_cluster_from_file(
     if (init_secret.datacenter, init_secret.domain) != (options.datacenter, options.domain.strip(".")):
         raise ConfigError(f"{path} was prepared for -datacenter={init_secret.datacenter} -domain={init_secret.domain}")
     for server in (
-        await census.probe_servers([certificates.ca_fingerprint(init_secret.authority)], with_seeds=True)
+        await prober.probe_servers([certificates.ca_fingerprint(init_secret.authority)], with_seeds=True)
     ).greetings:
         raise ConfigError(cluster_exists_message(server, options.node_name))
-    await check_no_running_servers(census, options.node_name)
+    await check_no_running_servers(prober, options.node_name)
     if init_secret.ends <= env.clock.wall_ns() // 10**9:
         raise ConfigError(
             f"{path} has expired according to this machine's clock: if its cluster exists, enroll with a new join "
@@ -239,10 +239,10 @@ async def _join_cluster(options: Options, env: Env, log: Log, key: issuing.Key, 
         if (identity := await _attempt(options.node_name, token, exchange, seeds, failures)) is not None:
             return identity
         causes = "; ".join(f"{server}: {error}" for server, error in failures.items()) or "no server was found"
-        is_hopeless = failures and all(isinstance(error, Unfit) for error in failures.values())
-        if not is_hopeless:
+        is_permanent_failure = failures and all(isinstance(error, Unfit) for error in failures.values())
+        if not is_permanent_failure:
             causes += _port_advice(options)
-        if is_hopeless or attempt > options.retry_max > 0:
+        if is_permanent_failure or attempt > options.retry_max > 0:
             break
         log.warn("Cannot enroll yet, trying again", error=causes)
         await sleep(options.retry_interval)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from urllib.parse import quote, urlencode
 
 from pyconsul_agent.agent.watches import Fetch, WatchResponse
-from pyconsul_agent.interfaces.http.server.head import body_limit, body_too_large, head_too_large
+from pyconsul_agent.interfaces.http.server.head import body_limit, body_too_large_error, head_too_large_error
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
@@ -35,7 +35,7 @@ async def send_request(
 ) -> WatchResponse:
     """Send one request, with `raw_target` as in a request line. A streaming response is read to its end."""
     if len(raw_target) + len(token) > HEAD_BYTES_MAX:
-        return _to_watch_response(head_too_large().response)
+        return _to_watch_response(head_too_large_error().response)
     target = pipeline.locate(raw_target, method)
     if isinstance(target, Response):
         return _to_watch_response(target)
@@ -43,7 +43,7 @@ async def send_request(
     if target.route is not None and len(body) > limit:
         refusal = pipeline.refuse(target, method, REMOTE_ADDRESS)
         setting = target.route.body_setting
-        return _to_watch_response(refusal or body_too_large(len(body), limit, setting, pipeline.presented))
+        return _to_watch_response(refusal or body_too_large_error(len(body), limit, setting, pipeline.presented))
     headers = {"x-consul-token": token} if token else {}
     query = target.query if target.query is not None else Query("")
     stream = _single_chunk(body) if target.route is not None and target.route.body_bytes_max is None else None

@@ -15,7 +15,7 @@ from pyconsul_agent.structs.diagnosis import Diagnosis
 from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
-from pyconsul_agent.telemetry.names import DECLARED
+from pyconsul_agent.telemetry.names import DECLARED_METRICS
 from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Labels, Registry
 from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_renderer, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
@@ -33,20 +33,20 @@ class Metrics:
     ) -> None:
         self._version = version
         self._env = env
-        self._outlets = create_sinks(options, env, log)
-        with_host = not options.disable_hostname and (bool(self._outlets) or options.prometheus_retention_time > 0)
+        self._sinks = create_sinks(options, env, log)
+        include_hostname = not options.disable_hostname and (bool(self._sinks) or options.prometheus_retention_time > 0)
         self.registry = Registry(
             wall_ns=env.clock.wall_ns,
             prefix=options.metrics_prefix,
             # compat: Consul includes the host name only if a metrics sink is configured.
-            hostname=env.hostname if with_host else "",
+            hostname=env.hostname if include_hostname else "",
             prefix_filter=options.prefix_filter,
             filter_default=options.filter_default,
             retention_s=options.prometheus_retention_time,
-            declared=DECLARED,
-            emit=self._emit if self._outlets else None,
+            declared=DECLARED_METRICS,
+            emit=self._emit if self._sinks else None,
         )
-        self.http = HTTPMeter(self.registry, node=node, names_of_1_9=not options.disable_compat_1_9)
+        self.http = HTTPMeter(self.registry, node=node, uses_legacy_names=not options.disable_compat_1_9)
         self.instruments = Instruments(self.registry, node=node)
         self.overload = OverloadTracker()
         self._log = log
@@ -59,14 +59,14 @@ class Metrics:
         count_event(self.registry, name, fields)
 
     def _emit(self, kind: str, key: Key, value: float) -> None:
-        for outlet in self._outlets:
-            outlet.put(kind, key, value)
+        for sink in self._sinks:
+            sink.put(kind, key, value)
 
     async def run(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis] = Diagnosis) -> None:
         """Measure event loop lag every second, read the gauges once per interval, and feed the sinks."""
         async with asyncio.TaskGroup() as group:
-            for outlet in self._outlets:
-                group.create_task(outlet.run())
+            for sink in self._sinks:
+                group.create_task(sink.run())
             group.create_task(self._poll_gauges(gauges, diagnosis))
 
     async def _poll_gauges(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis]) -> None:
@@ -77,10 +77,10 @@ class Metrics:
             while (remaining_s := due_at - now()) > 0:
                 wake_at = now() + min(LAG_PROBE_S, remaining_s)
                 await sleep(min(LAG_PROBE_S, remaining_s))
-                late_s, has_descriptors = now() - wake_at, self._env.host.can_accept_clients()
-                self._loop_lag_s = max(self._loop_lag_s, late_s)
+                lag_s, has_descriptors = now() - wake_at, self._env.host.can_accept_clients()
+                self._loop_lag_s = max(self._loop_lag_s, lag_s)
                 self._was_full = self._was_full or not has_descriptors
-                self.overload.sample(now(), late_s=late_s, has_descriptors=has_descriptors)
+                self.overload.sample(now(), late_s=lag_s, has_descriptors=has_descriptors)
                 self.http.flush_cache_hits()
                 self.instruments.dns.flush_cache_hits()
                 self.registry.roll()
@@ -97,7 +97,7 @@ class Metrics:
         return self.instruments.recorder.history()
 
     def _read(self, gauges: Gauges) -> None:
-        registry, facts = self.registry, self._env.host.process()
+        registry, process_stats = self.registry, self._env.host.process()
         read = set()
         for name, value, labels in gauges():
             registry.gauge(name, value, **labels)
@@ -105,16 +105,16 @@ class Metrics:
         for name, pairs in self._previous_gauges - read:  # for example, leader-only gauges after losing leadership
             registry.forget_gauge(name, **dict(pairs))
         self._previous_gauges = read
-        registry.gauge("runtime.alloc_bytes", facts.resident_bytes)
-        registry.gauge("runtime.sys_bytes", facts.virtual_bytes)
-        registry.gauge("runtime.num_goroutines", facts.tasks)
-        registry.gauge("runtime.heap_objects", facts.heap_objects)
-        registry.gauge("runtime.malloc_count", facts.heap_objects + facts.freed_objects)
-        registry.gauge("runtime.free_count", facts.freed_objects)
-        registry.gauge("runtime.total_gc_pause_ns", facts.gc_pause_ns)
-        registry.gauge("runtime.total_gc_runs", facts.gc_runs)
+        registry.gauge("runtime.alloc_bytes", process_stats.resident_bytes)
+        registry.gauge("runtime.sys_bytes", process_stats.virtual_bytes)
+        registry.gauge("runtime.num_goroutines", process_stats.tasks)
+        registry.gauge("runtime.heap_objects", process_stats.heap_objects)
+        registry.gauge("runtime.malloc_count", process_stats.heap_objects + process_stats.freed_objects)
+        registry.gauge("runtime.free_count", process_stats.freed_objects)
+        registry.gauge("runtime.total_gc_pause_ns", process_stats.gc_pause_ns)
+        registry.gauge("runtime.total_gc_runs", process_stats.gc_runs)
         registry.gauge("runtime.event_loop_lag_ms", round(self._loop_lag_s * 1000, 3))
-        for pause_ns in facts.gc_pauses_ns:
+        for pause_ns in process_stats.gc_pauses_ns:
             registry.sample("runtime.gc_pause_ns", pause_ns)
         if self._was_full:
             self._log.warn("too many open files, refusing new clients")
@@ -124,14 +124,14 @@ class Metrics:
 
     async def stream(self) -> AsyncIterator[Interval]:
         """Yield the last completed interval, and then each new one as it completes, until the reader disconnects."""
-        done = self.registry.completed(0)
-        last = 0
-        for interval in done[-1:]:
-            last = interval.start
+        completed_intervals = self.registry.completed(0)
+        last_start = 0
+        for interval in completed_intervals[-1:]:
+            last_start = interval.start
             yield interval
         while True:
-            for interval in self.registry.completed(last):
-                last = interval.start
+            for interval in self.registry.completed(last_start):
+                last_start = interval.start
                 yield interval
             await sleep(INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S)
 

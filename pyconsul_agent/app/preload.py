@@ -21,8 +21,8 @@ Features are then loaded on first use, which saves memory where the files never 
 """
 DELAY_S = 1.0
 ROOT_PACKAGE = "pyconsul_agent"
-NOT_IN_AGENTS = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
-NOT_IN_PLAIN_CLIENTS = (
+NON_AGENT_MODULES = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
+PLAIN_CLIENT_EXCLUSIONS = (
     "app.backups",
     "app.enrollment",
     "app.first_start",
@@ -66,7 +66,7 @@ async def preload(options: Options, log: Log) -> None:
     """Load every module and file that this agent can use, one per event loop iteration."""
     await sleep(DELAY_S)
     try:
-        for name in package_files.needed_by_agents():
+        for name in package_files.agent_package_files():
             package_files.read_text(name)
             await sleep(0)
         for name in needed_modules(options):
@@ -81,11 +81,11 @@ async def preload(options: Options, log: Log) -> None:
 def needed_modules(options: Options) -> Iterator[str]:
     """Yield the names of the modules that an agent with these options can import."""
     skipped_modules = {
-        *NOT_IN_AGENTS,
+        *NON_AGENT_MODULES,
         *(package_files.module_name(name).removeprefix(f"{ROOT_PACKAGE}.") for name in package_files.PROGRAMS),
     }
     if not options.server and options.enrolled is None:
-        skipped_modules.update(NOT_IN_PLAIN_CLIENTS)
+        skipped_modules.update(PLAIN_CLIENT_EXCLUSIONS)
     yield from _walk_submodules(ROOT_PACKAGE, skipped_modules)
     yield from PRELOADED_LIBRARIES
     if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
@@ -95,11 +95,11 @@ def needed_modules(options: Options) -> Iterator[str]:
             yield "yaml"
 
 
-def _walk_submodules(package: str, skipped: set[str]) -> Iterator[str]:
+def _walk_submodules(package: str, skipped_modules: set[str]) -> Iterator[str]:
     from pkgutil import iter_modules
 
     for module_info in iter_modules(importlib.import_module(package).__path__, f"{package}."):
-        if module_info.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped:
+        if module_info.name.removeprefix(f"{ROOT_PACKAGE}.") not in skipped_modules:
             yield module_info.name
             if module_info.ispkg:
-                yield from _walk_submodules(module_info.name, skipped)
+                yield from _walk_submodules(module_info.name, skipped_modules)

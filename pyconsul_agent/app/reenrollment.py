@@ -32,7 +32,7 @@ PROMOTION_ATTEMPTS_MAX = 12
 """The maximum number of promotion attempts. No agent runs in the meantime, so the wait for servers must be bounded."""
 
 
-def keep_token(files: Files, data_dir: str, identity: Identity, token: str) -> None:
+def save_token_if_ephemeral(files: Files, data_dir: str, identity: Identity, token: str) -> None:
     """Save the join token if the machine is ephemeral, and otherwise delete a saved one. Raises OSError."""
     path = f"{data_dir}/{TOKEN_FILE}"
     if vouchers.parse_unverified(identity.grant.voucher).retire_after_s:
@@ -48,7 +48,7 @@ def is_due(options: Options, files: Files) -> bool:
 
 
 async def reenroll(
-    options: Options, env: Env, log: Log, seeds: Seeds, exchange_of: Callable[[issuing.Key], EnrollmentClient]
+    options: Options, env: Env, log: Log, seeds: Seeds, make_client: Callable[[issuing.Key], EnrollmentClient]
 ) -> None:
     """Ask the servers for new enrollment credentials, and save them. Raises ConfigError.
 
@@ -59,15 +59,19 @@ async def reenroll(
     unlock = lock_data_dir(files, data_dir)
     try:
         identity, token = stored_identity(files, data_dir) or Identity(), _join_token(options, files)
-        next_key = f"{data_dir}/{NEXT_KEY_FILE}"
-        key = _read_key(files, next_key) if files.exists(next_key) else load_machine_key(files, data_dir, make=False)
+        next_key_path = f"{data_dir}/{NEXT_KEY_FILE}"
+        key = (
+            _read_key(files, next_key_path)
+            if files.exists(next_key_path)
+            else load_machine_key(files, data_dir, make=False)
+        )
         request = GrantRequest(
             name=identity.name,
             secret=parse_join_token(token).secret,
             voucher=identity.grant.voucher,
             promotes=options.server,
         )
-        reply = await _retry_until_response(options, log, seeds, exchange_of(key), identity, request)
+        reply = await _retry_until_response(options, log, seeds, make_client(key), identity, request)
         if reply.grant is None:
             raise ConfigError(_failure_message(options, reply.refusal))
         if options.server and reply.grant.role != SERVER:
@@ -76,10 +80,10 @@ async def reenroll(
             )
         identity = replace(identity, grant=reply.grant)
         files.write_atomic(f"{data_dir}/{KEY_FILE}", issuing.key_pem(key).encode())
-        keep_token(files, data_dir, identity, token)
+        save_token_if_ephemeral(files, data_dir, identity, token)
         write_identity(files, f"{data_dir}/{IDENTITY_FILE}", identity)
-        if files.exists(next_key):
-            files.remove(next_key)
+        if files.exists(next_key_path):
+            files.remove(next_key_path)
             files.sync_dir(data_dir)
     except OSError as error:
         raise ConfigError(

@@ -18,7 +18,7 @@ from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
 CHUNK_BYTES = 64 * 1024
-BACKUP_KEY_FILE = Flag(
+BACKUP_KEY_FILE_FLAG = Flag(
     "backup-key-file",
     "string",
     f"The {backup.KEY_FILE} file that decrypts an enrolled cluster's backups.",

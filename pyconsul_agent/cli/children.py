@@ -15,9 +15,9 @@ from pyconsul_agent.watch.handler import shell_arguments
 SignalHandler = Callable[[int, FrameType | None], Any]
 
 
-def command_arguments(words: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
-    """Return the argument list that runs `words`, either as one shell command or directly."""
-    return list(shell_arguments(" ".join(words), environ)) if shell else list(words)
+def command_arguments(argv: Sequence[str], *, shell: bool, environ: Mapping[str, str]) -> list[str]:
+    """Return the argument list that runs `argv`, either as one shell command or directly."""
+    return list(shell_arguments(" ".join(argv), environ)) if shell else list(argv)
 
 
 def start(
@@ -61,7 +61,7 @@ def _descriptor(stream: TextIO, standard_stream: TextIO) -> int | None:
         return subprocess.DEVNULL
 
 
-def could_not_start(program: str, error: OSError) -> str:
+def describe_start_error(program: str, error: OSError) -> str:
     """Return the reason that a program could not start, in Go's wording."""
     reason = (error.strerror or str(error)).lower()
     if "/" in program:
@@ -69,13 +69,13 @@ def could_not_start(program: str, error: OSError) -> str:
     return f'exec: "{program}": executable file not found in $PATH' if error.errno == 2 else f"{program}: {reason}"
 
 
-def describe_exit(code: int) -> str:
+def describe_exit(exit_code: int) -> str:
     """Describe an exit code as Go does: "" for 0, `exit status 7`, or `signal: terminated`."""
-    if code == 0:
+    if exit_code == 0:
         return ""
-    if code > 0:
-        return f"exit status {code}"
-    return f"signal: {_SIGNAL_NAMES.get(-code) or f'signal {-code}'}"
+    if exit_code > 0:
+        return f"exit status {exit_code}"
+    return f"signal: {_SIGNAL_NAMES.get(-exit_code) or f'signal {-exit_code}'}"
 
 
 _SIGNAL_NAMES: dict[int, str] = {
@@ -97,9 +97,9 @@ _SIGNAL_NAMES: dict[int, str] = {
 }
 
 
-def on_signals(handler: SignalHandler, *numbers: int) -> None:
+def on_signals(handler: SignalHandler, *signal_numbers: int) -> None:
     """Install `handler` for the given signals. Does nothing outside the main thread of a real process."""
-    for number in numbers:
+    for number in signal_numbers:
         signal.signal(number, handler)
 
 

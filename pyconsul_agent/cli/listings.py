@@ -20,18 +20,18 @@ ANONYMOUS_ADVICE = (
 )
 
 
-def read_listing(context: Context, error_prefix: str, listing: Call[Any], api: API | None = None) -> Any:
+def read_listing(context: Context, error_prefix: str, list_call: Call[Any], api: API | None = None) -> Any:
     """Return the decoded response, and warn if it is empty and ACLs may be the cause. Raises Failure."""
     api = api or context.api()
     with fail_on_error(error_prefix, APIError):
-        reply = expect_ok(api.reply(listing))
+        reply = expect_ok(api.reply(list_call))
         rows = decode_body(reply.body)
-    if not rows and (reason := why_hidden(api, reply)):
+    if not rows and (reason := hidden_results_reason(api, reply)):
         context.print_error(reason)
     return rows
 
 
-def why_hidden(api: API, reply: Reply) -> str:
+def hidden_results_reason(api: API, reply: Reply) -> str:
     """Return why ACLs may have emptied a response, or "" if there is no sign of that."""
     if reply.is_filtered:
         return "ACLs hide the results from this token."

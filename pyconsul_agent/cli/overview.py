@@ -10,7 +10,7 @@ from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
-from pyconsul_agent.cli.listings import why_hidden
+from pyconsul_agent.cli.listings import hidden_results_reason
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -19,7 +19,7 @@ Row = Mapping[str, Any]
 
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
 STATUS_ORDER = (CRITICAL, WARNING, MAINTENANCE)
-DATED_NODES_MAX = 50
+START_TIME_LOOKUPS_MAX = 50
 """The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""
 CHANGES_READ_MAX = 200
 ABSENCE_KINDS = ("server-missing", "client-not-returned")
@@ -187,7 +187,9 @@ def _fetch_nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool 
         return (), str(error), False
     nodes = decode_body(reply.body) or ()
     if not nodes and reply.is_filtered is not False:  # every catalog has at least one server
-        raise Failure(why_hidden(api, reply) or "The token cannot read any node. It needs node:read and service:read.")
+        raise Failure(
+            hidden_results_reason(api, reply) or "The token cannot read any node. It needs node:read and service:read."
+        )
     return nodes, "", reply.is_filtered
 
 
@@ -205,7 +207,7 @@ def _failing_row(node: Row, instance: Row | None) -> Document | None:
     if not checks:
         return None
     # Maintenance comes first: a drained instance is expected to fail its other checks.
-    worst = min(
+    worst_check = min(
         checks,
         key=lambda check: (
             _check_severity(check) != MAINTENANCE,
@@ -213,14 +215,14 @@ def _failing_row(node: Row, instance: Row | None) -> Document | None:
             check["ServiceID"],
         ),
     )
-    reason = worst["Notes"] if _check_severity(worst) == MAINTENANCE else worst["Output"]
+    reason = worst_check["Notes"] if _check_severity(worst_check) == MAINTENANCE else worst_check["Output"]
     return {
         "Service": instance["Service"] if instance else "",
         "ID": service_id,
         "Node": node["Node"],
-        "Status": _check_severity(worst),
-        "CheckID": worst["CheckID"],
-        "Reason": reason.strip() or worst["Name"],
+        "Status": _check_severity(worst_check),
+        "CheckID": worst_check["CheckID"],
+        "Reason": reason.strip() or worst_check["Name"],
         "Since": "",
     }
 
@@ -231,18 +233,18 @@ def _check_severity(check: Row) -> str:
     return WARNING if check["Status"] == WARNING else CRITICAL
 
 
-def _add_start_times(api: API, failing: Sequence[Document], *, is_stale: bool) -> None:
+def _add_start_times(api: API, failing_rows: Sequence[Document], *, is_stale: bool) -> None:
     """Set each failure's `Since` field from the change journal.
 
     The field stays empty if the journal is disabled or does not go back far enough.
     """
-    for node in list(dict.fromkeys(row["Node"] for row in failing))[:DATED_NODES_MAX]:
+    for node in list(dict.fromkeys(row["Node"] for row in failing_rows))[:START_TIME_LOOKUPS_MAX]:
         try:
             changes = api.json(command_calls.check_changes(node, CHANGES_READ_MAX, is_stale=is_stale))["Changes"]
         except APIError:
             return
         start_times = dict(_status_changes(changes or ()))
-        for row in failing:
+        for row in failing_rows:
             if row["Node"] == node:
                 row["Since"] = start_times.get(row["CheckID"], "")
 

@@ -22,7 +22,7 @@ DATA_DIR_FLAG = Flag(
     f"is given and the agent is on loopback, the command tries {', '.join(DEFAULT_DATA_DIRS)}.",
     shown="path",
 )
-ADMIN_DATA_DIR = Flag(
+ADMIN_DATA_DIR_FLAG = Flag(
     "data-dir",
     "string",
     "The data directory of an enrolled server, whose admin.token is used. If neither this flag nor a token is given "
@@ -46,14 +46,14 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     `name` is the file's name. A token that the user did not specify is never sent to another machine.
     """
     api, flag_dir = context.api(), context.text("data-dir")
-    is_given = bool(context.text("token") or context.text("token-file"))
+    has_token_flag = bool(context.text("token") or context.text("token-file"))
     default_dirs = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
-    for folder in () if is_given else (flag_dir,) if flag_dir else default_dirs:
-        path = Path(folder, name)
+    for data_dir in () if has_token_flag else (flag_dir,) if flag_dir else default_dirs:
+        path = Path(data_dir, name)
         try:
             secret = path.read_text("ascii", "replace").strip()
         except OSError as error:
-            if flag_dir or (isinstance(error, PermissionError) and Path(folder).is_dir()):
+            if flag_dir or (isinstance(error, PermissionError) and Path(data_dir).is_dir()):
                 problems.append(f"{path} cannot be read: {error.strerror}")
         else:
             yield api.with_token(secret)

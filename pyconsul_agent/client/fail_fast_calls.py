@@ -41,11 +41,11 @@ class FailFastCalls:
             was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
+            self._meter.record_own_call(failed=has_failed, rate_limited=was_rate_limited)
 
     def _needs_leader(self, request: object) -> bool:
-        is_here = getattr(request, "datacenter", "") in ("", self._datacenter)
-        return is_here and isinstance(request, QueryOptions) and not request.allow_stale
+        is_local_datacenter = getattr(request, "datacenter", "") in ("", self._datacenter)
+        return is_local_datacenter and isinstance(request, QueryOptions) and not request.allow_stale
 
     async def _require_leader(self) -> None:
         if not await self._router.call(STATUS_LEADER, DCSpecificRequest(), wait_for_leader=False):

@@ -49,7 +49,7 @@ class LeaderHint:
         if server == self.leader:
             self.leader = None
 
-    def check_again(self) -> None:
+    def schedule_leader_lookup(self) -> None:
         """Schedule another leader lookup, and keep using the current hint until then."""
         if self.leader is not None:
             self._refresh_requested.set()
@@ -69,15 +69,15 @@ class LeaderHint:
         # Followers keep reporting a frozen leader until their election timeout, and may report a leader that a firewall
         # hides from this agent. Trusting them without confirmation would send calls back to a server on which calls
         # have just hung.
-        if (first := self._servers.first) is None:
+        if (first_server := self._servers.first) is None:
             return None
         try:
             async with timeout(LOOKUP_TIMEOUT_S):
-                address = await self._ask_leader(first)
+                address = await self._ask_leader(first_server)
                 leader = next(
                     (server for server in self._usable_servers() if endpoint(server.host, server.port) == address), None
                 )
-                if leader is None or (leader != first and await self._ask_leader(leader) != address):
+                if leader is None or (leader != first_server and await self._ask_leader(leader) != address):
                     return None
         except (RPCError, TimeoutError) as error:
             self._log.debug("cannot look up the leader", error=str(error) or "timeout")
@@ -85,5 +85,5 @@ class LeaderHint:
         return leader if leader in self._usable_servers() else None  # it may have left during the calls
 
     def _usable_servers(self) -> list[ServerAddress]:
-        unreachable = self._servers.unreachable
-        return [server for server in self._servers.servers if server not in unreachable]
+        unreachable_servers = self._servers.unreachable
+        return [server for server in self._servers.servers if server not in unreachable_servers]

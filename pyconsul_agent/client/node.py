@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_E
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.runtime.rpc.pool import IDLE_ON_CLIENT_S, IDLE_STREAMS_ON_CLIENT, RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.pool import CLIENT_IDLE_STREAMS_MAX, CLIENT_IDLE_TIMEOUT_S, RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
@@ -79,13 +79,13 @@ class ClientNode(LanMember):
         meters = meters or Instruments()
         self._meter = meters.rpc
         self._tasks = TaskOwner(log)
-        self._stopped = False
+        self._is_stopped = False
         self._pool = RPCPool(
             self._dialer,
             env.clock,
             log.named("pool"),
-            idle_s=IDLE_ON_CLIENT_S,
-            idle_streams_max=IDLE_STREAMS_ON_CLIENT,
+            idle_s=CLIENT_IDLE_TIMEOUT_S,
+            idle_streams_max=CLIENT_IDLE_STREAMS_MAX,
         )
         self.set_call_timeout(config.rpc_timeout_s)
         tags = AgentTags(
@@ -142,9 +142,9 @@ class ClientNode(LanMember):
 
     async def shutdown(self) -> None:
         """Stop everything, without leaving. Idempotent."""
-        if self._stopped:
+        if self._is_stopped:
             return
-        self._stopped = True
+        self._is_stopped = True
         await self._tasks.close()
         await self._search.stop()
         await self._lan.stop()
@@ -200,7 +200,7 @@ class ClientNode(LanMember):
 
     def set_call_timeout(self, timeout_s: float) -> None:
         """Set the timeout for calls that are not blocking queries."""
-        self._pool.prompt_timeout_s = timeout_s
+        self._pool.nonblocking_timeout_s = timeout_s
 
     def set_call_limit(self, rate: float, burst: int) -> None:
         """Change the rate limit on this agent's calls, on reload."""
@@ -219,11 +219,11 @@ class ClientNode(LanMember):
             was_rate_limited = True
             raise
         finally:
-            self._meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
+            self._meter.record_own_call(failed=has_failed, rate_limited=was_rate_limited)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
-        by_rpc = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
-        await self._streaming_client.transfer_leader(by_rpc, request)
+        rpc_call = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
+        await self._streaming_client.transfer_leader(rpc_call, request)
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         try:
@@ -301,12 +301,12 @@ class ClientNode(LanMember):
         """Return the servers that were last passed to `avoid_servers`, and are still known."""
         return self._router.unreachable
 
-    def avoid_servers(self, unreachable: Sequence[ServerAddress]) -> None:
+    def avoid_servers(self, unreachable_servers: Sequence[ServerAddress]) -> None:
         """Deprioritize the given servers, which have just failed a probe."""
         for server in self._router.unreachable:
-            if server in unreachable:  # its subscriptions would look current while they receive nothing
+            if server in unreachable_servers:  # its subscriptions would look current while they receive nothing
                 self._streaming_client.forget(server)
-        self._router.avoid(unreachable)
+        self._router.avoid(unreachable_servers)
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call one server once, bypassing the rate limit. Raises ConsulError."""

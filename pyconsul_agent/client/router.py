@@ -97,7 +97,7 @@ class Router:
         """The servers that are avoided because they are unreachable."""
         return self._list.unreachable
 
-    def avoid(self, unreachable: Collection[ServerAddress]) -> None:
+    def avoid(self, unreachable_servers: Collection[ServerAddress]) -> None:
         """Prefer other servers to those that have just failed a probe.
 
         Gossip can report a server as alive while its server port drops every packet. Calls then hang without failing,
@@ -105,10 +105,10 @@ class Router:
         second in a row, pending calls to that server fail.
         """
         for server in self._list.unreachable:
-            if server in unreachable:
+            if server in unreachable_servers:
                 self._pool.abort_if_silent(endpoint(server.host, server.port))
-        self._list.avoid(unreachable)
-        for server in unreachable:
+        self._list.avoid(unreachable_servers)
+        for server in unreachable_servers:
             self._leader_hint.drop(server)
 
     def leader_elected(self, name: str) -> None:
@@ -159,12 +159,12 @@ class Router:
         If `wait_for_leader` is false, do not wait for a leader, and ask each server only once.
         """
         is_read = isinstance(request, QueryOptions)
-        choose = self.probable_leader if _goes_to_leader(method, request) else self.first
-        first_attempt = self._clock.monotonic()
+        choose_server = self.probable_leader if _goes_to_leader(method, request) else self.first
+        first_attempt_at = self._clock.monotonic()
         unreached_servers: tuple[ServerAddress, ...] = ()
         skipped_servers: tuple[ServerAddress, ...] = ()
         while True:
-            server = (self._first_server_except(skipped_servers) if skipped_servers else None) or choose()
+            server = (self._first_server_except(skipped_servers) if skipped_servers else None) or choose_server()
             if server is None:
                 raise NoServers
             self._count_call()
@@ -175,8 +175,8 @@ class Router:
                 return reply
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
-                held_s = self._clock.monotonic() - first_attempt
-                can_retry = self.should_retry(server, error, held_s, is_read=is_read)
+                elapsed_s = self._clock.monotonic() - first_attempt_at
+                can_retry = self.should_retry(server, error, elapsed_s, is_read=is_read)
                 if method.is_ours and isinstance(error, UnknownMethod):
                     skipped_servers += (server,)
                     if self._first_server_except(skipped_servers):
@@ -185,10 +185,10 @@ class Router:
                     isinstance(error, NoLeader) or (skipped_servers and isinstance(error, Unsent))
                 ):
                     skipped_servers += (server,)
-                    if self._first_server_except(skipped_servers) and held_s < self._hold_timeout_s:
+                    if self._first_server_except(skipped_servers) and elapsed_s < self._hold_timeout_s:
                         continue
                     raise
-                if isinstance(error, Unsent) and held_s < self._hold_timeout_s:
+                if isinstance(error, Unsent) and elapsed_s < self._hold_timeout_s:
                     unreached_servers += (server,)
                     if self._list.first not in (None, *unreached_servers):
                         continue  # compat: Consul fails a call to a stopped server, even if others would respond
@@ -208,18 +208,18 @@ class Router:
             self.limit_log.record_hit("this agent", "limits.rpc_rate")
             raise RPCRateExceeded
 
-    def should_retry(self, server: ServerAddress, error: RPCError, held_s: float, *, is_read: bool = True) -> bool:
-        """Move away from a server after a failure, and return whether to retry a call that started `held_s` ago."""
+    def should_retry(self, server: ServerAddress, error: RPCError, elapsed_s: float, *, is_read: bool = True) -> bool:
+        """Move away from a server after a failure, and return whether to retry a call that started `elapsed_s` ago."""
         self._list.mark_failed(server)
         if _is_own_connection_lost(error):
             self._list.deprioritize(server)
-        if _is_about_the_server(error):
+        if _is_server_specific(error):
             self._leader_hint.drop(server)
         else:  # one caller's bad requests must not slow all the others down
-            self._leader_hint.check_again()
-        if isinstance(error, NoLeader) and held_s >= self._hold_timeout_s:
+            self._leader_hint.schedule_leader_lookup()
+        if isinstance(error, NoLeader) and elapsed_s >= self._hold_timeout_s:
             self.lacks_leader = True
-        return error.may_retry(is_read=is_read) and held_s < self._hold_timeout_s
+        return error.may_retry(is_read=is_read) and elapsed_s < self._hold_timeout_s
 
     async def snapshot(self, request: SnapshotRequest, archive: Archive, send_request: AskSnapshot) -> SnapshotAnswer:
         """Send a snapshot request to one server, without retrying, since an archive can be read only once.
@@ -244,7 +244,7 @@ class Router:
         await sleep(REBALANCE_MIN_S)
         while True:
             await self.rebalance()
-            self._leader_hint.check_again()  # gossip can drop the new-leader event
+            self._leader_hint.schedule_leader_lookup()  # gossip can drop the new-leader event
             await sleep(self._list.rebalance_after_s(self._node_count()))
 
     async def rebalance(self) -> bool:
@@ -262,7 +262,7 @@ class Router:
         return False
 
 
-def _is_about_the_server(error: RPCError) -> bool:
+def _is_server_specific(error: RPCError) -> bool:
     """Return whether the error may be specific to this server, so that another server might succeed."""
     return isinstance(error, Unsent | Disconnected | Retryable | TooManyCalls) or has_code(error, ErrorCode.IO_TIMEOUT)
 

@@ -21,10 +21,12 @@ class ClientReads:
     def __init__(
         self, pool: RPCPool, router: Router, bucket: TokenBucket, meter: RPCMeter, log: Log, datacenter: str
     ) -> None:
-        relay = partial(Relay, pool, log, retries=router.should_retry, count=meter.own_calls, shares_calls=True)
+        make_relay = partial(
+            Relay, pool, log, retries=router.should_retry, count=meter.record_own_calls, shares_calls=True
+        )
         self.datacenter = datacenter
-        self._leader_relay = relay(server=router.probable_leader)
-        self._any_server_relay = relay(server=router.first)
+        self._leader_relay = make_relay(server=router.probable_leader)
+        self._any_server_relay = make_relay(server=router.first)
         self._bucket = bucket
         self._router = router
         self.decode = pool.decoder.decode
@@ -55,13 +57,13 @@ class ClientWrites:
         self.datacenter = datacenter
         retries = partial(router.should_retry, is_read=False)
         self._relay = Relay(
-            pool, log, server=router.probable_leader, retries=retries, count=meter.own_calls, shares_calls=False
+            pool, log, server=router.probable_leader, retries=retries, count=meter.record_own_calls, shares_calls=False
         )
         self._bucket = bucket
 
     def is_open(self) -> bool:
         return self._bucket.is_unlimited
 
-    def write(self, body: bytes, answered: ReplyCallback) -> bool:
-        self._relay.forward(KVS_APPLY.name, body, answered)
+    def write(self, body: bytes, on_reply: ReplyCallback) -> bool:
+        self._relay.forward(KVS_APPLY.name, body, on_reply)
         return True

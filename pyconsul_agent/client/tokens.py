@@ -36,7 +36,7 @@ class ClientTokens:
         self._recovery_token = ResolvedToken(recovery_authorizer(node), alias=f"agent-recovery:{node}")
         authorizers = AuthorizerCache(default_allow=settings.default_allow)
         source = TokenSource(call, settings, authorizers, clock, datacenter=datacenter, source_datacenter=datacenter)
-        self._tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=True)
+        self._tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, follows_server_acl_mode=True)
         self._watch = TokenWatch(self, log)
 
     async def close(self) -> None:
@@ -46,23 +46,29 @@ class ClientTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible."""
-        return self._recovery_token if self._own_tokens.is_recovery(secret) else self._tokens.resolve_nowait(secret)
+        return (
+            self._recovery_token if self._own_tokens.is_recovery_secret(secret) else self._tokens.resolve_nowait(secret)
+        )
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its token, asking the servers if necessary."""
-        return self._recovery_token if self._own_tokens.is_recovery(secret) else await self._tokens.resolve(secret)
+        return (
+            self._recovery_token if self._own_tokens.is_recovery_secret(secret) else await self._tokens.resolve(secret)
+        )
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret without waiting for unresponsive servers, unless `down_policy` would deny the request."""
         return (
             self._recovery_token
-            if self._own_tokens.is_recovery(secret)
+            if self._own_tokens.is_recovery_secret(secret)
             else await self._tokens.resolve_promptly(secret)
         )
 
-    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Await `work`, but cancel it if the token stops satisfying `is_authorized`."""
-        return self._watch.run_while_authorized(secret, is_authorized, work)
+    def run_while_authorized(
+        self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
+    ) -> Awaitable[T]:
+        """Await `awaitable`, but cancel it if the token stops satisfying `is_authorized`."""
+        return self._watch.run_while_authorized(secret, is_authorized, awaitable)
 
     def is_lasting(self, secret: str) -> bool:
         """Return False, because a client caches tokens and their permissions can change over time."""

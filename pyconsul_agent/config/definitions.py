@@ -8,7 +8,7 @@ from typing import Any, TypeVar, cast
 from pyconsul_agent.errors import one_line
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceDefinition
-from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF, CheckDefinition, CheckType, check_problem, runs_code
+from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF_ERROR, CheckDefinition, CheckType, check_problem, runs_code
 from pyconsul_agent.structs.service_rules import (
     FaultSubject,
     definition_checks,
@@ -46,29 +46,31 @@ ERROR_MESSAGES: Mapping[FaultSubject, str] = {
 # --- reading -------------------------------------------------------------------------------------------------------
 
 
-def read(form: type[T], path: str, value: Any, outcome: DecodeResult, old_scripts: list[str]) -> list[T]:
+def read(
+    definition_type: type[T], path: str, value: Any, decode_result: DecodeResult, old_scripts: list[str]
+) -> list[T]:
     """Read the definitions under one key.
 
-    Errors are added to `outcome`, and the path of each `script` to `old_scripts`.
+    Errors are added to `decode_result`, and the path of each `script` to `old_scripts`.
     """
     if path in SINGULAR_KEYS:
-        return [_read(form, path, unwrap_single(value), outcome, old_scripts)]
+        return [_read(definition_type, path, unwrap_single(value), decode_result, old_scripts)]
     if not isinstance(value, list):
-        outcome.errors.append(f"'{path}': source data must be an array or slice, got {go_kind(value)}")
+        decode_result.errors.append(f"'{path}': source data must be an array or slice, got {go_kind(value)}")
         return []
     return [
-        _read(form, f"{path}[{number}]", {} if block is None else block, outcome, old_scripts)
+        _read(definition_type, f"{path}[{number}]", {} if block is None else block, decode_result, old_scripts)
         for number, block in enumerate(value)
     ]
 
 
-def _read(form: type[T], path: str, block: Any, outcome: DecodeResult, old_scripts: list[str]) -> T:
+def _read(definition_type: type[T], path: str, block: Any, decode_result: DecodeResult, old_scripts: list[str]) -> T:
     if not isinstance(block, dict):
-        return decode_file(form, block, path, outcome)
-    if form is CheckDefinition:
-        return decode_file(form, _script_to_args(block, path, old_scripts), path, outcome)
+        return decode_file(definition_type, block, path, decode_result)
+    if definition_type is CheckDefinition:
+        return decode_file(definition_type, _script_to_args(block, path, old_scripts), path, decode_result)
     block = {key: _checks_with_args(key, item, path, old_scripts) for key, item in block.items()}
-    definition = cast(ServiceDefinition, decode_file(form, block, path, outcome))
+    definition = cast(ServiceDefinition, decode_file(definition_type, block, path, decode_result))
     if any(key.lower() == "check" and item is not None for key, item in block.items()):
         # In a file, an empty `check` is validated as a check with nothing to run. In a request body, it means no check.
         checks = (*(definition.checks or ()), definition.check)
@@ -93,13 +95,15 @@ def _script_to_args(check: Any, path: str, old_scripts: list[str]) -> Any:
     """Convert a check's `script` (a shell command) to `args`, the form used since Consul 1.0."""
     if not isinstance(check, dict):
         return check
-    lower = {key.lower(): key for key in check}
-    script = check.get(lower.get("script"))
-    if not isinstance(script, str) or "args" in lower:
+    keys_by_lowercase = {key.lower(): key for key in check}
+    script = check.get(keys_by_lowercase.get("script"))
+    if not isinstance(script, str) or "args" in keys_by_lowercase:
         return check
     old_scripts.append(f"{path}.script")
-    shell = check.get(lower.get("shell")) or SHELL
-    return {key: item for key, item in check.items() if key != lower["script"]} | {"args": [shell, "-c", script]}
+    shell = check.get(keys_by_lowercase.get("shell")) or SHELL
+    return {key: item for key, item in check.items() if key != keys_by_lowercase["script"]} | {
+        "args": [shell, "-c", script]
+    }
 
 
 # --- judging -------------------------------------------------------------------------------------------------------
@@ -157,4 +161,4 @@ def startup_warnings(
         *(check for service in (*services, *_sidecars(services)) for check in definition_checks(service)),
     ]
     if not scripts and any(map(runs_code, all_checks)):
-        yield LOCAL_SCRIPTS_OFF
+        yield LOCAL_SCRIPTS_OFF_ERROR

@@ -147,13 +147,13 @@ class Agent(AgentProperties):
             thread.run(self._member.end("has been stopped"))
             thread.close()
 
-    async def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the agent's event loop and return its result."""
         if self._thread is None or self._thread.loop.is_closed():
-            work.close()
+            coroutine.close()
             self._member.running()
             raise ConsulError(f"{self.name} has been stopped")
-        return await self._thread.call(work)
+        return await self._thread.call(coroutine)
 
     # --- faults ----------------------------------------------------------------------------------------------------
 
@@ -235,9 +235,9 @@ class Agent(AgentProperties):
         async def ask() -> Reply:
             try:
                 async with time_limit(limit_s):
-                    answer = await instance.ask(method, target, body, secret)
+                    response = await instance.ask(method, target, body, secret)
             except TimeoutError as error:
                 raise no_response_error(self.name, method, target, error) from None
-            return Reply(answer.status, answer.index, answer.body)
+            return Reply(response.status, response.index, response.body)
 
         return SEEN_CHANGES.note(method, target, body, await self._run_on_loop(ask()))

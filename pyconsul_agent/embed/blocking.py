@@ -43,8 +43,8 @@ def _blocking(
 ) -> Callable[Concatenate[_BlockingWrapper[TwinT], P], T]:
     @wraps(method)
     def call(self: _BlockingWrapper[TwinT], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
-        work: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **kwargs)
-        return run_blocking(work)
+        coroutine: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **kwargs)
+        return run_blocking(coroutine)
 
     return call
 

@@ -24,7 +24,7 @@ class EmbeddedConsul(Consul):
 
     def __init__(self, agent: AgentProperties, caller: BlockingCaller) -> None:
         BlockingClient.__init__(self, caller)
-        self._agent, self._direct = agent, caller.transport
+        self._agent, self._direct_transport = agent, caller.transport
         self._directory = Directory(caller)
         self._timeout_s = None
 
@@ -50,7 +50,7 @@ class EmbeddedConsul(Consul):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """Send a raw request directly to the embedded agent."""
-        return self._direct.send(method, target, body, timeout=timeout, token=token)
+        return self._direct_transport.send(method, target, body, timeout=timeout, token=token)
 
     def tls(self, service: str) -> AbstractContextManager[ServiceTLS]:
         """Set up mutual TLS with the identity of `service`. The renewal thread connects to the agent's HTTP port."""

@@ -23,7 +23,7 @@ class EmbeddedConsul(Consul):
 
     def __init__(self, agent: AgentProperties, transport: Transport, caller: Caller) -> None:
         Client.__init__(self, caller)
-        self._agent, self._direct = agent, transport
+        self._agent, self._direct_transport = agent, transport
         self._directory = Directory(caller)
         self._timeout_s = None
 
@@ -45,4 +45,4 @@ class EmbeddedConsul(Consul):
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
     ) -> Reply:
         """Send a raw request directly to the embedded agent."""
-        return await self._direct.send(method, target, body, timeout=timeout, token=token)
+        return await self._direct_transport.send(method, target, body, timeout=timeout, token=token)

@@ -31,12 +31,12 @@ class ClusterAgent(Agent):
         super().__init__()
         self._member = member
         self._thread = thread
-        self._can_be_led = can_be_led
+        self._can_have_leader = can_be_led
 
     async def _begin(self) -> None:
         """Launch the agent. Wait for a leader only if there is a quorum, so that servers can restart one at a time."""
         await self._member.launch()
-        if self._can_be_led(self._member):
+        if self._can_have_leader(self._member):
             await self._member.ready(self.token)
 
     if not TYPE_CHECKING:
@@ -111,7 +111,7 @@ class Cluster:
             raise ConsulError("the cluster has already been started")
         check_descriptors("the cluster")
         self._thread = LoopThread("cluster")
-        self.agents = [ClusterAgent(member, self._thread, self._can_be_led) for member in self._members]
+        self.agents = [ClusterAgent(member, self._thread, self._can_have_leader) for member in self._members]
         try:
             await self._run_on_loop(self._begin())
         except BaseException:
@@ -251,9 +251,9 @@ class Cluster:
 
         A server that was cut off or deposed may briefly still consider itself the leader.
         """
-        terms = {await member.leading_term(): member for member in self._largest_partition()}
-        latest = max(terms, default=0)
-        return self.agents[self._members.index(terms[latest])] if latest else None
+        leaders_by_term = {await member.leading_term(): member for member in self._largest_partition()}
+        latest_term = max(leaders_by_term, default=0)
+        return self.agents[self._members.index(leaders_by_term[latest_term])] if latest_term else None
 
     def _reachable_members(self, member: Member) -> list[Member]:
         """Return the running agents that `member` can reach."""
@@ -263,7 +263,7 @@ class Cluster:
     def _largest_partition(self) -> list[Member]:
         return max(map(self._reachable_members, self._members), key=_count_servers)
 
-    def _can_be_led(self, member: Member) -> bool:
+    def _can_have_leader(self, member: Member) -> bool:
         return 2 * _count_servers(self._reachable_members(member)) > _count_servers(self._members)
 
     async def _stop_members(self) -> None:
@@ -282,11 +282,11 @@ class Cluster:
             thread.run(self._stop_members())
             thread.close()
 
-    async def _run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
         if self._thread is None:
-            work.close()
+            coroutine.close()
             raise ConsulError("the cluster has been stopped" if self.agents else "the cluster has not been started")
-        return await self._thread.call(work)
+        return await self._thread.call(coroutine)
 
 
 def _per_agent_settings(config: Mapping[str, Any], name: str) -> Mapping[str, Any]:

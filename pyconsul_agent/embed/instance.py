@@ -72,8 +72,8 @@ class InlineBlocking:
     def __init__(self, threads: Blocking) -> None:
         self._threads = threads
 
-    async def __call__(self, work: Callable[[], T]) -> T:
-        return work()
+    async def __call__(self, function: Callable[[], T]) -> T:
+        return function()
 
     def worker(self, name: str, *, queue_max: int = 64) -> Worker:
         return self

@@ -142,12 +142,12 @@ class Member:
 
     async def end(self, reason: str) -> None:
         """Stop the agent without notifying its peers. This is idempotent. `reason` appears in later error messages."""
-        guard, self._cleanup_task = self._cleanup_task, None
+        cleanup_task, self._cleanup_task = self._cleanup_task, None
         instance, self.instance = self.instance, None
         if instance is not None:
             self._stop_reason = reason
-            assert guard is not None, "set together"
-            guard.cancel()
+            assert cleanup_task is not None, "set together"
+            cleanup_task.cancel()
             self._stopping_instance = instance
         if self._stopping_instance is not None:  # may be left over from an earlier call that was cancelled
             await self._stopping_instance.stop()
@@ -185,9 +185,9 @@ def _loop() -> FastForwardLoop:
 def to_json_types(value: Any) -> Any:
     """Copy a configuration using only JSON types: paths and durations become strings, and tuples become lists."""
     if isinstance(value, Mapping):
-        return {key: to_json_types(inner) for key, inner in value.items()}
+        return {key: to_json_types(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [to_json_types(inner) for inner in value]
+        return [to_json_types(item) for item in value]
     if isinstance(value, timedelta):
         return f"{value.total_seconds():f}s"
     return os.fspath(value) if isinstance(value, os.PathLike) else value

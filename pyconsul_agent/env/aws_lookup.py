@@ -23,7 +23,7 @@ from botocore.utils import IMDSRegionProvider
 
 REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
-CONNECT_S, READ_S = 5.0, 20.0
+CONNECT_TIMEOUT_S, READ_TIMEOUT_S = 5.0, 20.0
 INSTANCES_PER_PAGE = 1000
 TASKS_PER_CALL = 100
 """The largest page sizes that DescribeInstances and DescribeTasks allow."""
@@ -41,9 +41,9 @@ def go_compatible_session() -> Any:
     """
     for name in [name for name, value in os.environ.items() if name.startswith("AWS_") and not value]:
         del os.environ[name]
-    for other, name in ENV_VAR_ALIASES.items():
-        if other in os.environ:
-            os.environ.setdefault(name, os.environ[other])
+    for alias, name in ENV_VAR_ALIASES.items():
+        if alias in os.environ:
+            os.environ.setdefault(name, os.environ[alias])
     session = botocore.session.get_session()
     if not session.get_config_variable("ca_bundle") and not os.environ.get("REQUESTS_CA_BUNDLE"):
         # None selects botocore's bundled CAs.
@@ -53,13 +53,13 @@ def go_compatible_session() -> Any:
 
 def detect_region(session: Any) -> str:
     """Return the region of this ECS task or instance, like Consul, or else that of the environment or profile."""
-    if task_metadata := os.environ.get("ECS_CONTAINER_METADATA_URI_V4"):
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"{task_metadata}/task", timeout=CONNECT_S) as answer:
-            return str(json.load(answer)["TaskARN"].split(":")[3])
+    if task_metadata_url := os.environ.get("ECS_CONTAINER_METADATA_URI_V4"):
+        direct_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct_opener.open(f"{task_metadata_url}/task", timeout=CONNECT_TIMEOUT_S) as response:
+            return str(json.load(response)["TaskARN"].split(":")[3])
     # botocore cuts one letter off the zone, which leaves too much of a Local Zone such as us-west-2-lax-1a.
-    if of_instance := re.match(r"[a-z]+(?:-[a-z]+)+-\d+", IMDSRegionProvider(session).provide() or ""):
-        return of_instance[0]
+    if region_match := re.match(r"[a-z]+(?:-[a-z]+)+-\d+", IMDSRegionProvider(session).provide() or ""):
+        return region_match[0]
     if region := os.environ.get("AWS_REGION") or session.get_config_variable("region"):
         return str(region)
     raise LookupError("the instance metadata does not provide the region: add region=, or set AWS_REGION")
@@ -92,10 +92,10 @@ def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
             client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **family_filter
         )
         for start in range(0, len(names), TASKS_PER_CALL):
-            answer = client.describe_tasks(
+            response = client.describe_tasks(
                 cluster=cluster, tasks=names[start : start + TASKS_PER_CALL], include=["TAGS"]
             )
-            for task in answer["tasks"]:
+            for task in response["tasks"]:
                 if tag in task.get("tags", ()) and task.get("desiredStatus") == "RUNNING":
                     details = [
                         detail for attachment in task.get("attachments", ()) for detail in attachment.get("details", ())
@@ -119,8 +119,8 @@ def addresses(settings: Settings) -> list[str]:
         aws_session_token=settings.get("session_token") or None,
         config=Config(
             retries={"mode": "standard", "total_max_attempts": REQUEST_ATTEMPTS_MAX},
-            connect_timeout=CONNECT_S,
-            read_timeout=READ_S,
+            connect_timeout=CONNECT_TIMEOUT_S,
+            read_timeout=READ_TIMEOUT_S,
         ),
     )
     return list((task_addresses if settings["service"] == "ecs" else instance_addresses)(client, settings))

@@ -57,7 +57,7 @@ class Datagrams(Protocol):
     @property
     def local(self) -> Address: ...
 
-    def send(self, data: bytes, to: Address) -> None:
+    def send(self, data: bytes, destination: Address) -> None:
         """Send the datagram or drop it. Never blocks and never raises network errors."""
 
     def close(self) -> None: ...
@@ -181,7 +181,7 @@ class Files(Protocol):
         """
 
     def append(self, path: str, data: bytes, *, sync: bool = False) -> None: ...
-    def rename(self, old: str, new: str) -> None: ...
+    def rename(self, old_path: str, new_path: str) -> None: ...
     def remove(self, path: str) -> None: ...
     def remove_tree(self, path: str) -> None: ...
     def sync_dir(self, path: str) -> None: ...
@@ -251,8 +251,8 @@ class Interfaces(Protocol):
 class Worker(Protocol):
     """A single thread that runs jobs in submission order."""
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run `work` on the thread and propagate its exceptions. The simulator runs it on the loop after a random
+    def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
+        """Run `function` on the thread and propagate its exceptions. The simulator runs it on the loop after a random
         delay.
 
         Waits if the bounded queue is full. A cancelled caller stops waiting, but work that has started runs to
@@ -266,8 +266,8 @@ class Worker(Protocol):
 class Blocking(Protocol):
     """Runs work that would block the loop (fsync, SQLite, lookups). Direct calls share one thread."""
 
-    def __call__(self, work: Callable[[], T]) -> Awaitable[T]:
-        """Run `work` on the shared thread, like `Worker.__call__`. Not for work that can take seconds."""
+    def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
+        """Run `function` on the shared thread, like `Worker.__call__`. Not for work that can take seconds."""
 
     def worker(self, name: str, *, queue_max: int = 64) -> Worker:
         """Return a dedicated thread for a component whose work must run in order without waiting for others."""
@@ -357,7 +357,7 @@ def format_uuid(data: bytes) -> str:
 
 # --- asyncio streams over any Net -----------------------------------------------------------------------------
 
-V4_IN_V6 = "::ffff:"
+IPV4_MAPPED_PREFIX = "::ffff:"
 STREAM_BUFFER_BYTES = 256 * 1024
 
 StreamHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
@@ -377,14 +377,14 @@ class Writer(asyncio.StreamWriter):
         reader: asyncio.StreamReader | None,
         loop: asyncio.AbstractEventLoop,
         *,
-        stands_for: asyncio.StreamWriter | None = None,
+        original_writer: asyncio.StreamWriter | None = None,
     ) -> None:
-        """Wrap the transport, keeping a reference to the original writer `stands_for`.
+        """Wrap the transport, keeping a reference to the original writer `original_writer`.
 
         Since Python 3.12, a writer that is garbage collected closes its connection.
         """
         super().__init__(transport, protocol, reader, loop)
-        self._original_writer = stands_for
+        self._original_writer = original_writer
 
     def __del__(self) -> None:
         """Do nothing. The owner closes the writer, and an unclosed transport emits its own warning."""
@@ -407,7 +407,7 @@ def as_ipv4(host: str) -> str:
 
     Python 3.13 changed how such addresses (`::ffff:127.0.0.1`) are formatted and classified.
     """
-    return host.removeprefix(V4_IN_V6) if "." in host else host
+    return host.removeprefix(IPV4_MAPPED_PREFIX) if "." in host else host
 
 
 def peer_address(connection: asyncio.BaseTransport | asyncio.StreamWriter) -> Address:
@@ -469,7 +469,7 @@ def stream_protocol(
 
     def with_writer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Awaitable[None] | None:
         transport = writer.transport
-        return on_connect(reader, Writer(transport, transport.get_protocol(), reader, loop, stands_for=writer))
+        return on_connect(reader, Writer(transport, transport.get_protocol(), reader, loop, original_writer=writer))
 
     return kind(reader, with_writer, loop=loop)
 

@@ -79,7 +79,7 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
 
     child_cert = x509.load_der_x509_certificate(der)
     names = list(find_extension(child_cert, x509.SubjectAlternativeName) or ())
-    forbidden: list[str] = []
+    violating_names: list[str] = []
     remaining_cas = list(map(x509.load_der_x509_certificate, authorities))
     while signer := next(
         (certificate for certificate in remaining_cas if certificate.subject == child_cert.issuer), None
@@ -92,20 +92,24 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):
             permitted_matches, excluded_matches = (
-                [_matches_constraint(name.value, tree.value) for tree in trees or () if type(tree) is type(name)]
-                for trees in (rules.permitted_subtrees, rules.excluded_subtrees)
+                [
+                    _matches_constraint(name.value, subtree.value)
+                    for subtree in subtrees or ()
+                    if type(subtree) is type(name)
+                ]
+                for subtrees in (rules.permitted_subtrees, rules.excluded_subtrees)
             )
             if (permitted_matches and not any(permitted_matches)) or any(excluded_matches):
-                forbidden.append(str(name.value))
-    return list(dict.fromkeys(forbidden))
+                violating_names.append(str(name.value))
+    return list(dict.fromkeys(violating_names))
 
 
-def _matches_constraint(name: Any, tree: Any) -> bool:
-    """Return whether `name` is within the name constraint `tree` (RFC 5280, 4.2.1.10).
+def _matches_constraint(name: Any, subtree: Any) -> bool:
+    """Return whether `name` is within the name constraint `subtree` (RFC 5280, 4.2.1.10).
 
     A domain with a leading dot matches only its subdomains.
     """
     if not isinstance(name, str):
-        return name in tree
-    host, domain = name.lower(), tree.lower()
+        return name in subtree
+    host, domain = name.lower(), subtree.lower()
     return not domain or host == domain or host.endswith(f".{domain.removeprefix('.')}")

@@ -14,7 +14,7 @@ from typing import Protocol
 
 RESOLUTION_S = 1 / 32
 DISTANT_DEADLINE_S = 32.0
-DISTANT_SPACING = 32
+DISTANT_SPACING_TICKS = 32
 """The spacing of distant deadline groups, in units of `RESOLUTION_S`.
 
 This limits the groups to a few thousand, since an empty group is kept until it is due.
@@ -37,12 +37,12 @@ class Deadlines:
     """A scheduler for the deadlines of one event loop. Use it only on that loop. It sets no timer while it is empty."""
 
     def __init__(self) -> None:
-        self._instants: dict[int, dict[DeadlineWaiter, None]] = {}
+        self._waiters_by_tick: dict[int, dict[DeadlineWaiter, None]] = {}
         self._order: list[int] = []
         self._count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._armed_instant = 0
-        self._last_fired = 0
+        self._armed_tick = 0
+        self._last_fired_tick = 0
         """The latest instant that fired.
 
         Nothing is added to it again: an item that re-registers from its callback would fire immediately, and would do
@@ -52,30 +52,30 @@ class Deadlines:
     def __len__(self) -> int:
         return self._count
 
-    def add(self, item: DeadlineWaiter, when_s: float) -> int:
-        """Call `item.late()` when the loop's clock reaches `when_s`. Return the instant to pass to `remove`."""
-        instant = int(when_s / RESOLUTION_S) + 1
-        if when_s - asyncio.get_running_loop().time() > DISTANT_DEADLINE_S:
-            instant += -instant % DISTANT_SPACING
-        instant = max(instant, self._last_fired + 1)
-        waiters = self._instants.get(instant)
+    def add(self, item: DeadlineWaiter, deadline: float) -> int:
+        """Call `item.late()` when the loop's clock reaches `deadline`. Return the instant to pass to `remove`."""
+        tick = int(deadline / RESOLUTION_S) + 1
+        if deadline - asyncio.get_running_loop().time() > DISTANT_DEADLINE_S:
+            tick += -tick % DISTANT_SPACING_TICKS
+        tick = max(tick, self._last_fired_tick + 1)
+        waiters = self._waiters_by_tick.get(tick)
         if waiters is None:
-            waiters = self._instants[instant] = {}
-            heappush(self._order, instant)
+            waiters = self._waiters_by_tick[tick] = {}
+            heappush(self._order, tick)
         self._count += item not in waiters
         waiters[item] = None
-        if self._timer is None or instant < self._armed_instant:
+        if self._timer is None or tick < self._armed_tick:
             self._arm()
-        return instant
+        return tick
 
-    def remove(self, item: DeadlineWaiter, instant: int) -> None:
+    def remove(self, item: DeadlineWaiter, tick: int) -> None:
         """Cancel the item's deadline. Do nothing if it has already fired."""
-        waiters = self._instants.get(instant)
+        waiters = self._waiters_by_tick.get(tick)
         if waiters is not None and item in waiters:
             del waiters[item]
             self._count -= 1
             if not self._count:
-                self._instants.clear()
+                self._waiters_by_tick.clear()
                 self._order.clear()
                 self._arm()
 
@@ -84,25 +84,23 @@ class Deadlines:
             self._timer.cancel()
             self._timer = None
         if self._count:
-            self._armed_instant = self._order[0]
-            self._timer = asyncio.get_running_loop().call_at(self._armed_instant * RESOLUTION_S, self._fire)
+            self._armed_tick = self._order[0]
+            self._timer = asyncio.get_running_loop().call_at(self._armed_tick * RESOLUTION_S, self._fire)
 
     def _fire(self) -> None:
         """Fire the earliest group of deadlines and any others that are due. Callbacks may add and remove deadlines."""
         self._timer = None
-        now = max(
-            asyncio.get_running_loop().time(), self._armed_instant * RESOLUTION_S
-        )  # some loops round the time down
+        now = max(asyncio.get_running_loop().time(), self._armed_tick * RESOLUTION_S)  # some loops round the time down
         try:
             while self._order and self._order[0] * RESOLUTION_S <= now:
-                self._last_fired = self._order[0]
-                waiters = self._instants[self._last_fired]
+                self._last_fired_tick = self._order[0]
+                waiters = self._waiters_by_tick[self._last_fired_tick]
                 for item in list(waiters):
                     if item in waiters:
                         del waiters[item]
                         self._count -= 1
                         item.on_deadline()
-                if self._order and self._order[0] == self._last_fired:  # otherwise all deadlines were removed
-                    del self._instants[heappop(self._order)]
+                if self._order and self._order[0] == self._last_fired_tick:  # otherwise all deadlines were removed
+                    del self._waiters_by_tick[heappop(self._order)]
         finally:
             self._arm()  # a failing callback must not leave the other deadlines without a timer

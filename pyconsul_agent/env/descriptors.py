@@ -10,7 +10,7 @@ import errno
 import os
 import resource
 
-WANTED_LIMIT = 65_536
+TARGET_FD_LIMIT = 65_536
 """The target descriptor limit, which exceeds all connection limits combined.
 
 It is not the maximum allowed, because children inherit it and some close every descriptor up to the limit at startup.
@@ -27,37 +27,37 @@ FREE_FRACTION_TO_OPEN = 0.125
 
 
 def raise_limit() -> None:
-    """Raise the soft descriptor limit to `WANTED_LIMIT`, as far as the system allows. Many systems default to 1024."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    new_limit = WANTED_LIMIT if hard == resource.RLIM_INFINITY else min(WANTED_LIMIT, hard)
-    if soft != resource.RLIM_INFINITY and soft < new_limit:
+    """Raise the soft descriptor limit to `TARGET_FD_LIMIT`, as far as allowed. Many systems default to 1024."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    new_limit = TARGET_FD_LIMIT if hard_limit == resource.RLIM_INFINITY else min(TARGET_FD_LIMIT, hard_limit)
+    if soft_limit != resource.RLIM_INFINITY and soft_limit < new_limit:
         try:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
         except ValueError:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(new_limit, OPEN_MAX)), hard))
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft_limit, min(new_limit, OPEN_MAX)), hard_limit))
 
 
 def has_plenty() -> bool:
     """Return whether there are enough descriptors to spend some on optimizations."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (soft == resource.RLIM_INFINITY or soft >= OPEN_MAX) and has_room(0.5)
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return (soft_limit == resource.RLIM_INFINITY or soft_limit >= OPEN_MAX) and has_room(0.5)
 
 
 def has_room(part: float) -> bool:
     """Return whether this fraction of descriptors is free. Relies on the system allocating the lowest free number."""
-    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    soft_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
-        lowest = _open_lowest()
+        lowest_free_fd = _open_lowest_fd()
     except OSError:
         return False
-    os.close(lowest)
-    return soft == resource.RLIM_INFINITY or lowest < soft * (1 - part)
+    os.close(lowest_free_fd)
+    return soft_limit == resource.RLIM_INFINITY or lowest_free_fd < soft_limit * (1 - part)
 
 
 def would_accept_client() -> bool:
     """Return whether a new client would be accepted, allowing for the descriptor that its connection uses."""
     try:
-        placeholder = _open_lowest()
+        placeholder = _open_lowest_fd()
     except OSError:
         return False
     try:
@@ -66,7 +66,7 @@ def would_accept_client() -> bool:
         os.close(placeholder)
 
 
-def _open_lowest() -> int:
+def _open_lowest_fd() -> int:
     return os.open("/", getattr(os, "O_PATH", os.O_RDONLY) | os.O_CLOEXEC)
 
 

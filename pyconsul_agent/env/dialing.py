@@ -37,14 +37,16 @@ async def open_by_name(
         raise NetTimeout(f"dial tcp: lookup {host}: i/o timeout") from None
     except NetError as error:
         raise DialError(f"dial tcp: {error}") from error
-    first: NetError | None = None
+    first_error: NetError | None = None
     for position, address in enumerate(addresses):
         left_s = end - loop.time()
         if left_s <= 0:
             break
-        share_s = min(left_s, max(left_s / (len(addresses) - position), PER_ADDRESS_TIMEOUT_S_MIN))
+        attempt_timeout_s = min(left_s, max(left_s / (len(addresses) - position), PER_ADDRESS_TIMEOUT_S_MIN))
         try:
-            return await open_stream(net, address, port, timeout_s=share_s, tls=tls, server_name=server_name or host)
+            return await open_stream(
+                net, address, port, timeout_s=attempt_timeout_s, tls=tls, server_name=server_name or host
+            )
         except NetError as error:
-            first = first or error
-    raise first or NetTimeout(f"dial tcp {endpoint(host, port)}: i/o timeout")
+            first_error = first_error or error
+    raise first_error or NetTimeout(f"dial tcp {endpoint(host, port)}: i/o timeout")

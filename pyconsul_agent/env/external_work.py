@@ -28,11 +28,11 @@ def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
     )
 
 
-async def _hold_clock_during(loop: FastForwardLoop, work: Awaitable[T]) -> T:
+async def _hold_clock_during(loop: FastForwardLoop, awaitable: Awaitable[T]) -> T:
     is_done = False
     loop.wait_for(lambda: is_done)
     try:
-        return await work
+        return await awaitable
     finally:
         is_done = True
 
@@ -42,8 +42,8 @@ class _TrackedWorker:
         self._worker = worker
         self._loop = loop
 
-    async def __call__(self, work: Callable[[], T]) -> T:
-        return await _hold_clock_during(self._loop, self._worker(work))
+    async def __call__(self, function: Callable[[], T]) -> T:
+        return await _hold_clock_during(self._loop, self._worker(function))
 
     async def close(self) -> None:
         await _hold_clock_during(self._loop, self._worker.close())

@@ -84,9 +84,9 @@ def _detach_sockets() -> None:
 
 
 def _open() -> list[int]:
-    for folder in ("/proc/self/fd", "/dev/fd"):
+    for directory in ("/proc/self/fd", "/dev/fd"):
         with suppress(OSError):
-            return [int(name) for name in os.listdir(folder)]
+            return [int(name) for name in os.listdir(directory)]
     return []
 
 
@@ -116,12 +116,12 @@ def _borrow_socket(descriptor: int) -> Iterator[_socket.socket]:
     """Wrap a descriptor in a socket object without taking ownership. Raises OSError if it is not a socket."""
     if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
         raise OSError("no socket")
-    default_s = socket.getdefaulttimeout()
+    default_timeout_s = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)  # a default timeout would make the socket non-blocking, in the parent too
     try:
         sock = _socket.socket(fileno=descriptor)  # gevent's patched socket class would also make it non-blocking
     finally:
-        socket.setdefaulttimeout(default_s)
+        socket.setdefaulttimeout(default_timeout_s)
     try:
         yield sock
     finally:

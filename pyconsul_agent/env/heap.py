@@ -29,30 +29,30 @@ class HeapTuner:
         self._gc_started_s = 0.0
         self._has_frozen = False
 
-    async def run(self, restored: Callable[[], Awaitable[object]]) -> None:
+    async def run(self, wait_for_restore: Callable[[], Awaitable[object]]) -> None:
         """Freeze the objects from startup and the first restore, then periodically return free memory to the system."""
         gc.freeze()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
         gc.callbacks.append(self._on_gc)
         try:
-            await restored()
+            await wait_for_restore()
             gc.freeze()
             await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
 
     async def _maintenance_loop(self) -> None:
-        blocks = sys.getallocatedblocks()
+        baseline_blocks = sys.getallocatedblocks()
         while True:
             for _ in range(UNFREEZE_EVERY_ROUNDS):
                 await sleep(MAINTENANCE_INTERVAL_S)
                 gc.collect()  # also empties the interpreter's free lists, which pin pages
                 _release_freed_memory()
-            if self._has_frozen and sys.getallocatedblocks() > 2 * blocks:
+            if self._has_frozen and sys.getallocatedblocks() > 2 * baseline_blocks:
                 gc.unfreeze()
                 gc.collect()
-                blocks, self._has_frozen = sys.getallocatedblocks(), False
+                baseline_blocks, self._has_frozen = sys.getallocatedblocks(), False
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":
@@ -68,5 +68,5 @@ def _release_freed_memory() -> None:
     """
     import ctypes
 
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        trim(0)
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)

@@ -162,10 +162,10 @@ class Job(asyncio.Future[None]):
         return "request"
 
 
-def start(loop: asyncio.AbstractEventLoop, work: Work) -> Job | None:
-    """Start `work` as a job (see `Job.resume`). Return None if it finishes immediately."""
+def start(loop: asyncio.AbstractEventLoop, coroutine: Work) -> Job | None:
+    """Start `coroutine` as a job (see `Job.resume`). Return None if it finishes immediately."""
     job = Job(loop=loop)  # use Future's constructor, because a Python one would add a call to each request
-    job._work, job._context, job._cancellations, job._must_cancel = work, copy_context(), 0, False
+    job._work, job._context, job._cancellations, job._must_cancel = coroutine, copy_context(), 0, False
     job.resume()
     if job.done():
         return None

@@ -48,11 +48,11 @@ class RealInterfaces:
 def interface_addresses() -> Iterator[tuple[str, int, str, int]]:
     """Yield (interface, flags, address, prefix length) for each IP address."""
     libc = ctypes.CDLL(None, use_errno=True)
-    first = ctypes.POINTER(_IfAddrs)()
-    if libc.getifaddrs(ctypes.byref(first)):
+    list_head = ctypes.POINTER(_IfAddrs)()
+    if libc.getifaddrs(ctypes.byref(list_head)):
         raise OSError(ctypes.get_errno(), "getifaddrs")
     try:
-        entry = first
+        entry = list_head
         for _ in range(ENTRIES_MAX):
             if not entry:
                 return
@@ -61,7 +61,7 @@ def interface_addresses() -> Iterator[tuple[str, int, str, int]]:
                 yield item.name.decode(errors="replace"), item.flags, *network
             entry = item.next
     finally:
-        libc.freeifaddrs(first)
+        libc.freeifaddrs(list_head)
 
 
 def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | None:
@@ -72,8 +72,8 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
     """
     if not address:
         return None
-    first, second = ctypes.string_at(address, 2)
-    family, has_length = second or first, bool(first and second)
+    first_byte, second_byte = ctypes.string_at(address, 2)
+    family, has_length = second_byte or first_byte, bool(first_byte and second_byte)
     if family not in ADDRESS_OFFSETS:
         return None
     start, end = ADDRESS_OFFSETS[family]
@@ -86,12 +86,12 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
 
 def default_route_interface(path: str = ROUTE_TABLE_PATH) -> str | None:
     """Return the interface of the IPv4 default route with the lowest metric. None if there is none, or not on Linux."""
-    best: tuple[int, str] | None = None
+    best_route: tuple[int, str] | None = None
     with contextlib.suppress(OSError), open(path, encoding="ascii") as routes:
         for line in list(routes)[1:]:
             # Iface Destination Gateway Flags RefCnt Use Metric Mask ...
             fields = line.split()
             if len(fields) >= 8 and fields[1] == fields[7] == "00000000" and int(fields[3], 16) & 1:
                 candidate = (int(fields[6]), fields[0])
-                best = candidate if best is None else min(best, candidate)
-    return best[1] if best else None
+                best_route = candidate if best_route is None else min(best_route, candidate)
+    return best_route[1] if best_route else None

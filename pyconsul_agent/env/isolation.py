@@ -13,14 +13,14 @@ from pyconsul_agent.record import replace
 NETWORK_DISABLED_ERROR = "network access is disabled during a trial restore"
 
 
-def isolated_env(env: Env, own_port: Address) -> Env:
-    """Return an environment whose only outgoing connections are those to the agent's `own_port`."""
+def isolated_env(env: Env, own_address: Address) -> Env:
+    """Return an environment whose only outgoing connections are those to the agent's `own_address`."""
     return replace(
         env,
-        net=cast(Net, _ListeningNet(env.net, own_port)),
-        user_net=cast(Net, _ListeningNet(env.user_net, own_port)),
-        resolver=_OwnAddressOnly(own_port[0]),
-        user_resolver=_OwnAddressOnly(own_port[0]),
+        net=cast(Net, _ListeningNet(env.net, own_address)),
+        user_net=cast(Net, _ListeningNet(env.user_net, own_address)),
+        resolver=_OwnAddressOnly(own_address[0]),
+        user_resolver=_OwnAddressOnly(own_address[0]),
         process=_NoProcesses(),
     )
 
@@ -28,15 +28,15 @@ def isolated_env(env: Env, own_port: Address) -> Env:
 class _ListeningNet:
     """A `Net` that can listen, but can connect only to the agent's own port."""
 
-    def __init__(self, net: Net, own_port: Address) -> None:
+    def __init__(self, net: Net, own_address: Address) -> None:
         self._net = net
-        self._own_port = own_port
+        self._own_address = own_address
         self.listen = net.listen
         self.listen_unix = net.listen_unix
         self.questions = net.questions
 
     async def connect(self, factory: Any, host: str, port: int, **options: Any) -> Any:
-        if (host, port) != self._own_port:
+        if (host, port) != self._own_address:
             raise DialError(NETWORK_DISABLED_ERROR)
         return await self._net.connect(factory, host, port, **options)
 
@@ -64,7 +64,7 @@ class _MuteDatagrams:
     def local(self) -> Address:
         return self._socket.local
 
-    def send(self, data: bytes, to: Address) -> None:
+    def send(self, data: bytes, destination: Address) -> None:
         """Drop the datagram."""
 
     def close(self) -> None:

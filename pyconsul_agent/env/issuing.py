@@ -55,7 +55,7 @@ class CertificateTemplate(Record, kw_only=True):
 
 def issue(template: CertificateTemplate, signer: Key, parent: x509.Certificate | None = None) -> str:
     """Issue a certificate that expires no later than `parent`. Without a parent, it is self-signed."""
-    ca, (begin, end) = template.ca, template.validity
+    ca, (not_before, end) = template.ca, template.validity
     own_id = _public_key_digest(template.public_key)
     usage = x509.KeyUsage(
         digital_signature=True,
@@ -74,7 +74,7 @@ def issue(template: CertificateTemplate, signer: Key, parent: x509.Certificate |
         .subject_name(template.subject)
         .issuer_name(parent.subject if parent else template.subject)
         .public_key(template.public_key)
-        .not_valid_before(begin)
+        .not_valid_before(not_before)
         .not_valid_after(min(end, parent.not_valid_after_utc) if parent else end)
         .add_extension(usage, critical=True)
         .add_extension(x509.BasicConstraints(ca=ca, path_length=template.path_length), critical=True)
@@ -104,9 +104,9 @@ def cross_sign(
     return certificate_pem(builder.sign(signer, hashes.SHA256()))
 
 
-def signing_request(key: Key, uri: str, further: Sequence[x509.GeneralName] = (), name: str = "") -> str:
+def signing_request(key: Key, uri: str, extra_names: Sequence[x509.GeneralName] = (), name: str = "") -> str:
     """Return a CSR for the identity `uri`, with `name` as the common name."""
-    names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *further])
+    names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(uri), *extra_names])
     subject = common_name(name) if name else x509.Name([])
     builder = x509.CertificateSigningRequestBuilder().subject_name(subject).add_extension(names, critical=False)
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM).decode()

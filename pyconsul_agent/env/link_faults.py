@@ -76,11 +76,11 @@ class _OneWayQueue:
     def is_clear(self) -> bool:
         return not (self._held or self._link.is_cut or self._link.delay_s)
 
-    def send(self, arrive: Callable[[], object], size: int = 0) -> None:
+    def send(self, on_arrival: Callable[[], object], size: int = 0) -> None:
         if self.is_clear:
-            arrive()
+            on_arrival()
             return
-        self._held.append((self._loop.time(), size, arrive))
+        self._held.append((self._loop.time(), size, on_arrival))
         self.held_bytes += size
         self.deliver()
 
@@ -88,13 +88,13 @@ class _OneWayQueue:
         if self._timer is not None:
             self._timer.cancel()
         while self._held and not self._link.is_cut:
-            sent_at, size, arrive = self._held[0]
+            sent_at, size, on_arrival = self._held[0]
             if (due_at := sent_at + self._link.delay_s) > self._loop.time():
                 self._timer = self._loop.call_at(due_at, self.deliver)
                 return
             self._held.popleft()
             self.held_bytes -= size
-            arrive()
+            on_arrival()
 
     def drop(self) -> None:
         self._held.clear()
@@ -109,16 +109,16 @@ class _ConnectionProxy(asyncio.Protocol):
         self._link = link
         self._upper_protocol = cast(asyncio.Protocol, upper_protocol)
         self._lower_transport = asyncio.Transport()
-        self._in, self._out = _OneWayQueue(link), _OneWayQueue(link)
+        self._inbound_queue, self._outbound_queue = _OneWayQueue(link), _OneWayQueue(link)
         self._is_closing = self._is_lost = self._is_socket_closed = False
 
     def deliver(self) -> None:
-        self._out.deliver()
-        self._in.deliver()
+        self._outbound_queue.deliver()
+        self._inbound_queue.deliver()
 
-    def _send_over_link(self, direction: _OneWayQueue, arrive: Callable[[bytes], None], data: bytes) -> None:
+    def _send_over_link(self, direction: _OneWayQueue, on_arrival: Callable[[bytes], None], data: bytes) -> None:
         if not self._is_closing:
-            direction.send(partial(arrive, data), len(data))
+            direction.send(partial(on_arrival, data), len(data))
             if direction.held_bytes > HELD_BYTES_MAX:
                 self.abort()
 
@@ -130,13 +130,13 @@ class _ConnectionProxy(asyncio.Protocol):
         self._upper_protocol.connection_made(cast(asyncio.Transport, self))
 
     def data_received(self, data: bytes) -> None:
-        self._send_over_link(self._in, self._on_received, data)
+        self._send_over_link(self._inbound_queue, self._on_received, data)
 
     def _on_received(self, data: bytes) -> None:
         self._upper_protocol.data_received(data)  # the protocol may have been replaced in the meantime
 
     def eof_received(self) -> bool:
-        self._in.send(self._on_eof)
+        self._inbound_queue.send(self._on_eof)
         return True
 
     def _on_eof(self) -> None:
@@ -145,11 +145,11 @@ class _ConnectionProxy(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._is_socket_closed = True
-        self._out.drop()
+        self._outbound_queue.drop()
         if self._is_closing:
             self._on_lost(exc)
         else:
-            self._in.send(partial(self._on_lost, exc))
+            self._inbound_queue.send(partial(self._on_lost, exc))
 
     def _on_lost(self, error: Exception | None) -> None:
         if self._is_socket_closed:
@@ -177,17 +177,17 @@ class _ConnectionProxy(asyncio.Protocol):
         self._upper_protocol = cast(asyncio.Protocol, protocol)
 
     def is_closing(self) -> bool:
-        return self._is_closing or (self._in.is_clear and self._lower_transport.is_closing())
+        return self._is_closing or (self._inbound_queue.is_clear and self._lower_transport.is_closing())
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        self._send_over_link(self._out, self._write_through, bytes(data))
+        self._send_over_link(self._outbound_queue, self._write_through, bytes(data))
 
     def _write_through(self, data: bytes) -> None:
         if not self._lower_transport.is_closing():
             self._lower_transport.write(data)
 
     def write_eof(self) -> None:
-        self._out.send(self._half_close)
+        self._outbound_queue.send(self._half_close)
 
     def _half_close(self) -> None:
         try:
@@ -199,15 +199,15 @@ class _ConnectionProxy(asyncio.Protocol):
         if self._is_closing:
             return
         self._is_closing = True
-        self._in.drop()
-        if self._is_socket_closed or not self._out.is_clear:  # closing does not wait for the network
+        self._inbound_queue.drop()
+        if self._is_socket_closed or not self._outbound_queue.is_clear:  # closing does not wait for the network
             asyncio.get_running_loop().call_soon(self._on_lost, None)
-        self._out.send(self._lower_transport.close)
+        self._outbound_queue.send(self._lower_transport.close)
 
     def abort(self) -> None:
         self._is_closing = True
-        self._in.drop()
-        self._out.drop()
+        self._inbound_queue.drop()
+        self._outbound_queue.drop()
         if self._is_socket_closed:
             asyncio.get_running_loop().call_soon(self._on_lost, None)
         else:
@@ -221,9 +221,9 @@ class Network:
         self.listener_names: dict[Address, str] = {}
         self.links: dict[frozenset[str], Link] = {}
 
-    def link(self, one: str, other: str) -> Link:
+    def link(self, first_name: str, second_name: str) -> Link:
         """Return the link between two parties, in either order, creating it if needed."""
-        pair = frozenset((one, other))
+        pair = frozenset((first_name, second_name))
         if pair not in self.links:
             self.links[pair] = Link()
         return self.links[pair]
@@ -232,14 +232,14 @@ class Network:
 class PartyNet:
     """The `Net` of one party in a Network. Traffic to addresses that belong to no other party is unaffected."""
 
-    def __init__(self, net: Net, network: Network, name: str, chance: random.Random) -> None:
-        self._net, self._network, self._name, self._chance = net, network, name, chance
+    def __init__(self, net: Net, network: Network, name: str, rng: random.Random) -> None:
+        self._net, self._network, self._name, self._random = net, network, name, rng
         self.listen_unix, self.connect_unix = net.listen_unix, net.connect_unix
         self.questions, self.group = net.questions, net.group
 
     def _link(self, address: Address) -> Link | None:
-        other = self._network.listener_names.get(address, self._name)
-        return None if other == self._name else self._network.link(self._name, other)
+        peer_name = self._network.listener_names.get(address, self._name)
+        return None if peer_name == self._name else self._network.link(self._name, peer_name)
 
     async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, and assign the address and port to this party for both TCP and UDP."""
@@ -267,22 +267,22 @@ class PartyNet:
         self, receive: Callable[[bytes, Address], None], host: str, port: int, **options: Any
     ) -> Datagrams:
         """Bind a UDP socket whose traffic is subject to link faults."""
-        return _Datagrams(await self._net.datagrams(receive, host, port, **options), self._link, self._chance)
+        return _Datagrams(await self._net.datagrams(receive, host, port, **options), self._link, self._random)
 
 
 class _Datagrams:
-    def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], chance: random.Random) -> None:
-        self._socket, self._link, self._chance = socket, link, chance
+    def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], rng: random.Random) -> None:
+        self._socket, self._link, self._random = socket, link, rng
         self.local, self.close = socket.local, socket.close
 
-    def send(self, data: bytes, to: Address) -> None:
-        link = self._link(to)
-        if link is not None and (link.is_cut or (link.loss and self._chance.random() < link.loss)):
+    def send(self, data: bytes, destination: Address) -> None:
+        link = self._link(destination)
+        if link is not None and (link.is_cut or (link.loss and self._random.random() < link.loss)):
             return
         if link is not None and link.delay_s:
-            asyncio.get_running_loop().call_later(link.delay_s, self._socket.send, data, to)
+            asyncio.get_running_loop().call_later(link.delay_s, self._socket.send, data, destination)
         else:
-            self._socket.send(data, to)
+            self._socket.send(data, destination)
 
 
 class SingleLinkNet:

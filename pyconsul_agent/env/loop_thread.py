@@ -32,7 +32,7 @@ CLOCK_SKIP_S_MAX = 1.0
 EXTERNAL_WAIT_S_MAX = 5.0
 """The maximum real time that fast-forwarding waits for one external operation. Some connections never close."""
 POLL_INTERVAL_S = 0.05
-EXTERNAL_WORK_PRUNE_AT = 64
+EXTERNAL_WORK_PRUNE_SIZE = 64
 """The number of tracked external operations at which finished ones are pruned, even when not fast-forwarding."""
 
 
@@ -74,7 +74,7 @@ class _SkippingSelector(selectors.DefaultSelector):
 
     def forget(self) -> None:
         now = _real_monotonic()
-        self.external_waits = [(is_over, end) for is_over, end in self.external_waits if now < end and not is_over()]
+        self.external_waits = [(is_done, end) for is_done, end in self.external_waits if now < end and not is_done()]
 
 
 class FastForwardLoop(asyncio.SelectorEventLoop):
@@ -97,11 +97,11 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         """The total number of seconds skipped."""
         return self._skipping_selector.ahead_s
 
-    def wait_for(self, is_over: Callable[[], bool]) -> None:
-        """Suspend fast-forwarding until `is_over()` is true, because an external operation runs in real time."""
-        if len(self._skipping_selector.external_waits) >= EXTERNAL_WORK_PRUNE_AT:
+    def wait_for(self, is_done: Callable[[], bool]) -> None:
+        """Suspend fast-forwarding until `is_done()` is true, because an external operation runs in real time."""
+        if len(self._skipping_selector.external_waits) >= EXTERNAL_WORK_PRUNE_SIZE:
             self._skipping_selector.forget()
-        self._skipping_selector.external_waits.append((is_over, _real_monotonic() + EXTERNAL_WAIT_S_MAX))
+        self._skipping_selector.external_waits.append((is_done, _real_monotonic() + EXTERNAL_WAIT_S_MAX))
 
     async def fast_forward(self, seconds: float) -> None:
         """Fast-forward the clock by `seconds`, and return when everything that became due has run."""
@@ -113,13 +113,13 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         finally:
             self._skipping_selector.targets.remove(target_time)
 
-    async def fast_forward_during(self, work: Coroutine[Any, Any, T], seconds_max: float) -> T:
-        """Fast-forward the clock while `work` runs, so that it never waits for a timer. Raises TimeoutError."""
+    async def fast_forward_during(self, coroutine: Coroutine[Any, Any, T], seconds_max: float) -> T:
+        """Fast-forward the clock while `coroutine` runs, so that it never waits for a timer. Raises TimeoutError."""
         target_time = self.time() + seconds_max
         self._skipping_selector.targets.append(target_time)
         try:
             async with timeout(seconds_max):
-                return await work
+                return await coroutine
         finally:
             self._skipping_selector.targets.remove(target_time)
 
@@ -152,17 +152,17 @@ class FastForwardClock:
 _AT_ONCE = ContextVar("_AT_ONCE", default=False)
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only `LoopThread.call` and return its result. Blocks; needs no event loop."""
-    before = _AT_ONCE.set(True)
+    reset_token = _AT_ONCE.set(True)
     try:
-        work.send(None)
+        coroutine.send(None)
     except StopIteration as done:
         result: T = done.value
         return result
     finally:
-        _AT_ONCE.reset(before)
-    work.close()
+        _AT_ONCE.reset(reset_token)
+    coroutine.close()
     raise RuntimeError("the coroutine was suspended, but it must complete synchronously")
 
 
@@ -192,36 +192,36 @@ class LoopThread:
         finally:
             asyncio.set_event_loop(None)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` on the loop's thread and block until it finishes."""
-        outcome = self._submit(work)
+    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the loop's thread and block until it finishes."""
+        future = self._submit(coroutine)
         try:
-            return outcome.result()
+            return future.result()
         finally:
-            outcome.cancel()  # the work must not continue after Ctrl-C
+            future.cancel()  # the work must not continue after Ctrl-C
 
-    async def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run `work` on the loop's thread and await it without blocking the caller's asyncio or trio loop.
+    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run `coroutine` on the loop's thread and await it without blocking the caller's asyncio or trio loop.
 
         Cancelling the caller cancels the work and waits for its cleanup. Inside `run_blocking`, this call blocks.
         """
         if _AT_ONCE.get():
-            return self.run(work)
-        self._require_usable(work)
-        outcome: concurrent.futures.Future[T] = concurrent.futures.Future()
+            return self.run(coroutine)
+        self._require_usable(coroutine)
+        result_future: concurrent.futures.Future[T] = concurrent.futures.Future()
         started_tasks: list[asyncio.Task[T]] = []
 
         def begin() -> None:
-            started_tasks.append(self.loop.create_task(work))
-            started_tasks[0].add_done_callback(lambda task: _copy_outcome(task, outcome))
+            started_tasks.append(self.loop.create_task(coroutine))
+            started_tasks[0].add_done_callback(lambda task: _copy_outcome(task, result_future))
 
         def cancel() -> None:
             self.loop.call_soon_threadsafe(lambda: started_tasks[0].cancel())
 
         self.loop.call_soon_threadsafe(begin)
         if _is_in_trio():
-            return await _await_in_trio(outcome, cancel)
-        future = asyncio.wrap_future(outcome)
+            return await _await_in_trio(result_future, cancel)
+        future = asyncio.wrap_future(result_future)
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:
@@ -230,19 +230,19 @@ class LoopThread:
                 await asyncio.wait([future])
             raise
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        self._require_usable(work)
-        return asyncio.run_coroutine_threadsafe(work, self.loop)
+    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        self._require_usable(coroutine)
+        return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
-    def _require_usable(self, work: Coroutine[Any, Any, Any]) -> None:
+    def _require_usable(self, coroutine: Coroutine[Any, Any, Any]) -> None:
         if self.is_inherited:
-            work.close()
+            coroutine.close()
             raise ConsulError(
                 f"{self._thread.name} runs in process {self._pid}, from which this process was forked: "
                 "to reach an agent from this process, pass its `url` to `sync.Consul` or `Consul`"
             )
         if self.loop.is_closed():
-            work.close()
+            coroutine.close()
             raise RuntimeError(f"{self._thread.name} has been stopped")
 
     def close(self) -> None:
@@ -271,28 +271,28 @@ def _is_in_trio() -> bool:
         return False
 
 
-async def _await_in_trio(outcome: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
+async def _await_in_trio(future: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
     trio = sys.modules["trio"]
     token, done = trio.lowlevel.current_trio_token(), trio.Event()
-    outcome.add_done_callback(lambda _: token.run_sync_soon(done.set))
+    future.add_done_callback(lambda _: token.run_sync_soon(done.set))
     try:
         await done.wait()
     finally:
-        if not outcome.done():
+        if not future.done():
             cancel()
             with trio.CancelScope(shield=True):
                 await done.wait()
-    return outcome.result()
+    return future.result()
 
 
-def _copy_outcome(task: asyncio.Task[T], outcome: concurrent.futures.Future[T]) -> None:
+def _copy_outcome(task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
     """Copy a finished task's outcome to a future."""
     if task.cancelled():
-        outcome.cancel()
+        future.cancel()
     elif (error := task.exception()) is not None:
-        outcome.set_exception(error)
+        future.set_exception(error)
     else:
-        outcome.set_result(task.result())
+        future.set_result(task.result())
 
 
 def prepare_certificates() -> None:
@@ -312,12 +312,12 @@ def _show_real_classes() -> None:
     for name, kind in current_classes.items():
         setattr(datetime, name, next(base for base in kind.__mro__ if base.__module__ == "datetime"))
     try:
-        _make_a_certificate()
+        _make_dummy_certificate()
     finally:
         vars(datetime).update(current_classes)
 
 
-def _make_a_certificate() -> None:
+def _make_dummy_certificate() -> None:
     from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
     from cryptography.hazmat.primitives.hashes import SHA256

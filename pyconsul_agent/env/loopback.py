@@ -78,11 +78,11 @@ def _reserve_port(exit_stack: contextlib.ExitStack, address: str, requested_port
         if address == SHARED_ADDRESS:
             requested_port = _random_port()
         stream = exit_stack.enter_context(socket.socket())
-        datagrams = exit_stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        udp_socket = exit_stack.enter_context(socket.socket(type=socket.SOCK_DGRAM))
         try:
             stream.bind((address, requested_port))
             port: int = stream.getsockname()[1]
-            datagrams.bind((address, port))
+            udp_socket.bind((address, port))
         except OSError:
             if not tries_left:
                 raise

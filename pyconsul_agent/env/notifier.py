@@ -40,14 +40,14 @@ class Notifier:
             finally:
                 self._waiters.pop(waiter, None)
 
-    async def until(self, holds: Callable[[], object], deadline: float | None = None) -> bool:
-        """Wait until `holds()` is true or the loop's clock reaches `deadline`. Return whether it is true."""
+    async def until(self, predicate: Callable[[], object], deadline: float | None = None) -> bool:
+        """Wait until `predicate()` is true or the loop's clock reaches `deadline`. Return whether it is true."""
         try:
             async with timeout_at(deadline) as limit:
-                while not holds():
+                while not predicate():
                     await self.after(self.version)
         except TimeoutError:
             if not limit.expired():
                 raise
-            return bool(holds())
+            return bool(predicate())
         return True

@@ -45,7 +45,9 @@ def module_name(name: str) -> str:
     return f"{PACKAGE_DIR.name}.{name.removesuffix('.py').replace('/', '.')}"
 
 
-def needed_by_agents() -> list[str]:
+def agent_package_files() -> list[str]:
     """Return the names of all files that an agent may pass to `read_text`."""
-    ui = [path.relative_to(PACKAGE_DIR).as_posix() for path in (PACKAGE_DIR / UI_DIR).rglob("*") if path.is_file()]
-    return [*PROGRAMS, *ui]
+    ui_files = [
+        path.relative_to(PACKAGE_DIR).as_posix() for path in (PACKAGE_DIR / UI_DIR).rglob("*") if path.is_file()
+    ]
+    return [*PROGRAMS, *ui_files]

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 RESERVED_SLOTS_DIVISOR = 8
 """The last eighth of the slots is reserved for addresses that hold only a few."""
-FEW_SLOTS = 4
+HEAVY_PEER_SLOTS_MIN = 4
 
 
 class PeerQuotas:
-    """Counts slots per address. No address can take all slots, regardless of `each_max` (0 means no limit)."""
+    """Counts slots per address. No address can take all slots, regardless of `per_peer_max` (0 means no limit)."""
 
-    __slots__ = ("_held", "each_max", "total", "total_max")
+    __slots__ = ("_held", "per_peer_max", "total", "total_max")
 
-    def __init__(self, total_max: int, each_max: int = 0) -> None:
+    def __init__(self, total_max: int, per_peer_max: int = 0) -> None:
         self.total_max = total_max
-        self.each_max = each_max
+        self.per_peer_max = per_peer_max
         self.total = 0
         self._held: dict[str, int] = {}
 
@@ -23,8 +23,8 @@ class PeerQuotas:
         held_slots, free_slots = self._held.get(address, 0), self.total_max - self.total
         return (
             free_slots <= 0
-            or 0 < self.each_max <= held_slots
-            or (held_slots >= FEW_SLOTS and free_slots <= self.total_max // RESERVED_SLOTS_DIVISOR)
+            or 0 < self.per_peer_max <= held_slots
+            or (held_slots >= HEAVY_PEER_SLOTS_MIN and free_slots <= self.total_max // RESERVED_SLOTS_DIVISOR)
         )
 
     def try_acquire(self, address: str) -> bool:

@@ -82,8 +82,8 @@ def private_keys(text: str) -> list[str]:
         kind, body = match[1], _strip_line_breaks(match[2])
         if kind.endswith(PRIVATE_KEY_LABEL):
             lines = [body[start : start + LINE_CHARS] for start in range(0, len(body), LINE_CHARS)]
-            tidy = "\n".join([f"{BEGIN_MARKER}{kind}-----", *lines, f"-----END {kind}-----"])
-            keys.append((match[0] if is_encrypted(match[0]) else tidy) + "\n")
+            normalized_block = "\n".join([f"{BEGIN_MARKER}{kind}-----", *lines, f"-----END {kind}-----"])
+            keys.append((match[0] if is_encrypted(match[0]) else normalized_block) + "\n")
     return keys
 
 
@@ -102,12 +102,12 @@ def is_encrypted(key: str) -> bool:
 
 def _missing_block_error(path: str, description: str, text: str) -> ValueError:
     """Return the error for a file that lacks the expected block, naming its actual format if recognized."""
-    form = ""
+    format_hint = ""
     if text.startswith("0\ufffd"):  # a DER sequence with a long-form length
-        form = " in PEM form: the file is binary, possibly DER or PKCS #12"
+        format_hint = " in PEM form: the file is binary, possibly DER or PKCS #12"
     elif text.lstrip().startswith(BEGIN_IN_BASE64):
-        form = " in PEM form: the file is base64-encoded PEM, so decode it first"
-    return ValueError(f"{path} contains no {description}{form}")
+        format_hint = " in PEM form: the file is base64-encoded PEM, so decode it first"
+    return ValueError(f"{path} contains no {description}{format_hint}")
 
 
 def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:
@@ -126,14 +126,14 @@ def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:
     return ca_certificates
 
 
-def read_client_cas(file: str, folder: str) -> list[bytes]:
-    """Return the certificates in `file`, or else in all files under `folder`.
+def read_client_cas(file: str, directory: str) -> list[bytes]:
+    """Return the certificates in `file`, or else in all files under `directory`.
 
     An empty list means the system's CAs. Raises ValueError.
     """
-    if file or not folder:
+    if file or not directory:
         return read_ca_certificates(file, read_file) if file else []
-    paths = [path for path in sorted(_files_below(folder)) if os.access(path, os.R_OK)]
+    paths = [path for path in sorted(_files_below(directory)) if os.access(path, os.R_OK)]
     # The directory may contain other files too.
     paths = [path for path in paths if _has_certificate(read_pem(path, read_file))]
     ca_certificates = [der for path in paths for der in read_ca_certificates(path, read_file)]
@@ -146,11 +146,11 @@ def _has_certificate(text: str) -> bool:
     return any(kind in CERTIFICATE_LABELS for kind, _ in BLOCK_PATTERN.findall(text))
 
 
-def _files_below(folder: str) -> Iterator[str]:
+def _files_below(root_directory: str) -> Iterator[str]:
     def fail(error: OSError) -> None:
         raise UnreadableFile(f"open {error.filename}: {(error.strerror or '').lower()}")
 
-    for directory, _, names in os.walk(folder, onerror=fail):
+    for directory, _, names in os.walk(root_directory, onerror=fail):
         yield from (os.path.join(directory, name) for name in names)
 
 

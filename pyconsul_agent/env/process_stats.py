@@ -34,10 +34,10 @@ class RealHost:
             gc.callbacks.append(self._on_gc)
         sizes = _read_statm()
         pauses, self._gc_pauses = tuple(self._gc_pauses), deque(maxlen=GC_PAUSES_MAX)
-        virtual, resident = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
+        virtual_pages, resident_pages = (int(sizes[0]), int(sizes[1])) if len(sizes) > 1 else (0, 0)
         return ProcessStats(
-            resident_bytes=resident * PAGE_BYTES,
-            virtual_bytes=virtual * PAGE_BYTES,
+            resident_bytes=resident_pages * PAGE_BYTES,
+            virtual_bytes=virtual_pages * PAGE_BYTES,
             heap_objects=sys.getallocatedblocks(),
             freed_objects=sum(generation["collected"] for generation in gc.get_stats()),
             gc_runs=sum(generation["collections"] for generation in gc.get_stats()),
@@ -54,9 +54,9 @@ class RealHost:
         if phase == "start":
             self._gc_started_ns = time.perf_counter_ns()
         elif self._gc_started_ns:
-            pause = time.perf_counter_ns() - self._gc_started_ns
-            self._gc_ns += pause
-            self._gc_pauses.append(pause)
+            pause_ns = time.perf_counter_ns() - self._gc_started_ns
+            self._gc_ns += pause_ns
+            self._gc_pauses.append(pause_ns)
 
     def close(self) -> None:
         """Stop timing garbage collections."""

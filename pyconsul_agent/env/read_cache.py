@@ -46,7 +46,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         self._trial_bytes_left = trial_bytes_max
         self._may_restart = may_restart
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
-        self._is_repeated: dict[int, bool] = {}
+        self._is_repeated_by_hash: dict[int, bool] = {}
         """Whether each recent key was repeated, by its hash. It can hold as many as the cache could hold entries."""
         self._last_new_hash: int | None = None
         self._new_keys_since_repeat = 0
@@ -71,14 +71,14 @@ class ReadCache(Generic[KeyT, ValueT]):
 
     def is_repeated(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
-        fingerprint, repeats_by_hash = hash(key), self._is_repeated
-        just_seen, self._last_new_hash = self._last_new_hash, None
+        fingerprint, repeats_by_hash = hash(key), self._is_repeated_by_hash
+        last_new_hash, self._last_new_hash = self._last_new_hash, None
         if fingerprint not in repeats_by_hash:
             if len(repeats_by_hash) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
                 repeats_by_hash.clear()
             repeats_by_hash[fingerprint], self._last_new_hash = False, fingerprint
             self._new_keys_since_repeat += 1
-        elif not (self._may_restart and fingerprint == just_seen):
+        elif not (self._may_restart and fingerprint == last_new_hash):
             repeats_by_hash[fingerprint] = True
             self._new_keys_since_repeat = 0
         return repeats_by_hash[fingerprint]
@@ -93,7 +93,7 @@ class ReadCache(Generic[KeyT, ValueT]):
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""
         is_on_trial = (
-            self._remove(key).is_on_trial if key in self._entries else self._is_repeated.get(hash(key)) is False
+            self._remove(key).is_on_trial if key in self._entries else self._is_repeated_by_hash.get(hash(key)) is False
         )
         size += ENTRY_OVERHEAD_BYTES
         if size > self._bytes_max // 2:

@@ -80,7 +80,7 @@ class RealFiles:
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True
     ) -> None:
         directory, name = os.path.split(path)
-        descriptor, temporary = tempfile.mkstemp(prefix=f".{name}.", suffix=".tmp", dir=directory or ".")
+        descriptor, temp_path = tempfile.mkstemp(prefix=f".{name}.", suffix=".tmp", dir=directory or ".")
         try:
             with open(descriptor, "wb") as file:
                 os.fchmod(file.fileno(), mode)
@@ -88,10 +88,10 @@ class RealFiles:
                 file.flush()
                 if sync:
                     fsync(file.fileno())
-            os.replace(temporary, path)
+            os.replace(temp_path, path)
         except BaseException:
             with contextlib.suppress(OSError):
-                os.unlink(temporary)
+                os.unlink(temp_path)
             raise
         if sync and sync_folder:
             self.sync_dir(directory or ".")
@@ -118,8 +118,8 @@ class RealFiles:
             if sync:
                 fsync(file.fileno())
 
-    def rename(self, old: str, new: str) -> None:
-        os.replace(old, new)
+    def rename(self, old_path: str, new_path: str) -> None:
+        os.replace(old_path, new_path)
 
     def remove(self, path: str) -> None:
         os.unlink(path)
@@ -150,8 +150,8 @@ class RealBlocking:
         self._workers: list[RealWorker] = []
         self._shared_worker = self.worker("blocking")
 
-    async def __call__(self, work: Callable[[], T]) -> T:
-        return await self._shared_worker(work)
+    async def __call__(self, function: Callable[[], T]) -> T:
+        return await self._shared_worker(function)
 
     def worker(self, name: str, *, queue_max: int = WORKER_QUEUE_MAX) -> RealWorker:
         worker = RealWorker(name, queue_max=queue_max)
@@ -172,7 +172,7 @@ def real_env() -> Env:
         random=random.Random(secrets.randbits(256)),  # noqa: S311 - jitter; secrets come from `token_bytes`
         token_bytes=secrets.token_bytes,
         net=RealNet(),
-        user_net=RealNet(for_users=True),
+        user_net=RealNet(reserves_descriptors=True),
         files=RealFiles(),
         process=RealProcess(),
         resolver=RealResolver(),

@@ -11,7 +11,7 @@ import stat
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar, cast
 
-from pyconsul_agent.env.base import V4_IN_V6, Address, Datagrams, Listener, as_ipv4
+from pyconsul_agent.env.base import IPV4_MAPPED_PREFIX, Address, Datagrams, Listener, as_ipv4
 from pyconsul_agent.env.descriptors import (
     FREE_FRACTION_TO_ACCEPT,
     FREE_FRACTION_TO_OPEN,
@@ -132,10 +132,10 @@ class RealDatagrams:
     def local(self) -> Address:
         return self._local_address
 
-    def send(self, data: bytes, to: Address) -> None:
-        host, port = to
+    def send(self, data: bytes, destination: Address) -> None:
+        host, port = destination
         if self._is_ipv6 and ":" not in host:
-            host = V4_IN_V6 + host
+            host = IPV4_MAPPED_PREFIX + host
         try:
             self._socket.sendto(data, (host, port))
         except (OSError, ValueError, OverflowError):
@@ -171,9 +171,9 @@ class RejectingProtocol(asyncio.Protocol):
         cast(asyncio.Transport, transport).abort()
 
 
-async def _start_serving(creating: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Server:
+async def _start_serving(server_coroutine: Coroutine[Any, Any, asyncio.Server]) -> asyncio.Server:
     """Await the creation of a server, then start serving. Cancellation leaves no socket open."""
-    server = await creating
+    server = await server_coroutine
     try:
         await server.start_serving()
     except BaseException:
@@ -185,14 +185,14 @@ async def _start_serving(creating: Coroutine[Any, Any, asyncio.Server]) -> async
 class RealNet:
     """The `Net` implementation for the running event loop.
 
-    With `for_users`, it leaves file descriptors free for the cluster's own connections.
+    With `reserves_descriptors`, it leaves file descriptors free for the cluster's own connections.
     """
 
-    def __init__(self, *, for_users: bool = False) -> None:
-        self._for_users = for_users
+    def __init__(self, *, reserves_descriptors: bool = False) -> None:
+        self._reserves_descriptors = reserves_descriptors
 
     def _with_admission(self, factory: ProtocolFactory) -> ProtocolFactory:
-        if not self._for_users:
+        if not self._reserves_descriptors:
             return factory
         return lambda: factory() if has_room(FREE_FRACTION_TO_ACCEPT) else RejectingProtocol()
 
@@ -202,10 +202,12 @@ class RealNet:
         loop = asyncio.get_running_loop()
 
         async def serve(sock: socket.socket) -> asyncio.Server:
-            admit = self._with_admission(factory)
+            admitting_factory = self._with_admission(factory)
             try:
                 return await _start_serving(
-                    loop.create_server(admit, sock=sock, ssl=tls, backlog=LISTEN_BACKLOG, start_serving=False)
+                    loop.create_server(
+                        admitting_factory, sock=sock, ssl=tls, backlog=LISTEN_BACKLOG, start_serving=False
+                    )
                 )
             except OSError as error:
                 sock.close()
@@ -213,7 +215,7 @@ class RealNet:
 
         sock = bind_socket(socket.SOCK_STREAM, "tcp", host, port)
         listener = RealListener(await serve(sock), sock.getsockname()[:2])
-        if self._for_users and not isinstance(loop, asyncio.SelectorEventLoop) and has_plenty():
+        if self._reserves_descriptors and not isinstance(loop, asyncio.SelectorEventLoop) and has_plenty():
             try:
                 while len(listener.copies) < LISTEN_SOCKET_COPIES - 1:
                     listener.copies.append(await serve(sock.dup()))
@@ -241,7 +243,7 @@ class RealNet:
         sock: socket.socket | None = None
         try:
             async with timeout(timeout_s):
-                if self._for_users:
+                if self._reserves_descriptors:
                     check_room()
                 family, socket_address = numeric_address(host, port)
                 sock = socket.socket(family, socket.SOCK_STREAM)
@@ -277,7 +279,7 @@ class RealNet:
         *,
         connected: tuple[Address, Callable[[NetError], None]] | None = None,
     ) -> Datagrams:
-        if self._for_users and not has_room(FREE_FRACTION_TO_OPEN):
+        if self._reserves_descriptors and not has_room(FREE_FRACTION_TO_OPEN):
             raise NetError(f"listen udp {endpoint(host, port)}: socket: too many open files")
         sock = bind_socket(socket.SOCK_DGRAM, "udp", host, port)
         if connected is None:
@@ -371,8 +373,8 @@ async def connect_socket(sock: socket.socket, address: Any) -> None:
         await done.wait()
     finally:
         loop.remove_writer(sock)
-    if code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-        raise OSError(code, os.strerror(code))
+    if error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(error_code, os.strerror(error_code))
 
 
 def _ipv4(host: str) -> bytes:

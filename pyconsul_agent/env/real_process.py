@@ -25,7 +25,7 @@ BURST_PAUSE_S = 0.05
 
 It limits reading to 20 MiB/s, so that a child that writes endlessly cannot monopolize this process.
 """
-ERRORS_BYTES_MAX = 1024
+STDERR_BYTES_MAX = 1024
 POLL_INTERVAL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
 
@@ -39,7 +39,7 @@ class _Child:
     def __init__(
         self,
         popen: subprocess.Popen[bytes],
-        out: int,
+        output_fd: int,
         stdin: bytes,
         output_bytes_max: int,
         on_output: Callable[[bytes], None] | None,
@@ -58,7 +58,7 @@ class _Child:
         self._timer: asyncio.TimerHandle | None = None
         self._poll: asyncio.TimerHandle | None = None
         self._open = True
-        self._output_fd = out
+        self._output_fd = output_fd
         os.set_blocking(self._output_fd, False)
         self._loop.add_reader(self._output_fd, self._on_readable)
         if popen.stdin is not None:
@@ -83,7 +83,7 @@ class _Child:
         if not data:
             self._loop.remove_reader(self._output_fd)
             self._open = False
-            self._end_if_over()
+            self._finish_if_done()
             return
         if self._on_output is not None:
             self._on_output(data)
@@ -130,9 +130,9 @@ class _Child:
         self._close_pidfd()
         if not self.exited.done():
             self.exited.set_result(None)
-        self._end_if_over()
+        self._finish_if_done()
 
-    def _end_if_over(self) -> None:
+    def _finish_if_done(self) -> None:
         if not self._open and self.exited.done() and not self.ended.done():
             self.ended.set_result(None)
 
@@ -171,7 +171,7 @@ class _StderrCapture:
 
     def _read(self) -> None:
         with contextlib.suppress(BlockingIOError):
-            self.text = (self.text + os.read(self._pipe, BURST_BYTES_MAX))[:ERRORS_BYTES_MAX]
+            self.text = (self.text + os.read(self._pipe, BURST_BYTES_MAX))[:STDERR_BYTES_MAX]
 
     def close(self) -> None:
         """Read the remaining output and close the pipe."""
@@ -249,9 +249,13 @@ class RealProcess:
                     await asyncio.shield(child.exited)
             finally:
                 child.close()
-        code = popen.returncode
+        exit_code = popen.returncode
         return ProcessResult(
-            -1 if code is None else code, bytes(child.output), child.total > output_bytes_max, timed_out, child.total
+            -1 if exit_code is None else exit_code,
+            bytes(child.output),
+            child.total > output_bytes_max,
+            timed_out,
+            child.total,
         )
 
 

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul_agent.env.base import V4_IN_V6, Address, as_ipv4
+from pyconsul_agent.env.base import IPV4_MAPPED_PREFIX, Address, as_ipv4
 
 DATAGRAMS_PER_WAKE_MAX = 64
 """The maximum number of datagrams read per wake-up, so that other work is not starved."""
@@ -63,20 +63,20 @@ class RealUDPServer:
     def local(self) -> Address:
         return self._local_address
 
-    def send(self, data: bytes, to: Address) -> None:
-        host, port = to
+    def send(self, data: bytes, destination: Address) -> None:
+        host, port = destination
         if self._socket.family == socket.AF_INET6 and ":" not in host:
-            host = V4_IN_V6 + host
+            host = IPV4_MAPPED_PREFIX + host
         self._send(data, (host, port))
 
-    def _send(self, data: bytes, to: Any, ancillary: Any = None) -> None:
+    def _send(self, data: bytes, destination: Any, ancillary: Any = None) -> None:
         if self._closed:
             return
         try:
             if ancillary is None:
-                self._socket.sendto(data, to)
+                self._socket.sendto(data, destination)
             else:
-                self._socket.sendmsg((data,), ancillary, 0, to)
+                self._socket.sendmsg((data,), ancillary, 0, destination)
         except (OSError, ValueError, OverflowError):
             # Full buffers, no route, or an invalid address or port: drop the datagram, as UDP allows.
             self.dropped += 1
@@ -86,15 +86,15 @@ class RealUDPServer:
         while budget > 0 and not self._closed:
             batch = self._read()
             budget = budget - DATAGRAMS_PER_BATCH_MAX if len(batch) == DATAGRAMS_PER_BATCH_MAX else 0
-            answers = []
+            replies = []
             for data, from_, ancillary in batch:
-                if (answer := try_fast_reply(data)) is not None:
-                    answers.append((answer, from_, ancillary))
+                if (reply := try_fast_reply(data)) is not None:
+                    replies.append((reply, from_, ancillary))
                 elif not self._closed:
                     self._deliver(data, from_, ancillary)
                     budget -= SLOW_PATH_WEIGHT - 1
-            for answer, destination, ancillary in answers:
-                self._send(answer, destination, ancillary)
+            for reply, destination, ancillary in replies:
+                self._send(reply, destination, ancillary)
 
     def _read(self) -> list[tuple[bytes, Any, Any]]:
         """Read a batch of pending datagrams, each with its sender and the ancillary data for the response."""

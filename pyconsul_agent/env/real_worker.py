@@ -28,14 +28,14 @@ class RealWorker:
         self._slots = asyncio.Semaphore(queue_max)
         self._closed = False
 
-    async def __call__(self, work: Callable[[], T]) -> T:
+    async def __call__(self, function: Callable[[], T]) -> T:
         async with self._slots:
             if self._closed:
                 raise RuntimeError("the worker is closed")
             if self._thread.ident is None:
                 self._thread.start()
             future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-            self._jobs.put((work, future))
+            self._jobs.put((function, future))
             return await future
 
     async def close(self) -> None:
@@ -54,11 +54,11 @@ def _run(jobs: SimpleQueue[Job | None]) -> None:
         del job  # it may hold a whole snapshot
 
 
-def _run_job(work: Callable[[], Any], future: asyncio.Future[Any]) -> None:
+def _run_job(function: Callable[[], Any], future: asyncio.Future[Any]) -> None:
     if future.cancelled():
         return
     try:
-        result = work()
+        result = function()
     except BaseException as error:  # any exception from the job is passed to its caller
         _settle_future(future, future.set_exception, error)
     else:

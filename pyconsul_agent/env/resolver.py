@@ -39,24 +39,24 @@ class RealResolver:
         if len(self._pending_lookups) >= self._lookups_max:
             raise NetError(f"lookup {host}: {self._lookups_max} other names are still waiting to be resolved")
         loop = asyncio.get_running_loop()
-        answer: asyncio.Future[tuple[list[str], str]] = loop.create_future()
+        future: asyncio.Future[tuple[list[str], str]] = loop.create_future()
 
-        def end(found: tuple[list[str], str]) -> None:
+        def end(result: tuple[list[str], str]) -> None:
             self._pending_lookups.pop(host, None)
-            if not answer.done():
-                answer.set_result(found)
+            if not future.done():
+                future.set_result(result)
 
         def work() -> None:
-            found = look_up(host)
+            result = look_up(host)
             with contextlib.suppress(RuntimeError):  # the loop has already closed
-                loop.call_soon_threadsafe(end, found)
+                loop.call_soon_threadsafe(end, result)
 
         try:
             threading.Thread(target=work, name=f"lookup {host[:64]}", daemon=True).start()
         except RuntimeError as error:
             raise NetError(f"lookup {host}: {error}") from error
-        self._pending_lookups[host] = answer
-        return answer
+        self._pending_lookups[host] = future
+        return future
 
 
 def look_up(host: str) -> tuple[list[str], str]:

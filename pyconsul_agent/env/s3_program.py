@@ -24,7 +24,7 @@ from botocore.config import Config
 from pyconsul_agent.env.aws_lookup import go_compatible_session
 
 REQUEST_ATTEMPTS_MAX = 2
-CONNECT_S, READ_S = 5.0, 20.0
+CONNECT_TIMEOUT_S, READ_TIMEOUT_S = 5.0, 20.0
 CHUNK_BYTES = 1 << 20
 LISTED_OBJECTS_MAX = 1000
 DEFAULT_REGION = "us-east-1"
@@ -84,8 +84,8 @@ class Bucket:
             aws_session_token=settings["session_token"] or None,
             config=Config(
                 retries={"mode": "standard", "total_max_attempts": REQUEST_ATTEMPTS_MAX},
-                connect_timeout=CONNECT_S,
-                read_timeout=READ_S,
+                connect_timeout=CONNECT_TIMEOUT_S,
+                read_timeout=READ_TIMEOUT_S,
                 s3={"addressing_style": ADDRESSING_STYLES[settings["path_style"]]},
             ),
         )
@@ -138,14 +138,14 @@ class Bucket:
 def cause_and_fix(error: Exception) -> str:
     """Describe an error's cause and fix in one line, without quoting the original message."""
     if isinstance(error, exceptions.ClientError):
-        code = str(error.response.get("Error", {}).get("Code"))
+        error_code = str(error.response.get("Error", {}).get("Code"))
         status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-        if code not in FIXES_BY_CODE and not re.fullmatch(r"(?:[A-Z][a-z]+){1,8}", code):
-            code = f"status {status}"
+        if error_code not in FIXES_BY_CODE and not re.fullmatch(r"(?:[A-Z][a-z]+){1,8}", error_code):
+            error_code = f"status {status}"
         fix = "check the backup.s3 settings and the object store's logs"
         if status == 403:
             fix = f"allow {PERMISSION_BY_OPERATION.get(error.operation_name, 'it')}"
-        return f"{error.operation_name} failed with {code}: {FIXES_BY_CODE.get(code, fix)}"
+        return f"{error.operation_name} failed with {error_code}: {FIXES_BY_CODE.get(error_code, fix)}"
     if isinstance(error, CopyDiffers):
         return "the uploaded copy differs from the backup: check the store"
     for kinds, text in CAUSES_BY_ERROR:

@@ -50,7 +50,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         return value
 
     async def get_or_compute(
-        self, key: KeyT, make: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]
+        self, key: KeyT, compute: Callable[[], Awaitable[ValueT]], size: Callable[[ValueT], int]
     ) -> ValueT:
         """Return the cached value, computing it only once for concurrent callers.
 
@@ -63,7 +63,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
             return value
         done = self._keys_in_progress[key] = asyncio.Event()
         try:
-            new_value = await make()
+            new_value = await compute()
         finally:
             del self._keys_in_progress[key]
             done.set()

@@ -19,13 +19,13 @@ class TaskOwner:
     def __len__(self) -> int:
         return len(self._tasks)
 
-    def start(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        """Run `work` in a task of its own."""
-        self.start_task(work, name).set_name(name)
+    def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
+        """Run `coroutine` in a task of its own."""
+        self.start_task(coroutine, name).set_name(name)
 
-    def start_task(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def start_task(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Like `start`, but return the task so that the caller can cancel it or observe its completion."""
-        task = asyncio.get_running_loop().create_task(work, name=name)
+        task = asyncio.get_running_loop().create_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task
@@ -52,7 +52,7 @@ async def run_until_first_done(*coroutines: Coroutine[Any, Any, object]) -> None
 
     Use this instead of a TaskGroup if the caller continues afterwards. See `env.timeouts`.
     """
-    tasks = [asyncio.get_running_loop().create_task(work) for work in coroutines]
+    tasks = [asyncio.get_running_loop().create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

@@ -20,18 +20,18 @@ sleep = asyncio.tasks.sleep
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only
     """A timeout that counts only cancellations after it was entered. Entering it does not yield to the loop."""
 
-    _before = 0
+    _initial_cancel_count = 0
 
     async def __aenter__(self) -> Self:
-        self._before = _cancellation_count()
+        self._initial_cancel_count = _cancellation_count()
         await super().__aenter__()
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await super().__aexit__(kind, error, trace)
-        if self.expired() and kind is asyncio.CancelledError and _cancellation_count() <= self._before:
+        await super().__aexit__(kind, error, traceback)
+        if self.expired() and kind is asyncio.CancelledError and _cancellation_count() <= self._initial_cancel_count:
             raise TimeoutError from error
 
 

@@ -35,7 +35,7 @@ VERSIONS = {
     "tls12": ssl.TLSVersion.TLSv1_2,
     "tls13": ssl.TLSVersion.TLSv1_3,
 }
-LARGER_CURVES = (bytes.fromhex("06052b81040022"), bytes.fromhex("06052b81040023"))
+LARGER_CURVE_OIDS = (bytes.fromhex("06052b81040022"), bytes.fromhex("06052b81040023"))
 """The object identifiers of P-384 and P-521, in DER form."""
 SUITES = {
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA": "ECDHE-ECDSA-AES128-SHA",
@@ -114,13 +114,13 @@ class TLSMaterial(Record):
         # Offer only P-256, which all peers support: OpenSSL 3.0 spends seven eighths of a handshake on its default
         # seven curves. Up to TLS 1.2, however, the same list also restricts the keys in peer certificates.
         all_der = b"".join([*self.chain, *self.authorities])
-        if not any_curve and not any(curve in all_der for curve in LARGER_CURVES):
+        if not any_curve and not any(curve in all_der for curve in LARGER_CURVE_OIDS):
             context.set_ecdh_curve("prime256v1")
         suites = [SUITES[name] for name in settings.cipher_suites]
-        old = settings.min_version in OLD_VERSIONS
-        if suites or old:
+        allows_old_tls = settings.min_version in OLD_VERSIONS
+        if suites or allows_old_tls:
             # TLS 1.0 and 1.1 use signatures below OpenSSL's default security level.
-            context.set_ciphers(":".join(suites or ["DEFAULT"]) + (":@SECLEVEL=0" if old else ""))
+            context.set_ciphers(":".join(suites or ["DEFAULT"]) + (":@SECLEVEL=0" if allows_old_tls else ""))
         with warnings.catch_warnings():
             warnings.simplefilter("ignore", DeprecationWarning)  # an old version is used only if it is asked for
             context.minimum_version = VERSIONS[settings.min_version]
@@ -234,7 +234,7 @@ class AgentTLS:
             return self.now.rpc
         admission_material = replace(
             material,
-            authorities=[*material.authorities, *(first for root in roots for first in certificates(root)[:1])],
+            authorities=[*material.authorities, *(root_der for root in roots for root_der in certificates(root)[:1])],
         )
         if self._admission_context is None or self._admission_context[0] != admission_material:
             self._admission_context = admission_material, admission_material.server(verify=True)
@@ -247,8 +247,8 @@ class AgentTLS:
 
 def load_contexts(
     files: Files,
-    rpc: TLSSettings,
-    https: TLSSettings,
+    rpc_tls: TLSSettings,
+    https_tls: TLSSettings,
     check_name: str = "",
     *,
     issued_certificate: IssuedCertificate | None = None,
@@ -260,38 +260,43 @@ def load_contexts(
     With `check_name`, checks use the same CAs and certificate as calls to servers, and verify this name. With
     `is_issued`, the servers provide the certificate, which is passed as `issued_certificate` once it has arrived.
     """
-    for_rpc, for_https = _load_material(files, rpc), _load_material(files, https)
+    rpc_material, https_material = _load_material(files, rpc_tls), _load_material(files, https_tls)
     if issued_certificate is not None:
-        authorities = [*for_rpc.authorities, *issued_certificate.authorities]
-        rpc = replace(
-            rpc, verify_server_hostname=rpc.verify_server_hostname or issued_certificate.verify_server_hostname
+        authorities = [*rpc_material.authorities, *issued_certificate.authorities]
+        rpc_tls = replace(
+            rpc_tls, verify_server_hostname=rpc_tls.verify_server_hostname or issued_certificate.verify_server_hostname
         )
-        for_rpc = TLSMaterial(rpc, authorities, issued_certificate.chain, issued_certificate.key)
-        if not for_https.chain:
-            for_https = issued_certificate.apply_to(for_https)
-    for settings, material in ((rpc, for_rpc), (https, for_https)):
+        rpc_material = TLSMaterial(rpc_tls, authorities, issued_certificate.chain, issued_certificate.key)
+        if not https_material.chain:
+            https_material = issued_certificate.apply_to(https_material)
+    for settings, material in ((rpc_tls, rpc_material), (https_tls, https_material)):
         if settings.verify_incoming and not material.chain and not is_issued:
             raise ConfigError(
                 "VerifyIncoming requires either a Cert and Key pair in the configuration file, "
                 "or auto_encrypt/auto_config be enabled"
             )
-    native = for_rpc.server(verify=True, alpn=tuple(RPC_PROTOCOLS)) if for_rpc.authorities else None
-    for_checks = replace(
-        for_rpc, authorities=for_rpc.authorities + (issued_certificate.mesh_authorities if issued_certificate else [])
+    native_rpc_context = (
+        rpc_material.server(verify=True, alpn=tuple(RPC_PROTOCOLS)) if rpc_material.authorities else None
+    )
+    check_material = replace(
+        rpc_material,
+        authorities=rpc_material.authorities + (issued_certificate.mesh_authorities if issued_certificate else []),
     )
     return Contexts(
-        rpc_settings=rpc,
-        rpc_material=for_rpc,
-        https_material=for_https,
-        rpc=for_rpc.server(verify=rpc.verify_incoming),
-        rpc_anonymous=for_rpc.server(verify=False),
-        rpc_native=native,
-        rpc_calls=for_rpc.client(check_hostname=rpc.verify_server_hostname) if rpc.verify_outgoing else None,
-        https=for_https.server(verify=https.verify_incoming, alpn=("http/1.1",)),
+        rpc_settings=rpc_tls,
+        rpc_material=rpc_material,
+        https_material=https_material,
+        rpc=rpc_material.server(verify=rpc_tls.verify_incoming),
+        rpc_anonymous=rpc_material.server(verify=False),
+        rpc_native=native_rpc_context,
+        rpc_calls=rpc_material.client(check_hostname=rpc_tls.verify_server_hostname)
+        if rpc_tls.verify_outgoing
+        else None,
+        https=https_material.server(verify=https_tls.verify_incoming, alpn=("http/1.1",)),
         grpc=None if grpc is None else _grpc_context(_load_material(files, grpc), issued_certificate),
-        checks=CheckTLS(for_checks, check_name) if check_name else CheckTLS(),
-        rpc_certificate=for_rpc.chain[0] if for_rpc.chain else b"",
-        https_certificate=for_https.chain[0] if for_https.chain else b"",
+        checks=CheckTLS(check_material, check_name) if check_name else CheckTLS(),
+        rpc_certificate=rpc_material.chain[0] if rpc_material.chain else b"",
+        https_certificate=https_material.chain[0] if https_material.chain else b"",
         issued_certificate=issued_certificate.chain[0] if issued_certificate else b"",
         issued_lifetime_s=issued_certificate.lifetime_s if issued_certificate else 0.0,
     )
@@ -397,10 +402,10 @@ def bounded_reader(files: Files) -> FileReader:
     return read
 
 
-def _files_below(files: Files, folder: str) -> list[str]:
+def _files_below(files: Files, directory: str) -> list[str]:
     paths: list[str] = []
-    for name in files.list_dir(folder):
-        path = f"{folder}/{name}"
+    for name in files.list_dir(directory):
+        path = f"{directory}/{name}"
         paths += _files_below(files, path) if files.is_dir(path) else [path]
     return paths
 

@@ -25,7 +25,7 @@ READ_BYTES = 16 * 1024
 HANDSHAKE_RECORD = 0x16
 UNRECOGNIZED_NAME = bytes.fromhex("15 0303 0002 02 70")
 """The alert sent by a server that has no certificate, and therefore no TLS context yet."""
-CUT_IN_HANDSHAKE = "closed by the peer during the TLS handshake"
+HANDSHAKE_EOF_MESSAGE = "closed by the peer during the TLS handshake"
 
 HandshakeCallback = Callable[["TLSLayer", Exception | None], None]
 """Called once with the handshake's error, or None on success. Only on success is the protocol above connected."""
@@ -43,16 +43,16 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     """One end of a TLS connection."""
 
     __slots__ = (
-        "_closing",
         "_eof_reported",
+        "_has_peer_closed",
         "_has_received_data",
-        "_in",
+        "_incoming_bio",
+        "_is_closing",
+        "_is_paused",
         "_lower_transport",
         "_on_handshake",
         "_open",
-        "_out",
-        "_paused",
-        "_peer_ended",
+        "_outgoing_bio",
         "_server_side",
         "_unread_plaintext",
         "_upper_protocol",
@@ -64,7 +64,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self,
         upper_protocol: asyncio.BaseProtocol,
         context: ssl.SSLContext,
-        finished: HandshakeCallback,
+        on_handshake: HandshakeCallback,
         *,
         server_side: bool,
         server_name: str | None = None,
@@ -74,23 +74,27 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
         `server_name` is sent as SNI, and verified if the context requires it. `session` is a TLS session to resume.
         """
-        self._in, self._out = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming_bio, self._outgoing_bio = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(
-            self._in, self._out, server_side=server_side, server_hostname=server_name, session=session
+            self._incoming_bio,
+            self._outgoing_bio,
+            server_side=server_side,
+            server_hostname=server_name,
+            session=session,
         )
         self._upper_protocol = upper_protocol
         self._lower_transport: asyncio.Transport | None = None
         self.lost = False
         """Whether the underlying connection has closed."""
-        self._on_handshake: HandshakeCallback | None = finished
+        self._on_handshake: HandshakeCallback | None = on_handshake
         self._open = False
         """Whether the handshake has completed and the connection is still open."""
-        self._closing = False
+        self._is_closing = False
         self._server_side = server_side
         self._has_received_data = False
-        self._peer_ended = False
+        self._has_peer_closed = False
         self._eof_reported = False
-        self._paused = False
+        self._is_paused = False
         self._unread_plaintext: list[bytes] = []
         """Data decrypted while the protocol above had paused reading."""
 
@@ -103,29 +107,29 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def data_received(self, data: bytes) -> None:
         if self._open:
-            self._in.write(data)
+            self._incoming_bio.write(data)
             self._read()
         elif self._on_handshake is not None:
             if self._server_side and not self._has_received_data and data[0] != HANDSHAKE_RECORD:
                 self._fail(NotTLS(data))
                 return
             self._has_received_data = True
-            self._in.write(data)
+            self._incoming_bio.write(data)
             self._step_handshake()
 
     def eof_received(self) -> bool:
         """Handle EOF. Unless the peer sent TLS close_notify first, treat the connection as cut."""
         if self._on_handshake is not None:
-            self._fail(ConnectionResetError(CUT_IN_HANDSHAKE))
-        elif self._open and not self._peer_ended:
+            self._fail(ConnectionResetError(HANDSHAKE_EOF_MESSAGE))
+        elif self._open and not self._has_peer_closed:
             self._abort_with_error("the TLS connection was closed unexpectedly")
-        return self._open and not self._closing
+        return self._open and not self._is_closing
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.lost = True
-        was_open, self._open, self._closing = self._open, False, True
+        was_open, self._open, self._is_closing = self._open, False, True
         if self._on_handshake is not None:
-            self._end_handshake(exc or ConnectionResetError(CUT_IN_HANDSHAKE))
+            self._end_handshake(exc or ConnectionResetError(HANDSHAKE_EOF_MESSAGE))
         elif was_open:
             self._upper_protocol.connection_lost(exc)
 
@@ -152,7 +156,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._flush()
         self._open = True
         self._end_handshake(None)
-        self._open = self._open and not self._closing  # the handshake callback may have rejected the peer
+        self._open = self._open and not self._is_closing  # the handshake callback may have rejected the peer
         if self._open:
             self._upper_protocol.connection_made(self)
             self._read()
@@ -173,46 +177,46 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             on_handshake(self, error)
 
     def _flush(self) -> None:
-        if self._out.pending and self._lower_transport is not None:
-            self._lower_transport.write(self._out.read())
+        if self._outgoing_bio.pending and self._lower_transport is not None:
+            self._lower_transport.write(self._outgoing_bio.read())
 
     def _read(self) -> None:
         """Decrypt the available data and deliver it in one piece. A single record, the usual case, is not copied."""
-        last, before = b"", self._unread_plaintext
+        last_chunk, earlier_chunks = b"", self._unread_plaintext
         try:
-            while self._in.pending and not self._peer_ended:
-                if last:
-                    before.append(last)
-                    last = b""
-                last = self.tls.read(READ_BYTES)
-                self._peer_ended = not last
+            while self._incoming_bio.pending and not self._has_peer_closed:
+                if last_chunk:
+                    earlier_chunks.append(last_chunk)
+                    last_chunk = b""
+                last_chunk = self.tls.read(READ_BYTES)
+                self._has_peer_closed = not last_chunk
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
-            self._peer_ended = True
+            self._has_peer_closed = True
         except ssl.SSLError as error:
             self._flush()
             self._abort_with_error(tls_reason(error))
             return
-        if self._out.pending:  # a response to a key update
+        if self._outgoing_bio.pending:  # a response to a key update
             self._flush()
-        if before:
-            last = b"".join((*before, last))
-            before.clear()
-        if self._paused:
-            if last:
-                before.append(last)
+        if earlier_chunks:
+            last_chunk = b"".join((*earlier_chunks, last_chunk))
+            earlier_chunks.clear()
+        if self._is_paused:
+            if last_chunk:
+                earlier_chunks.append(last_chunk)
             return
-        if last:
-            cast(asyncio.Protocol, self._upper_protocol).data_received(last)
-        if self._peer_ended and not self._eof_reported and self._open and not self._paused:
+        if last_chunk:
+            cast(asyncio.Protocol, self._upper_protocol).data_received(last_chunk)
+        if self._has_peer_closed and not self._eof_reported and self._open and not self._is_paused:
             self._eof_reported = True
             if not cast(asyncio.Protocol, self._upper_protocol).eof_received():
                 self.close()
 
     def _abort_with_error(self, reason: str) -> None:
         """Abort a connection that was cut or sent invalid TLS data, and notify the protocol above."""
-        self._open, self._closing = False, True
+        self._open, self._is_closing = False, True
         if self._lower_transport is not None:
             self._lower_transport.abort()
         self._upper_protocol.connection_lost(ConnectionResetError(reason))
@@ -232,21 +236,21 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._upper_protocol = protocol
 
     def is_closing(self) -> bool:
-        return self._closing or self._lower_transport is None or self._lower_transport.is_closing()
+        return self._is_closing or self._lower_transport is None or self._lower_transport.is_closing()
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
-        if not data or self._closing or not self._open or self._lower_transport is None:
+        if not data or self._is_closing or not self._open or self._lower_transport is None:
             return
         written_bytes = self.tls.write(data)
         if written_bytes < len(data):
-            rest = memoryview(data)[written_bytes:]
-            while rest:
-                rest = rest[self.tls.write(rest) :]
-        self._lower_transport.write(self._out.read())
+            unwritten_data = memoryview(data)[written_bytes:]
+            while unwritten_data:
+                unwritten_data = unwritten_data[self.tls.write(unwritten_data) :]
+        self._lower_transport.write(self._outgoing_bio.read())
 
     def write_eof(self) -> None:
         """Half-close the connection. The peer can continue to send."""
-        if self._open and not self._closing:
+        if self._open and not self._is_closing:
             self._send_close_notify()
 
     def can_write_eof(self) -> bool:
@@ -258,37 +262,41 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
         self._flush()
 
     def close(self) -> None:
-        if self._closing:
+        if self._is_closing:
             return
-        self._closing = True
+        self._is_closing = True
         if self._open:
             self._send_close_notify()
         if self._lower_transport is not None:
             self._lower_transport.close()
 
     def abort(self) -> None:
-        self._closing = True
+        self._is_closing = True
         if self._lower_transport is not None:
             self._lower_transport.abort()
 
     def pause_reading(self) -> None:
-        self._paused = True
+        self._is_paused = True
         if self._lower_transport is not None:
             self._lower_transport.pause_reading()
 
     def resume_reading(self) -> None:
-        self._paused = False
+        self._is_paused = False
         if self._lower_transport is not None and not self._lower_transport.is_closing():
             self._lower_transport.resume_reading()
-            if self._unread_plaintext or self._in.pending or (self._peer_ended and not self._eof_reported):
+            if (
+                self._unread_plaintext
+                or self._incoming_bio.pending
+                or (self._has_peer_closed and not self._eof_reported)
+            ):
                 asyncio.get_running_loop().call_soon(self._resume)
 
     def _resume(self) -> None:
-        if self._open and not self._paused:
+        if self._open and not self._is_paused:
             self._read()
 
     def is_reading(self) -> bool:
-        return not self._paused and not self.is_closing()
+        return not self._is_paused and not self.is_closing()
 
     def get_write_buffer_size(self) -> int:
         return 0 if self._lower_transport is None else self._lower_transport.get_write_buffer_size()
@@ -318,31 +326,31 @@ async def upgrade_to_tls(
     """
     loop = asyncio.get_running_loop()
     transport = streams[1].transport
-    inner = asyncio.StreamReader(limit=STREAM_BUFFER_BYTES, loop=loop) if reader is None else reader
-    app_protocol = kind(inner, loop=loop)
-    done: asyncio.Future[None] = loop.create_future()
+    plaintext_reader = asyncio.StreamReader(limit=STREAM_BUFFER_BYTES, loop=loop) if reader is None else reader
+    app_protocol = kind(plaintext_reader, loop=loop)
+    handshake_done: asyncio.Future[None] = loop.create_future()
 
     def finished(_: TLSLayer, error: Exception | None) -> None:
-        if not done.done():
+        if not handshake_done.done():
             if error is None:
-                done.set_result(None)
+                handshake_done.set_result(None)
             else:
-                done.set_exception(error)
+                handshake_done.set_exception(error)
 
     layer = TLSLayer(app_protocol, context, finished, server_side=server_side, server_name=server_name)
-    before = transport.get_protocol()
+    previous_protocol = transport.get_protocol()
     transport.set_protocol(layer)
     layer.connection_made(transport)
     if received:
         layer.data_received(received)
     try:
-        await done
+        await handshake_done
     except BaseException as error:
         if isinstance(error, asyncio.CancelledError):
             layer.abort()
         if layer.lost:
-            before.connection_lost(None)
+            previous_protocol.connection_lost(None)
         else:
-            transport.set_protocol(before)
+            transport.set_protocol(previous_protocol)
         raise
-    return inner, Writer(layer, app_protocol, inner, loop, stands_for=streams[1])
+    return plaintext_reader, Writer(layer, app_protocol, plaintext_reader, loop, original_writer=streams[1])

@@ -39,7 +39,7 @@ from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.federation import FederationStateRequest
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.intention_requests import IntentionRequest
-from pyconsul_agent.structs.key_expiry import KEYS_AGED
+from pyconsul_agent.structs.key_expiry import KEYS_AGED_OP
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     DeregisterRequest,
@@ -133,11 +133,11 @@ def _apply_session(txn: Txn, body: bytes) -> str | None:
     request = decode_noting_losses(txn, SessionRequest, body)
     txn.op = request.op
     if request.op == "create":
-        registration.session_changed(txn, sessions.create(txn, request.session))
+        registration.on_session_changed(txn, sessions.create(txn, request.session))
         return request.session.id
     if request.op == "destroy":
         if ended_session := sessions.destroy(txn, request.session.id):
-            registration.session_changed(txn, ended_session)
+            registration.on_session_changed(txn, ended_session)
         return None
     raise RPCError(f"Invalid Session operation '{request.op}'")
 
@@ -186,8 +186,8 @@ def apply_decoded_txn(request: TxnRequest, txn: Txn, body: bytes) -> transaction
 
 def _apply_autopilot(txn: Txn, body: bytes) -> bool | None:
     request = decode_noting_losses(txn, AutopilotSetConfigRequest, body)
-    done = system.set_autopilot_config(txn, request.config, compare=request.cas)
-    return done if request.cas else None
+    was_applied = system.set_autopilot_config(txn, request.config, compare=request.cas)
+    return was_applied if request.cas else None
 
 
 def _apply_config_entry(txn: Txn, body: bytes) -> bool | None:
@@ -270,7 +270,7 @@ def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
     if request.op == system.NODE_INDEXES:
         txn.set_index(system.NODE_INDEXES)
         return True
-    if request.op == KEYS_AGED and request.entry is not None:
+    if request.op == KEYS_AGED_OP and request.entry is not None:
         txn.store.expiries.age(request.entry.modify_index, Duration(int(request.entry.value)), txn.now)
         return True
     if request.entry is None or request.op not in ("upsert", "delete"):
@@ -282,7 +282,7 @@ def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
     return None
 
 
-def _manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
+def _apply_manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
     return virtual_ip.set_manual_ips(txn, decode_noting_losses(txn, ServiceVirtualIP, body))
 
 
@@ -311,7 +311,7 @@ HANDLERS: dict[int, Handler] = {
     CommandType.CONNECT_CA_LEAF: _apply_leaf,
     CommandType.FEDERATION_STATE: _apply_federation_state,
     CommandType.SYSTEM_METADATA: _apply_system_metadata,
-    CommandType.UPDATE_VIRTUAL_IP: _manual_virtual_ips,
+    CommandType.UPDATE_VIRTUAL_IP: _apply_manual_virtual_ips,
     **{kind: _opaque_handler(kind) for kind in sorted(OPAQUE_COMMANDS)},
     **{kind: _acl_handler(kind) for kind in sorted(ACL_COMMANDS)},
 }
@@ -365,7 +365,7 @@ def run_command(txn: Txn, handler: Handler, body: bytes) -> Any:
     if isinstance(result, transactions.Outcome) and result.errors:
         txn.abort()
         if result.commits_at_consul:
-            mixed_servers.store_differences(txn, mixed_servers.OVERLOOKED_CAS)
+            mixed_servers.store_differences(txn, mixed_servers.IGNORED_CAS_FAILURE)
     else:
         txn.commit()
         if txn.splits:

@@ -25,7 +25,7 @@ from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
-from pyconsul_agent.wire.raft import NOTES_CACHED, ChunkInfo, decode_chunk_info, decode_journal_note
+from pyconsul_agent.wire.raft import NOTE_CACHE_SIZE, ChunkInfo, decode_chunk_info, decode_journal_note
 
 DIGEST_BYTES = 16
 _LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
@@ -40,10 +40,10 @@ MeasureCommand = Callable[[int, str, str, float], None]
 class Observer(Recorder, Protocol):
     """An observer that is notified of applied entries and snapshots, in order to record the change journal."""
 
-    def on_apply(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+    def on_apply(self, entry: LogEntry, actor: str, key_to_forget: bytes) -> None:
         """Attribute the following commits to this entry.
 
-        `actor` and `forgets` come from `wire.raft.encode_journal_note`.
+        `actor` and `key_to_forget` come from `wire.raft.encode_journal_note`.
         """
 
     def on_snapshot(self) -> None:
@@ -54,7 +54,7 @@ def _discard_warning(message: str) -> None:
     """Discard a warning. This is the default `warn` callback."""
 
 
-@lru_cache(maxsize=NOTES_CACHED)  # all writes with one token have the same extensions
+@lru_cache(maxsize=NOTE_CACHE_SIZE)  # all writes with one token have the same extensions
 def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
     """Decode an entry's extensions into its chunk info, actor and `forgets`. Raises DecodeError."""
     info = decode_chunk_info(data)
@@ -158,9 +158,9 @@ class StateMachine:
         """Freeze the state, and return a function that serializes it record by record on any thread."""
         if self._observer is not None:
             self._observer.on_snapshot()
-        image = self.store.snapshot()
+        store_snapshot = self.store.snapshot()
         chunks = self._chunk_assembler.to_snapshot_record()
-        return lambda: stream.write(image, chunks)
+        return lambda: stream.write(store_snapshot, chunks)
 
     def restore(self, pieces: Iterable[bytes]) -> Callable[[], None]:
         """Build the state from a snapshot stream, on any thread, without modifying what readers see.

@@ -18,7 +18,15 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.key_expiry import Expiry
-from pyconsul_agent.state.keys import SINGLETON_KEY, check_key, peer_index, peer_key, row_id, service_index, service_key
+from pyconsul_agent.state.keys import (
+    SINGLETON_KEY,
+    check_key,
+    peer_index_name,
+    peer_key,
+    row_id,
+    service_index,
+    service_key,
+)
 from pyconsul_agent.state.registration import node_from_request
 from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, Tombstone
 from pyconsul_agent.state.store import Store, StoreSnapshot
@@ -81,50 +89,50 @@ class IndexEntry(Record, kw_only=True):
 # --- writing --------------------------------------------------------------------------------------------------
 
 
-def write(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[bytes]:
-    """Yield the stream for `image` one record at a time, in the same order as Consul 1.10."""
-    yield pack({"LastIndex": image.last_index})
-    for kind, body in _records(image, chunks):
+def write(snapshot: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[bytes]:
+    """Yield the stream for `snapshot` one record at a time, in the same order as Consul 1.10."""
+    yield pack({"LastIndex": snapshot.last_index})
+    for kind, body in _records(snapshot, chunks):
         yield bytes([kind]) + body
 
 
-def _records(image: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
-    for row in _sorted_rows(image, "service-virtual-ips"):
+def _records(snapshot: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:
+    for row in _sorted_rows(snapshot, "service-virtual-ips"):
         yield CommandType.SERVICE_VIRTUAL_IP, encode(row)
-    for row in _sorted_rows(image, "free-virtual-ips"):
+    for row in _sorted_rows(snapshot, "free-virtual-ips"):
         yield CommandType.FREE_VIRTUAL_IP, encode(row)
-    yield from _opaque_records(image, OPAQUE_FIRST)
-    for request in _registration_records(image):
+    yield from _opaque_records(snapshot, OPAQUE_FIRST)
+    for request in _registration_records(snapshot):
         yield CommandType.REGISTER, encode(request)
-    for request in _registration_records(image, IMPORTED_TABLE_PREFIX):
+    for request in _registration_records(snapshot, IMPORTED_TABLE_PREFIX):
         yield CommandType.REGISTER, encode(request)
-    for row in _sorted_rows(image, "coordinates"):
+    for row in _sorted_rows(snapshot, "coordinates"):
         yield CommandType.COORDINATES, encode([row])
-    for row in _sorted_rows(image, "sessions"):
+    for row in _sorted_rows(snapshot, "sessions"):
         yield CommandType.SESSION, encode(row)
     for kind, table in ACL_TABLES:
-        for row in _sorted_rows(image, table):
+        for row in _sorted_rows(snapshot, table):
             yield kind, encode(row)
-    for row in _sorted_rows(image, "kvs"):
-        yield CommandType.KVS, encode(_with_expiry(row, image.expiries.get(row.key)))
-    for row in _sorted_rows(image, "tombstones"):
+    for row in _sorted_rows(snapshot, "kvs"):
+        yield CommandType.KVS, encode(_with_expiry(row, snapshot.expiries.get(row.key)))
+    for row in _sorted_rows(snapshot, "tombstones"):
         yield CommandType.TOMBSTONE, encode(DirEntry(key=row.key, modify_index=row.index))
-    for row in _sorted_rows(image, "prepared-queries"):
+    for row in _sorted_rows(snapshot, "prepared-queries"):
         yield CommandType.PREPARED_QUERY, encode(row)
-    for row in _sorted_rows(image, "autopilot-config"):
+    for row in _sorted_rows(snapshot, "autopilot-config"):
         yield CommandType.AUTOPILOT, encode(row)
     for kind, table in CONNECT_TABLES:
-        for row in _sorted_rows(image, table):
+        for row in _sorted_rows(snapshot, table):
             yield kind, encode(row)
-    for row in _sorted_rows(image, "config-entries"):
+    for row in _sorted_rows(snapshot, "config-entries"):
         yield CommandType.CONFIG_ENTRY, encode(ConfigEntryRequest(entry=row))
-    for row in _sorted_rows(image, "federation-states"):
+    for row in _sorted_rows(snapshot, "federation-states"):
         yield CommandType.FEDERATION_STATE, encode(FederationStateRequest(op="upsert", state=row))
-    for row in _sorted_rows(image, "system-metadata"):
+    for row in _sorted_rows(snapshot, "system-metadata"):
         yield CommandType.SYSTEM_METADATA, encode(row)
-    yield from _opaque_records(image, OPAQUE_LAST)
-    for key in image.order[INDEX_TABLE]:
-        yield CommandType.INDEX, pack({"Key": key, "Value": image.rows[INDEX_TABLE][key]})
+    yield from _opaque_records(snapshot, OPAQUE_LAST)
+    for key in snapshot.order[INDEX_TABLE]:
+        yield CommandType.INDEX, pack({"Key": key, "Value": snapshot.rows[INDEX_TABLE][key]})
     yield CommandType.CHUNKING, pack(chunks)
 
 
@@ -151,28 +159,28 @@ def _with_expiry(row: DirEntry, expiry: Expiry | None) -> DirEntry:
     )
 
 
-def _sorted_rows(image: StoreSnapshot, table: str) -> Iterator[Any]:
-    rows = image.rows[table]
-    for key in image.order[table]:
+def _sorted_rows(snapshot: StoreSnapshot, table: str) -> Iterator[Any]:
+    rows = snapshot.rows[table]
+    for key in snapshot.order[table]:
         yield rows[key]
 
 
-def _opaque_records(image: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
+def _opaque_records(snapshot: StoreSnapshot, kinds: tuple[int, ...]) -> Iterator[tuple[int, bytes]]:
     for kind in kinds:
-        for row in _sorted_rows(image, "opaque"):
+        for row in _sorted_rows(snapshot, "opaque"):
             if row.kind == kind:
                 yield kind, row.body
 
 
-def _registration_records(image: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
+def _registration_records(snapshot: StoreSnapshot, prefix: str = "") -> Iterator[RegisterRequest]:
     """Yield the rows of the local catalog, or with the prefix `IMPORTED_TABLE_PREFIX` those of cluster peers."""
     services: dict[bytes, list[ServiceRow]] = {}
     checks: dict[bytes, list[Any]] = {}
-    for row in _sorted_rows(image, f"{prefix}services"):
+    for row in _sorted_rows(snapshot, f"{prefix}services"):
         services.setdefault(peer_key(row.service.peer_name, row.node), []).append(row)
-    for row in _sorted_rows(image, f"{prefix}checks"):
+    for row in _sorted_rows(snapshot, f"{prefix}checks"):
         checks.setdefault(peer_key(row.peer_name, row.node), []).append(row)
-    for node in _sorted_rows(image, f"{prefix}nodes"):
+    for node in _sorted_rows(snapshot, f"{prefix}nodes"):
         key = peer_key(node.peer_name, node.node)
         base = convert_struct(node, RegisterRequest, node_meta=node.meta)
         yield base
@@ -187,7 +195,7 @@ def _registration_records(image: StoreSnapshot, prefix: str = "") -> Iterator[Re
 
 def read(stream: Iterable[bytes]) -> tuple[Store, ChunkAssembler]:
     """Build a state from the stream, in any order of records. Raises DecodeError."""
-    records = iter_records(stream, header=True, cut_short="snapshot ends in the middle of a record")
+    records = iter_records(stream, header=True, truncation_message="snapshot ends in the middle of a record")
     header = next(records, None)
     if header is None or not isinstance(header[1], dict) or type(header[1].get(b"LastIndex", 0)) is not int:
         raise DecodeError("snapshot has no header")
@@ -235,8 +243,8 @@ class _Loader:
             row = OpaqueRecord(kind, pack(value), f"unreadable records of {type_name(kind)}")
         self.tables.opaque.put(key, row)
 
-    def _build(self, form: type[T], value: Any) -> T:
-        row, lost_fields = build_noting_unknown(form, value, lost_only=True)
+    def _build(self, row_type: type[T], value: Any) -> T:
+        row, lost_fields = build_noting_unknown(row_type, value, lost_only=True)
         self._lost_fields.update(lost_fields)
         return row
 
@@ -272,7 +280,7 @@ class _Loader:
         if name.startswith("peer.") and ":" in name:
             peer, _, name = name.removeprefix("peer.").partition(":")
         name = name.lower() if name.startswith(node_index.PREFIX) else name
-        name = peer_index(peer, name) if peer else name
+        name = peer_index_name(peer, name) if peer else name
         self._set_index(name, max(index.value, self.store.index(name)))
 
     def _restore_virtual_ip(self, value: Any) -> None:
@@ -281,7 +289,7 @@ class _Loader:
             row = replace(row, service=PeeredServiceName(service_name=build(ServiceName, value.get(b"Service"))))
         self.tables.virtual_ips.put(virtual_ip.row_key(row.service.service_name.name, row.service.peer), row)
 
-    def _free_virtual_ip(self, value: Any) -> None:
+    def _restore_free_virtual_ip(self, value: Any) -> None:
         row = build(FreeVirtualIP, value)
         self.tables.free_virtual_ips.put(virtual_ip.COUNTER if row.is_counter else virtual_ip.RELEASED, row)
 
@@ -409,6 +417,6 @@ _RECORD_READERS: dict[int, Callable[[_Loader, Any], None]] = {
     CommandType.FEDERATION_STATE: _Loader._restore_federation_state,
     CommandType.SYSTEM_METADATA: _Loader._restore_system_metadata,
     CommandType.SERVICE_VIRTUAL_IP: _Loader._restore_virtual_ip,
-    CommandType.FREE_VIRTUAL_IP: _Loader._free_virtual_ip,
+    CommandType.FREE_VIRTUAL_IP: _Loader._restore_free_virtual_ip,
 }
 """The readers for the common record types."""

@@ -30,7 +30,7 @@ from pyconsul_agent.xds.delta import Delta
 from pyconsul_agent.xds.resources import ProxyResources
 from pyconsul_agent.xds.snapshot import ProxySnapshot
 
-FIRST_REQUEST_S = 30.0
+FIRST_REQUEST_TIMEOUT_S = 30.0
 RESEND_INTERVAL_S = 30.0
 """The interval at which a stream resends rejected resources and certificate files' names.
 
@@ -42,7 +42,7 @@ UPSTREAMS_WAIT_S = 2.0
 """How long an update is held back for upstreams that are still being looked up."""
 UNSERVED_GRACE_S = 20.0
 """How long a proxy may wait for its certificates and intentions before this is reported as a finding."""
-REFUSAL_SHOWN_S = 60.0
+REFUSAL_FINDING_TTL_S = 60.0
 """How long a rejected stream is reported as a finding.
 
 A running Envoy reconnects within 30 s, so a longer silence means that it was stopped.
@@ -60,10 +60,15 @@ class Discovery:
     """Serves the sidecars and gateways that are registered with this agent."""
 
     def __init__(
-        self, state: LocalState, central: CentralConfig | None, tokens: TokenResolver, sources: ProxySources, log: Log
+        self,
+        state: LocalState,
+        central_config: CentralConfig | None,
+        tokens: TokenResolver,
+        sources: ProxySources,
+        log: Log,
     ) -> None:
         self.state = state
-        self.central = central
+        self.central = central_config
         self.sources = sources
         self.log = log
         now = asyncio.get_running_loop().time
@@ -84,7 +89,9 @@ class Discovery:
         self._last_refusals = {
             proxy: (refused_at, reason)
             for proxy, (refused_at, reason) in self._last_refusals.items()
-            if now - refused_at < REFUSAL_SHOWN_S and proxy not in served_ids and self.state.service(proxy) is not None
+            if now - refused_at < REFUSAL_FINDING_TTL_S
+            and proxy not in served_ids
+            and self.state.service(proxy) is not None
         }
         faults = [
             ProxyFault("proxy-not-served", proxy, f"its xDS stream is refused ({reason})")
@@ -105,30 +112,30 @@ class Discovery:
         }
         return [
             ProxyFault("proxy-not-served", proxy, "no Envoy has been connected for a minute")
-            for proxy, since in self._no_stream_since.items()
-            if now - since >= NO_STREAM_GRACE_S
+            for proxy, no_stream_since in self._no_stream_since.items()
+            if now - no_stream_since >= NO_STREAM_GRACE_S
         ]
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
         """Serve one ADS stream. Raises GRPCError or DecodeError."""
         try:
-            async with timeout(FIRST_REQUEST_S):
+            async with timeout(FIRST_REQUEST_TIMEOUT_S):
                 message = await receive()
         except TimeoutError:
             raise GRPCError(Status.INVALID_ARGUMENT, "no discovery request") from None
         if message is None:
             return
-        first = REQUEST.decode(message)
-        stream = _ProxyStream(self, first.node.id, headers.get("x-consul-token", ""))
+        first_request = REQUEST.decode(message)
+        stream = _ProxyStream(self, first_request.node.id, headers.get("x-consul-token", ""))
         self._streams.append(stream)
         try:
-            _check_envoy_node(first)
-            await stream.run(first, receive, send)
+            _check_envoy_node(first_request)
+            await stream.run(first_request, receive, send)
         except GRPCError as error:
-            proxy, text = first.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
+            proxy, text = first_request.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
             self._refusal_log.emit((proxy, text), proxy=proxy, error=text)
-            if self.state.service(first.node.id) is not None:
-                self._last_refusals[first.node.id] = self._now(), text
+            if self.state.service(first_request.node.id) is not None:
+                self._last_refusals[first_request.node.id] = self._now(), text
             raise
         finally:
             self._streams.remove(stream)
@@ -197,14 +204,14 @@ class _ProxyStream:
         self._exposed_service_id = ""
         """The service whose checks this proxy exposes."""
         self.is_authorized = False
-        self._waits_since: float | None = None
+        self._waiting_since: float | None = None
         """The time since which no snapshot could be built, or None if the stream is not waiting for one."""
 
     def faults(self) -> Iterator[ProxyFault]:
         """Yield the problems that prevent this Envoy from receiving its complete, current configuration."""
-        if self._waits_since is not None and self._loop.time() - self._waits_since >= UNSERVED_GRACE_S:
-            missing = "; ".join(self._watch.missing()) or "its central configuration, or the Connect CA roots"
-            yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing}")
+        if self._waiting_since is not None and self._loop.time() - self._waiting_since >= UNSERVED_GRACE_S:
+            missing_text = "; ".join(self._watch.missing()) or "its central configuration, or the Connect CA roots"
+            yield ProxyFault("proxy-not-served", self.proxy_id, f"the agent is waiting for {missing_text}")
         for name, error in self._delta.rejections().items():
             yield ProxyFault(
                 "proxy-config-rejected", self.proxy_id, f"{name}: {rejection_reason(error, ENVOY_ERROR_CHARS_MAX)}"
@@ -212,33 +219,33 @@ class _ProxyStream:
         for problem in self._problems:
             yield ProxyFault("proxy-config-incomplete", self.proxy_id, problem)
 
-    async def run(self, first: DeltaRequest, receive: Receive, send: Send) -> None:
-        self._receive(first)
+    async def run(self, first_request: DeltaRequest, receive: Receive, send: Send) -> None:
+        self._receive(first_request)
         self._wake()
         self._discovery.state.watch(self._service_changed)
-        incoming = asyncio.ensure_future(receive())
+        receive_task = asyncio.ensure_future(receive())
         review_at = self._loop.time() + RESEND_INTERVAL_S
         try:
             while True:
-                futures: list[asyncio.Future[Any]] = [incoming, self._change_future]
+                futures: list[asyncio.Future[Any]] = [receive_task, self._change_future]
                 next_event = asyncio.wait(
                     futures, timeout=review_at - self._loop.time(), return_when=asyncio.FIRST_COMPLETED
                 )
                 await self._discovery.wait(self.proxy_id, self._token, next_event)
-                if incoming.done():
-                    if (message := incoming.result()) is None:
+                if receive_task.done():
+                    if (message := receive_task.result()) is None:
                         return
                     self._receive(REQUEST.decode(message))
-                    incoming = asyncio.ensure_future(receive())
+                    receive_task = asyncio.ensure_future(receive())
                 if is_review := self._loop.time() >= review_at:
                     review_at = self._loop.time() + RESEND_INTERVAL_S
                 await self._respond(send, is_review=is_review)
         finally:
             self._discovery.state.unwatch(self._service_changed)
             self._reset_hold()
-            incoming.cancel()
+            receive_task.cancel()
             await self._watch.close()
-            await asyncio.gather(incoming, return_exceptions=True)
+            await asyncio.gather(receive_task, return_exceptions=True)
 
     async def _respond(self, send: Send, *, is_review: bool) -> None:
         service = await self._discovery.authorize_proxy(self.proxy_id, self._token)
@@ -261,17 +268,17 @@ class _ProxyStream:
         if not request.type_url:
             raise GRPCError(Status.INVALID_ARGUMENT, "type URL is required for ADS")
         # If several resources are rejected, they are resent one at a time, which identifies the invalid one.
-        if request.error is not None and len(names := self._delta.answered_by(request)) <= 1:
+        if request.error is not None and len(names := self._delta.acked_or_nacked_names(request)) <= 1:
             proxy, reason = self.proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
             name = "".join(names)[:STATUS_TEXT_MAX]
             self._discovery.rejections.emit((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
 
     def _rebuild_resources(self, service: NodeService, *, is_review: bool) -> None:
-        central = self._discovery.central
-        if self._waits_since is None:
-            self._waits_since = self._loop.time()
-        if central is not None and central.is_pending(service.id):
+        central_config = self._discovery.central
+        if self._waiting_since is None:
+            self._waiting_since = self._loop.time()
+        if central_config is not None and central_config.is_pending(service.id):
             return
         self._exposed_service_id = service.proxy.destination_service_id if service.proxy.expose.checks else ""
         snapshot = self._watch.snapshot(service)
@@ -286,7 +293,7 @@ class _ProxyStream:
         elif not self._is_hold_over:
             self._hold = self._hold or self._loop.call_later(UPSTREAMS_WAIT_S, self._end_hold)
             return
-        self._waits_since = None
+        self._waiting_since = None
         resources = None
         if self._offered_resources is not None and service.kind == CONNECT_PROXY and not is_review:
             resources = with_new_health(*self._offered_resources, snapshot)

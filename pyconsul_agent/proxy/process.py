@@ -53,7 +53,7 @@ def run(connection: Connection, options: Options, log: Log) -> None:
 
 async def _main(connection: Connection, options: Options, log: Log) -> None:
     signals = asyncio.Semaphore(0)
-    undo = on_signals(lambda word: None if word == "hangup" else signals.release())
+    restore_signals = on_signals(lambda word: None if word == "hangup" else signals.release())
     try:
         async with Consul.of(connection) as consul, Proxy(Caller(consul), log) as proxy:
             await run_until_first_done(_serve(proxy, Caller(consul), options, log), signals.acquire())
@@ -62,13 +62,13 @@ async def _main(connection: Connection, options: Options, log: Log) -> None:
                 log.info(
                     "Waiting for connections to close",
                     count=proxy.listeners.connections,
-                    at_most=f"{DRAIN_TIMEOUT_S:g}s",
+                    count_max=f"{DRAIN_TIMEOUT_S:g}s",
                 )
             await run_until_first_done(
                 proxy.listeners.wait_drained(), signals.acquire(), asyncio.sleep(DRAIN_TIMEOUT_S)
             )
     finally:
-        undo()
+        restore_signals()
 
 
 async def _serve(proxy: Proxy, caller: Caller, options: Options, log: Log) -> None:

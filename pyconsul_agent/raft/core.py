@@ -25,7 +25,7 @@ from pyconsul_agent.raft import (
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.roles import become_follower
-from pyconsul_agent.raft.state import VERIFIES_MAX, State, Ticket
+from pyconsul_agent.raft.state import PENDING_VERIFIES_MAX, State, Ticket
 from pyconsul_agent.raft.types import (
     Change,
     CompletedWork,
@@ -73,7 +73,7 @@ class Raft:
         self,
         config: RaftConfig,
         local_server: Server,
-        initial: InitialState,
+        initial_state: InitialState,
         reader: LogReader,
         rng: random.Random,
         now: float,
@@ -84,15 +84,15 @@ class Raft:
         `local_server` holds this server's ID and advertised "ip:port"; its suffrage is ignored. `new_log_id` is
         proposed if this server leads a log that has no ID. It must be unique, and newer IDs must sort higher.
         """
-        hard_state = initial.hard_state
-        s = State(config=config, me=local_server, rng=rng, log=Log(config, initial, reader))
+        hard_state = initial_state.hard_state
+        s = State(config=config, me=local_server, rng=rng, log=Log(config, initial_state, reader))
         # A received snapshot is stored before the term that came with it. After a crash between the two writes, the
         # stored term is older than the term of our last entry.
         s.term = max(hard_state.term, s.log.last_term)
         s.vote_term, s.voted_for = hard_state.vote_term, hard_state.voted_for
         s.log_id, s.new_log_id, s.yielded = hard_state.log_id, new_log_id, hard_state.yielded
         s.log_state = hard_state.log_state if s.term else LogState.NEW
-        snapshotting.load(s, initial)
+        snapshotting.load(s, initial_state)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
             s.lease_bound_until = (
@@ -232,7 +232,7 @@ class Raft:
         ticket = s.new_ticket()
         if s.role is not Role.LEADER:
             s.answer(ticket, 0, NotLeader())
-        elif len(s.pending_verifications) >= VERIFIES_MAX:
+        elif len(s.pending_verifications) >= PENDING_VERIFIES_MAX:
             s.answer(ticket, 0, EnqueueTimeout())
         else:
             s.pending_verifications.append((ticket, s.sequence))
@@ -287,19 +287,19 @@ class Raft:
         log = s.log
         # Entries held back for group commit do not start a transaction, but are included if one starts anyway.
         is_holding_entries = s.role is Role.LEADER and s.released <= log.stable
-        entries, install, revert = () if is_holding_entries else log.unstable(), None, False
+        entries, install, should_revert = () if is_holding_entries else log.unstable(), None, False
         if not (entries or log.truncate_from or log.compact_to or s.settle):
             if s.installing:
                 s.installing.dispatched = True
                 install = s.installing.effect
             elif s.reverting:
-                revert = s.revert_dispatched = True
+                should_revert = s.revert_dispatched = True
         # Do this first, because a committed entry may set the log ID.
-        committed_entries = () if install or revert or not has_room else self._take_committed()
+        committed_entries = () if install or should_revert or not has_room else self._take_committed()
         hard_state = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
-        trims = log.truncate_from is not None or log.compact_to is not None or s.settle
-        stores = bool(entries) or hard_state is not None or install is not None or revert or trims
-        if not stores:
+        needs_trim = log.truncate_from is not None or log.compact_to is not None or s.settle
+        needs_storage = bool(entries) or hard_state is not None or install is not None or should_revert or needs_trim
+        if not needs_storage:
             if not (s.before or s.after or committed_entries or s.answers or s.events):
                 return None
             return self._emit(flushed=True, before_sync=(*s.before, *s.after), committed=committed_entries)
@@ -319,7 +319,7 @@ class Raft:
             install=install,
             compact_to=compact_to,
             settle=settle,
-            revert=revert,
+            revert=should_revert,
             after_sync=tuple(s.after),
             committed=committed_entries,
         )
@@ -330,9 +330,11 @@ class Raft:
 
     def _drop_oldest_replies(self) -> None:
         s = self._s
-        oldest, newest = s.after[: HELD_MESSAGES_MAX // 2], s.after[HELD_MESSAGES_MAX // 2 :]
-        s.before += [Reply(reply.token, None, "the disk is stalled") for reply in oldest if isinstance(reply, Reply)]
-        s.after = [*(reply for reply in oldest if not isinstance(reply, Reply)), *newest]
+        older_half, newer_half = s.after[: HELD_MESSAGES_MAX // 2], s.after[HELD_MESSAGES_MAX // 2 :]
+        s.before += [
+            Reply(reply.token, None, "the disk is stalled") for reply in older_half if isinstance(reply, Reply)
+        ]
+        s.after = [*(reply for reply in older_half if not isinstance(reply, Reply)), *newer_half]
 
     def ready_to_apply(self, now: float) -> Ready | None:
         """Return a Ready with only the committed entries and messages, if this leader also has entries to store.
@@ -348,17 +350,17 @@ class Raft:
         entries = self._take_committed()
         return self._emit(before_sync=tuple(s.before), committed=entries) if entries else None
 
-    def advance(self, done: CompletedWork, now: float) -> None:
+    def advance(self, completed_work: CompletedWork, now: float) -> None:
         """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
         s = self._s
         assert s.storing, "advance was called without a pending Ready that has data to store"
         s.storing = s.hard_storing = False
-        s.log.mark_stable(done.stable_index)
+        s.log.mark_stable(completed_work.stable_index)
         if s.installing is not None and s.installing.dispatched:
-            follower.finish_snapshot_install(s, done, now)
+            follower.finish_snapshot_install(s, completed_work, now)
         elif s.revert_dispatched:
-            assert done.reverted is not None
-            snapshotting.on_restore_reverted(s, done.reverted)
+            assert completed_work.reverted is not None
+            snapshotting.on_restore_reverted(s, completed_work.reverted)
         election.count_own_vote(s, now)
 
     def _step_leader(self, now: float) -> None:
@@ -475,7 +477,7 @@ class Raft:
         return self._s.log_id
 
     @property
-    def durably_committed(self) -> int:
+    def durable_commit_index(self) -> int:
         """The highest index that is both committed and durable here, or 0 while a snapshot may be reverted."""
         s = self._s
         return 0 if s.unproven else min(s.commit_index, s.log.stable)
@@ -486,9 +488,9 @@ class Raft:
         return self._s.lost_writes
 
     @property
-    def caught_up_at(self) -> int:
+    def caught_up_index(self) -> int:
         """The commit index at which this server first caught up with the cluster after startup, or 0."""
-        return self._s.caught_up_at
+        return self._s.caught_up_index
 
     @property
     def last_index(self) -> int:
@@ -582,7 +584,7 @@ class Raft:
         """Return for how long this follower has been missing entries that the leader has committed, or 0."""
         return follower.behind_s(self._s, now)
 
-    def follower_contact(self, now: float) -> float | None:
+    def follower_contact_age_s(self, now: float) -> float | None:
         """Return the longest time, in seconds, since this leader heard from a voter. Used only for metrics.
 
         Voters that have been silent for longer than the leader lease timeout are ignored. Returns None if no voter
@@ -592,7 +594,7 @@ class Raft:
         if s.role is not Role.LEADER:
             return None
         contact_ages_s = [now - s.peers[server.id].contact for server in s.current_voters() if server.id in s.peers]
-        return max((gap for gap in contact_ages_s if gap <= s.config.leader_lease_timeout_s), default=None)
+        return max((age_s for age_s in contact_ages_s if age_s <= s.config.leader_lease_timeout_s), default=None)
 
     @property
     def is_transferring(self) -> bool:

@@ -29,7 +29,7 @@ from pyconsul_agent.structs.raft import (
     TimeoutNowResponse,
 )
 
-EVIDENCE_DELAY_S = 0.005
+LAST_MESSAGE_SKEW_S = 0.005
 """The delay that allows for a leader's last message reaching its followers at slightly different times."""
 CAMPAIGN_STAGGER_S = 0.05
 """The interval between the campaigns of followers that detected the same leader failure."""
@@ -39,8 +39,8 @@ TIMER_JITTER_FRACTION = 0.15
 A follower that still has a leader refuses to vote, so an election waits for the slowest member of a quorum. Pre-votes
 break ties.
 """
-LEAVER_DELAY_S = 0.5
-QUICK_DELAY_S = 0.2
+LEAVING_SERVER_DELAY_S = 0.5
+QUICK_RETRY_DELAY_S = 0.2
 BOOTSTRAP_DELAY_S = 0.3
 QUICK_TRIES = 10
 TRIES_AT_RETURN = 3
@@ -69,11 +69,11 @@ def tick(s: State, now: float) -> None:
         s.event("raft_election_again")
         _campaign(s, now)
         return
-    contact, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
-    if contact is not None and now - contact < timeout:
-        s.timer_at = max(contact + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
+    last_contact_at, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
+    if last_contact_at is not None and now - last_contact_at < timeout:
+        s.timer_at = max(last_contact_at + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
         return
-    if contact is not None and (s.hard_dirty or s.hard_storing) and now - contact < STALL_TIMEOUT_S:
+    if last_contact_at is not None and (s.hard_dirty or s.hard_storing) and now - last_contact_at < STALL_TIMEOUT_S:
         s.timer_at = _quick_retry_deadline(
             s, now
         )  # we cannot campaign yet, and our agent can still forward to the leader
@@ -89,7 +89,7 @@ def tick(s: State, now: float) -> None:
     if s.leaving and not s.deferred:
         # Only postpone the campaign: ours may be the only log that can win, or all servers may be leaving.
         s.deferred = True
-        s.timer_at = now + (LEAVER_DELAY_S if s.quick_tries else timeout)
+        s.timer_at = now + (LEAVING_SERVER_DELAY_S if s.quick_tries else timeout)
         return
     # Other followers may campaign too and split the vote. Retry quickly: an election timeout is up to 10 s by default.
     s.quick_tries = QUICK_TRIES
@@ -101,7 +101,7 @@ def _is_campaigning(s: State) -> bool:
 
 
 def _quick_retry_deadline(s: State, now: float) -> float:
-    return now + s.random_timeout(min(QUICK_DELAY_S, s.config.election_timeout_s))
+    return now + s.random_timeout(min(QUICK_RETRY_DELAY_S, s.config.election_timeout_s))
 
 
 def expire_leader(s: State, due_at: float) -> None:
@@ -171,23 +171,23 @@ def _voters(s: State) -> Sequence[Server]:
     return servers_of(s.latest) if s.recovering else s.current_voters()
 
 
-def _is_quorum(s: State, server_ids: set[str], weak_logs: Mapping[str, int]) -> bool:
+def _is_quorum(s: State, server_ids: set[str], incomplete_log_states: Mapping[str, int]) -> bool:
     """Return whether these servers can elect us.
 
     After a recovery an acknowledged entry may be on one survivor alone, so a majority proves nothing: only a log that
     every survivor accepts holds all such entries.
 
-    `weak_logs` has the other voters that may have lost their logs. Suppose that A and B commit an entry while C is
-    down, and that B then loses its disk and A stops. The votes of B and C are a majority, but neither has the entry. So
-    the voters with complete logs must intersect every quorum without the help of the weak ones. That also covers a vote
-    that B cast in this term and has forgotten.
+    `incomplete_log_states` has the other voters that may have lost their logs. Suppose that A and B commit an entry
+    while C is down, and that B then loses its disk and A stops. The votes of B and C are a majority, but neither has
+    the entry. So the voters with complete logs must intersect every quorum without the help of the weak ones. That also
+    covers a vote that B cast in this term and has forgotten.
 
     Servers that merely started empty are usually new. If every voter agrees, no better log exists, and waiting for one
     would stop the cluster forever. A lone voter proves nothing that way: it may be replaying an old configuration.
     """
     electors = _voters(s)
     quorum = len(electors) if s.recovering else quorum_size(len(electors))
-    logs = {**weak_logs, s.me.id: s.log_state}
+    logs = {**incomplete_log_states, s.me.id: s.log_state}
     states = [logs.get(server.id, LogState.COMPLETE) for server in electors if server.id in server_ids]
     if len(states) < quorum:
         return False
@@ -299,17 +299,17 @@ def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: 
     candidate = request.addr or request.candidate or b""
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     _record_missing_configuration(s, request)
-    is_granted, durable = _decide_vote(s, request, candidate, candidate_id, now)
+    is_granted, is_durable = _decide_vote(s, request, candidate, candidate_id, now)
     if is_granted:
         s.trusted_contact = s.last_contact = now
         s.pre_vote = None
     log_state = _log_state_for_vote(s, request) if is_granted else LogState.COMPLETE
     if is_granted and not log_state:
-        s.complete_log()
+        s.mark_log_complete()
     response = RequestVoteResponse(
         **messages.header(s), term=s.term, granted=is_granted and not log_state, weak_vote=log_state
     )
-    s.reply(token, response, wait=not durable)
+    s.reply(token, response, wait=not is_durable)
 
 
 def _log_state_for_vote(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> int:
@@ -451,9 +451,9 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
     s.quick_tries = QUICK_TRIES  # several followers may split the vote, so retry quickly
     # The other followers must also wait for the lease. Their last contact was before the failure, and at most one
     # heartbeat after ours.
-    all_free = max(safe, min(now + s.config.read_lease_s, s.lease_bound_until + 2 * replication.HEARTBEAT_S))
-    turn = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
-    s.timer_at = all_free + EVIDENCE_DELAY_S + turn * CAMPAIGN_STAGGER_S
+    leases_expire_at = max(safe, min(now + s.config.read_lease_s, s.lease_bound_until + 2 * replication.HEARTBEAT_S))
+    stagger_rank = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
+    s.timer_at = leases_expire_at + LAST_MESSAGE_SKEW_S + stagger_rank * CAMPAIGN_STAGGER_S
     if safe <= now:
         s.trusted_contact = None
         clear_leader(s)
@@ -478,5 +478,5 @@ def on_bootstrap(s: State, now: float) -> None:
     if not s.config.fast_bootstrap or not is_voter(s.latest, s.me.id):
         return
     s.quick_tries = QUICK_TRIES
-    lowest = min(server.id for server in voters(s.latest))
-    s.timer_at = now if s.me.id == lowest else now + s.random_timeout(BOOTSTRAP_DELAY_S)
+    lowest_voter_id = min(server.id for server in voters(s.latest))
+    s.timer_at = now if s.me.id == lowest_voter_id else now + s.random_timeout(BOOTSTRAP_DELAY_S)

@@ -69,11 +69,11 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
     last_new_index = request.prev_log_entry + len(entries)
     commit = min(request.leader_commit_index, last_new_index, s.log.last)
     identity.adopt_log_id(s, request.log_id)
-    is_behind = not s.caught_up_at or s.log_state != LogState.COMPLETE
+    is_behind = not s.caught_up_index or s.log_state != LogState.COMPLETE
     if is_behind and commit == request.leader_commit_index and s.log.term(commit) == s.term:
         # A new leader's commit index is behind until an entry of its own term is committed.
-        s.caught_up_at = s.caught_up_at or commit
-        s.complete_log()
+        s.caught_up_index = s.caught_up_index or commit
+        s.mark_log_complete()
     if s.unproven and commit >= s.unproven:
         s.unproven, s.settle = 0, True
     if commit > s.commit_index:
@@ -181,21 +181,21 @@ def _append_entries(s: State, entries: tuple[LogEntry, ...], configurations: dic
                 return False
             s.log.truncate(entry.index)
             membership.on_log_truncated(s, entry.index)
-        for new in entries[position:]:
-            s.log.append(new)
-            if new.index in configurations:
-                membership.apply_configuration(s, new.index, configurations[new.index])
+        for new_entry in entries[position:]:
+            s.log.append(new_entry)
+            if new_entry.index in configurations:
+                membership.apply_configuration(s, new_entry.index, configurations[new_entry.index])
         return True
     return True
 
 
 def _append_response(
-    s: State, last_log: int, *, success: bool, no_retry_backoff: bool = False
+    s: State, last_log_index: int, *, success: bool, no_retry_backoff: bool = False
 ) -> AppendEntriesResponse:
     return AppendEntriesResponse(
         **messages.header(s),
         term=s.term,
-        last_log=last_log,
+        last_log=last_log_index,
         success=success,
         no_retry_backoff=no_retry_backoff,
         log_state=s.log_state,
@@ -257,20 +257,22 @@ def _configuration_of(request: InstallSnapshotRequest) -> tuple[Configuration, i
     return msgpack.decode(Configuration, request.configuration or b""), request.configuration_index
 
 
-def finish_snapshot_install(s: State, done: CompletedWork, now: float) -> None:
+def finish_snapshot_install(s: State, completed_work: CompletedWork, now: float) -> None:
     """Finish an InstallSnapshot after the driver has replaced the log and the state machine, or failed to."""
     assert s.installing is not None
-    token, meta, unproven = s.installing.effect.token, s.installing.effect.meta, s.installing.effect.unproven
+    token, meta, is_unproven = s.installing.effect.token, s.installing.effect.meta, s.installing.effect.unproven
     s.installing = None
-    if not done.installed:
-        refuse_snapshot(s, token, done.install_error or f"failed to restore snapshot {done.snapshot_id}")
+    if not completed_work.installed:
+        refuse_snapshot(
+            s, token, completed_work.install_error or f"failed to restore snapshot {completed_work.snapshot_id}"
+        )
         return
     assert meta.index > s.applying_index and meta.index > s.commit_index, (meta.index, s.applying_index, s.commit_index)
-    s.snapshot = replace(meta, id=done.snapshot_id)
+    s.snapshot = replace(meta, id=completed_work.snapshot_id)
     s.log.reset(meta.index, meta.term)
     s.configurations = [(meta.configuration_index, meta.configuration)]
     s.commit_index = s.applying_index = meta.index
-    s.unproven, s.settle = meta.index if unproven else 0, False
+    s.unproven, s.settle = meta.index if is_unproven else 0, False
     for proposal in s.tickets:
         s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from pyconsul_agent.raft.quorum import is_voter, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import State
-from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, ANOTHER_LOG_ERROR, Role
+from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, FOREIGN_LOG_ERROR, Role
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
@@ -32,7 +32,7 @@ from pyconsul_agent.structs.raft import (
 
 PROPOSAL_PREFIX = b"pyconsul-log-id:"
 FOREIGN_SERVERS_MAX = 64
-FOREIGN_REMEMBERED_S = 30.0
+FOREIGN_SERVER_TTL_S = 30.0
 """How long a server is considered part of another cluster after the last rejected request.
 
 A leader contacts each of its peers far more often than this.
@@ -129,8 +129,10 @@ def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
 def _has_live_leader(s: State, now: float) -> bool:
     if s.role is Role.LEADER:
         return True
-    contact = s.trusted_contact
-    return bool(s.leader_address) and contact is not None and now - contact < s.config.heartbeat_timeout_s
+    last_contact_at = s.trusted_contact
+    return (
+        bool(s.leader_address) and last_contact_at is not None and now - last_contact_at < s.config.heartbeat_timeout_s
+    )
 
 
 def _is_known_voter(s: State, request: AppendEntriesRequest | InstallSnapshotRequest) -> bool:
@@ -158,7 +160,7 @@ def _refuse_foreign_log(s: State, request: RaftRequest, now: float) -> str:
     elif isinstance(request, RequestVoteRequest | RequestPreVoteRequest) and _is_sole_voter(s):
         # The other cluster has no leader that could send a claim, perhaps because it needs this server for a quorum.
         _resolve_cluster_conflict(s, request, Claim(voters=2, last_index=request.last_log_index), now)
-    return ANOTHER_LOG_ERROR
+    return FOREIGN_LOG_ERROR
 
 
 def record_foreign_server(s: State, server_id: str, address: str, now: float) -> None:
@@ -173,7 +175,7 @@ def record_foreign_server(s: State, server_id: str, address: str, now: float) ->
 
 def foreign_servers(s: State, now: float) -> list[str]:
     """Return the IDs of the servers that were recently found to have the log of another cluster."""
-    return [server_id for server_id, seen_at in s.foreign.items() if now - seen_at < FOREIGN_REMEMBERED_S]
+    return [server_id for server_id, seen_at in s.foreign.items() if now - seen_at < FOREIGN_SERVER_TTL_S]
 
 
 # -- yielding ---------------------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ def bootstrap(s: State, configuration: Configuration, now: float) -> None:
         raise ValueError(str(error)) from error
     s.term = 1
     s.hard_dirty = True
-    s.complete_log()
+    s.mark_log_complete()
     s.log.append(LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=msgpack.encode(configuration)))
     apply_configuration(s, 1, configuration)
     s.event("raft_bootstrap", peers=[server.address for server in servers_of(configuration)])

@@ -18,7 +18,7 @@ from pyconsul_agent.raft import identity, lease, messages
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, InflightRequest, LeaderHealth, Peer, State
-from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, ANOTHER_LOG_ERROR, Role
+from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, FOREIGN_LOG_ERROR, Role
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesResponse,
@@ -48,7 +48,7 @@ def become_leader(s: State, now: float) -> None:
     s.peers.clear()
     s.leader_health, s.outranked = LeaderHealth(), False
     s.awaited_commit = s.current_at = s.lost_writes = None
-    s.complete_log()
+    s.mark_log_complete()
     sync_peers(s, now)
     append(s, EntryType.NOOP, identity.first_proposal(s))
 
@@ -106,7 +106,7 @@ def advance_commit(s: State) -> bool:
         return False
     assert s.log.term(index) == s.term, (index, s.term)
     s.commit_index = index
-    s.caught_up_at = s.caught_up_at or index
+    s.caught_up_index = s.caught_up_index or index
     return True
 
 
@@ -166,16 +166,16 @@ def _knows_removal(peer: Peer) -> bool:
     return peer.match >= peer.leaving_index and peer.commit_sent >= peer.leaving_index
 
 
-def _flush_heartbeat(s: State, peer: Peer, wanted: int, now: float) -> None:
+def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> None:
     is_due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
     # To confirm leadership, send an extra heartbeat now, unless one was already sent after the `verify` call.
-    newest = max(peer.heartbeats, default=peer.acknowledged)
-    proof = newest <= wanted and not peer.heartbeats and peer.heartbeat_failures == 0
-    if not (is_due or proof):
+    newest_sequence = max(peer.heartbeats, default=peer.acknowledged)
+    needs_verification = newest_sequence <= verify_sequence and not peer.heartbeats and peer.heartbeat_failures == 0
+    if not (is_due or needs_verification):
         return
     sequence = s.request(peer.server, messages.heartbeat(s, with_claim=peer.is_foreign), heartbeat=True)
     peer.heartbeats[sequence] = now
-    if proof:
+    if needs_verification:
         peer.served_at = now
     peer.heartbeat_at = now + s.random_timeout(min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10))
 
@@ -261,10 +261,10 @@ def _drop_if_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now
     """Treat the response of a server that rejects us as lost, so that it does not count as contact with the quorum."""
     if not isinstance(reply, str):
         return reply
-    if reply == ANOTHER_LOG_ERROR:
+    if reply == FOREIGN_LOG_ERROR:
         peer.is_foreign, peer.match = True, 0
         identity.record_foreign_server(s, peer.server.id, peer.server.address, now)
-    return None if reply in (ANOTHER_LOG_ERROR, ANOTHER_LEADER_ERROR) else reply
+    return None if reply in (FOREIGN_LOG_ERROR, ANOTHER_LEADER_ERROR) else reply
 
 
 def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -358,9 +358,9 @@ def _on_append_failed(s: State, peer: Peer, inflight: InflightRequest, now: floa
     if peer.leaving_index:
         _remove_peer(s, peer)
         return
-    earliest = min([inflight.previous, *(other.previous for other in peer.appends.values())])
+    earliest_index = min([inflight.previous, *(other_request.previous for other_request in peer.appends.values())])
     _leave_pipeline(s, peer)
-    peer.next = max(min(peer.next, earliest + 1), 1)
+    peer.next = max(min(peer.next, earliest_index + 1), 1)
     peer.failures += 1
     peer.retry_at = now + backoff(s, peer.failures)
 

@@ -37,7 +37,7 @@ from pyconsul_agent.structs.raft import (
 )
 
 CHANGES_QUEUED_MAX = 64
-VERIFIES_MAX = 65536
+PENDING_VERIFIES_MAX = 65536
 HEARTBEATS_IN_FLIGHT_MAX = 8
 
 
@@ -314,7 +314,7 @@ class State(MutableRecord):
     """An index that was committed before this server restarted. It is used only by `lost_writes`."""
     lost_writes: LostWrites | None = None
     """Set while we refuse the entries and snapshots of a leader that lacks committed entries."""
-    caught_up_at: int = 0
+    caught_up_index: int = 0
     """The commit index at which this server first caught up with the cluster after startup, or 0."""
     applying_index: int = 0
     """Highest index that the state machine was given, in `Ready.committed` or as a snapshot."""
@@ -326,7 +326,7 @@ class State(MutableRecord):
     logged_no_peers: bool = False
     """Whether `raft_no_peers` has been logged since the last configuration entry was appended."""
     quick_tries: int = 0
-    """The number of remaining campaigns to retry after `election.QUICK_DELAY_S` instead of an election timeout.
+    """The number of remaining campaigns to retry after `election.QUICK_RETRY_DELAY_S` instead of an election timeout.
 
     Reset to 0 when we hear from a leader or become the leader.
     """
@@ -413,8 +413,8 @@ class State(MutableRecord):
     pending_verifications: deque[tuple[int, int]] = field(default_factory=deque)
     """The pending leadership checks, as (ticket, `sequence` at request time) pairs, oldest first.
 
-    Only a leader has any, up to `VERIFIES_MAX`. A check succeeds when a quorum has acknowledged a higher sequence
-    number.
+    Only a leader has any, up to `PENDING_VERIFIES_MAX`. A check succeeds when a quorum has acknowledged a higher
+    sequence number.
     """
     transfer: Transfer | None = None
     """The leadership transfer in progress, if any.
@@ -458,7 +458,7 @@ class State(MutableRecord):
     events: list[Event] = field(default_factory=list)
     lease_end: tuple[int, Configuration | None, float] = (0, None, 0.0)
     """The cache for `lease.has_no_rival`: a term, a configuration, and the lease expiry computed for them."""
-    _voting: tuple[Configuration, list[Server]] | None = None
+    _voters_cache: tuple[Configuration, list[Server]] | None = None
     """The cached result of `current_voters`, which is valid while its configuration is the same object as `latest`."""
 
     # -- views --------------------------------------------------------------------------------------------------
@@ -492,7 +492,7 @@ class State(MutableRecord):
         """Whether this server's data belongs to a different cluster from the one that it has joined."""
         return self.yielded or self.outranked
 
-    def complete_log(self) -> None:
+    def mark_log_complete(self) -> None:
         """Record that our log holds every committed entry that we may ever have acknowledged."""
         if self.log_state != LogState.COMPLETE:
             self.log_state = LogState.COMPLETE
@@ -500,20 +500,20 @@ class State(MutableRecord):
 
     def current_voters(self) -> list[Server]:
         """Return the voters of the latest configuration. The list is cached and must not be modified."""
-        latest = self.latest
-        if self._voting is None or self._voting[0] is not latest:
-            self._voting = (latest, voters(latest))
-        return self._voting[1]
+        latest_configuration = self.latest
+        if self._voters_cache is None or self._voters_cache[0] is not latest_configuration:
+            self._voters_cache = (latest_configuration, voters(latest_configuration))
+        return self._voters_cache[1]
 
     def random_timeout(self, base: float) -> float:
         """Return a uniformly random duration in [base, 2 * base)."""
         return base * (1.0 + self.rng.random())
 
     # -- effects ------------------------------------------------------------------------------------------------
-    def request(self, to: Server, message: RaftRequest, *, heartbeat: bool = False, snapshot_id: str = "") -> int:
+    def request(self, server: Server, message: RaftRequest, *, heartbeat: bool = False, snapshot_id: str = "") -> int:
         """Queue a request, to be sent once our term and vote are durable. Return its sequence number."""
         self.sequence += 1
-        self._emit(Request(self.sequence, to, message, heartbeat, snapshot_id), False)
+        self._emit(Request(self.sequence, server, message, heartbeat, snapshot_id), False)
         return self.sequence
 
     def reply(self, token: int, message: RaftResponse | None, error: str = "", *, wait: bool = False) -> None:

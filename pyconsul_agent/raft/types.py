@@ -54,7 +54,7 @@ UNEXPECTED_COMMAND = "unexpected command"
 """The error that a peer returns for an unknown request type."""
 LEAVING_ERROR = "server is leaving"
 """The error text with which a leaving server declines a TimeoutNow (pyconsul only)."""
-ANOTHER_LOG_ERROR = "the two servers have the logs of different clusters"
+FOREIGN_LOG_ERROR = "the two servers have the logs of different clusters"
 ANOTHER_LEADER_ERROR = "the server has a leader, and does not know the sender as a voter"
 """The error texts with which `identity` refuses a request (pyconsul only)."""
 

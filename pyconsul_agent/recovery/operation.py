@@ -9,7 +9,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, NoLeader, RPCError
 from pyconsul_agent.recovery.plan import Plan, make_plan
-from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Foreign, OlderServer, Unfit
+from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, ForeignServer, OlderServer, Unfit
 from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key
 from pyconsul_agent.runtime.enrollment.server_prober import parse_address
 from pyconsul_agent.structs.enrollment import CLIENT, SERVER, MachineProgress
@@ -52,7 +52,7 @@ class RecoveryOperation:
         Raises RecoveryFailed if a server runs but cannot report, because it may have the best copy.
         """
         reports = {} if stopped is None else {stopped.id: stopped}
-        missing: dict[str, str] = {}
+        errors_by_address: dict[str, str] = {}
         asked_addresses = set() if stopped is None else {stopped.address}
         while addresses := sorted(self._known_addresses(list(reports.values())) - asked_addresses):
             asked_addresses.update(addresses)
@@ -61,22 +61,22 @@ class RecoveryOperation:
             ):
                 if isinstance(result, ServerReport):
                     reports[result.id] = result
-                elif isinstance(result, NetError | Foreign):
-                    missing[address] = str(result)
+                elif isinstance(result, NetError | ForeignServer):
+                    errors_by_address[address] = str(result)
                 elif isinstance(result, OlderServer) and result.has_leader:
                     reports[address] = ServerReport(name=address, address=address, has_leader=True)
                 else:
-                    fix = "use `operator recover`" if isinstance(result, OlderServer) else "try again"
-                    raise RecoveryFailed(f"cannot examine {address} ({result}): {fix}, or stop that server")
+                    advice = "use `operator recover`" if isinstance(result, OlderServer) else "try again"
+                    raise RecoveryFailed(f"cannot examine {address} ({result}): {advice}, or stop that server")
         if all(
             report.name.lower() != self.identity.name.lower() and not report.has_leader for report in reports.values()
         ):
-            cause = missing.get(self._own_address, "another server responded")
+            cause = errors_by_address.get(self._own_address, "another server responded")
             raise RecoveryFailed(
                 f"this machine's agent runs, but not at {self._own_address} ({cause}): wait until it has started, or "
                 "use -server-addr"
             )
-        return make_plan(sorted(reports.values(), key=lambda report: report.name), missing)
+        return make_plan(sorted(reports.values(), key=lambda report: report.name), errors_by_address)
 
     def _known_addresses(self, reports: list[ServerReport]) -> set[str]:
         """Return the servers that this machine has met, and the voters of the logs that were reported so far."""

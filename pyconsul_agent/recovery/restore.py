@@ -30,7 +30,7 @@ from pyconsul_agent.wire.backup import KEY_FILE_BYTES_MAX, decode_keys
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotime import format_time
 
-NEXT_FILE = "enrollment.next"
+NEXT_IDENTITY_FILE = "enrollment.next"
 """The file that contains the identity for a surviving server's next start."""
 AWAIT_MACHINES_S = 7 * 86400
 CLOCK_TOLERANCE_MS = 60_000
@@ -81,7 +81,7 @@ async def restore_from_archive(
     if name in saved_cluster.machines and saved_cluster.machines[name].role != SERVER:
         raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
     survivors, found_down = ([], False) if enrollment.is_trial else await _probe_survivors(saved_cluster, census)
-    now_ms, public = env.clock.wall_ns() // 10**6, key.public_key()
+    now_ms, public_key = env.clock.wall_ns() // 10**6, key.public_key()
     now = now_ms // 1000
     if now < certificates.valid_from(saved_cluster.trust.authorities[0].certificate):
         raise ConfigError(
@@ -98,7 +98,7 @@ async def restore_from_archive(
         # Reuse the node ID, or the catalog would treat the name as belonging to another node.
         if name in saved_cluster.nodes and saved_cluster.nodes[name].id:
             env.files.write_atomic(f"{options.data_dir}/node-id", saved_cluster.nodes[name].id.encode())
-        own_id = node_id(env, options.data_dir, options.node_id, of_host=not options.disable_host_node_id)
+        own_id = node_id(env, options.data_dir, options.node_id, use_host_id=not options.disable_host_node_id)
         await saved_cluster.write_to_storage(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
@@ -113,7 +113,7 @@ async def restore_from_archive(
         log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
     if saved_cluster.lacks_connect_ca:
         log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
-    trust = saved_cluster.restored_trust(name, certificates.fingerprint(public), now, found_down=found_down)
+    trust = saved_cluster.restored_trust(name, certificates.fingerprint(public_key), now, found_down=found_down)
     servers = tuple(server.address for server in saved_cluster.meta.configuration.servers or ())
     if enrollment.is_trial:
         trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
@@ -126,7 +126,7 @@ async def restore_from_archive(
         )
     return Identity(
         name=options.node_name,
-        grant=grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl)),
+        grant=grants.make_grant(trust, SERVER, public_key, now, int(options.enrollment.certificate_ttl)),
         servers=servers,
         restored_from=enrollment.restore,
         is_trial=enrollment.is_trial,
@@ -151,13 +151,13 @@ def _translate_file_errors(flag: str, path: str) -> Iterator[None]:
         yield
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
-        fix = "download the backup first" if "://" in path else "check the path"
-        raise ConfigError(f"{flag}: cannot read {path}: {reason}: {fix}") from None
+        advice = "download the backup first" if "://" in path else "check the path"
+        raise ConfigError(f"{flag}: cannot read {path}: {reason}: {advice}") from None
     except DecodeError as error:
         raise ConfigError(f"{flag}: cannot use {path}: {error.reason}") from None
 
 
-async def _probe_survivors(saved_cluster: SavedCluster, census: ServerProber) -> tuple[list[str], bool]:
+async def _probe_survivors(saved_cluster: SavedCluster, prober: ServerProber) -> tuple[list[str], bool]:
     """Return the cluster's servers that respond, and whether those that might be running are too few for a quorum.
 
     Raises ConfigError if the cluster still has a quorum, or if its servers would be unable to join the restored
@@ -165,7 +165,7 @@ async def _probe_survivors(saved_cluster: SavedCluster, census: ServerProber) ->
     """
     await sleep(SETTLE_S)
     servers = saved_cluster.meta.configuration.servers or ()
-    count = await census.probe_servers(
+    count = await prober.probe_servers(
         saved_cluster.authorities, [server.address for server in servers], with_seeds=True
     )
     greetings = {server: handshake.greeting for server, handshake in count.greetings.items()}
@@ -185,8 +185,8 @@ async def _probe_survivors(saved_cluster: SavedCluster, census: ServerProber) ->
                 "-restore: the CA was replaced after this archive, so no machine would rejoin: restore the newest "
                 f"backup from the server at {server}, and then this one with `snapshot restore` if you need its data"
             )
-    unreachable = [False for voter in voters if voter in count.unreachable]
-    return list(survivors), not rules.have_quorum(len(voters), lacks_log_flags + unreachable)
+    unreachable_flags = [False for voter in voters if voter in count.unreachable]
+    return list(survivors), not rules.have_quorum(len(voters), lacks_log_flags + unreachable_flags)
 
 
 def clear_unfinished(files: Files, data_dir: str) -> None:
@@ -201,21 +201,21 @@ def clear_unfinished(files: Files, data_dir: str) -> None:
 
 
 def set_aside(files: Files, data_dir: str) -> str:
-    """Reset a surviving server to the identity in NEXT_FILE. Return the directory with its old data. Raises OSError."""
+    """Reset a surviving server to the identity in NEXT_IDENTITY_FILE. Return its old data directory. Raises OSError."""
     identity = stored_identity(files, data_dir) or Identity()
-    folder = f"{data_dir}/{PRE_RESTORE_DIR_PREFIX}{identity.grant.trust.generation}"
-    files.make_dirs(folder)
+    directory = f"{data_dir}/{PRE_RESTORE_DIR_PREFIX}{identity.grant.trust.generation}"
+    files.make_dirs(directory)
     for name in (IDENTITY_FILE, KEY_FILE, "node-id"):
         if files.exists(f"{data_dir}/{name}"):
-            files.write_atomic(f"{folder}/{name}", files.read(f"{data_dir}/{name}"))
+            files.write_atomic(f"{directory}/{name}", files.read(f"{data_dir}/{name}"))
     files.sync_dir(data_dir)
     if files.exists(f"{data_dir}/raft"):
-        files.rename(f"{data_dir}/raft", f"{folder}/raft")
+        files.rename(f"{data_dir}/raft", f"{directory}/raft")
     # This server was itself restored, and must stop contacting other machines.
     if files.exists(f"{data_dir}/{RESTORE_FILE}"):
         files.remove(f"{data_dir}/{RESTORE_FILE}")
-    files.sync_dir(folder)
+    files.sync_dir(directory)
     files.sync_dir(data_dir)
-    files.rename(f"{data_dir}/{NEXT_FILE}", f"{data_dir}/{IDENTITY_FILE}")
+    files.rename(f"{data_dir}/{NEXT_IDENTITY_FILE}", f"{data_dir}/{IDENTITY_FILE}")
     files.sync_dir(data_dir)
-    return folder
+    return directory

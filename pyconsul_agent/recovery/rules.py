@@ -13,7 +13,7 @@ from pyconsul_agent.raft.quorum import can_elect
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import ServerGreeting
-from pyconsul_agent.structs.enrollment import GENERATIONS_SKIPPED, Span, Takeover, Trust
+from pyconsul_agent.structs.enrollment import RESTORE_GENERATION_GAP, Span, Takeover, Trust
 
 ROUNDING_MS = 1000
 """The allowance for rounding, because servers report their time in whole seconds."""
@@ -29,14 +29,16 @@ def restored_trust(trust: Trust, own_key: str, now: int, *, found_down: bool, re
     Its CA is new, so no Raft message passes between it and the earlier servers. Machines verify it through the
     succession.
     """
-    newest = certificates.ca_fingerprints(trust.succession[-1:])[0]
-    signers = (authority for authority in trust.authorities if certificates.ca_fingerprint(authority) == newest)
+    newest_fingerprint = certificates.ca_fingerprints(trust.succession[-1:])[0]
+    signers = (
+        authority for authority in trust.authorities if certificates.ca_fingerprint(authority) == newest_fingerprint
+    )
     authority = certificates.make_authority(trust.begins, now)
     succession = (*trust.succession, certificates.cross_sign_successor(authority, next(signers, trust.authorities[0])))
     return replace(
         trust,
-        generation=trust.generation + GENERATIONS_SKIPPED,
-        restored=trust.generation + GENERATIONS_SKIPPED,
+        generation=trust.generation + RESTORE_GENERATION_GAP,
+        restored=trust.generation + RESTORE_GENERATION_GAP,
         authorities=(authority,),
         succession=succession[-certificates.CA_SUCCESSION_MAX :],
         takeover=Takeover(
@@ -61,9 +63,9 @@ def have_quorum(server_count: int, lacks_log: Iterable[bool]) -> bool:
     return can_elect(server_count, complete=flags.count(False), incomplete=flags.count(True))
 
 
-def is_authorized(terms: Takeover) -> bool:
-    """Return whether the new cluster may take over any machines. A restore made by 0.3.0 has no `terms`."""
-    return terms.found_down or bool(terms.confirmed) or not terms.began
+def is_authorized(takeover_terms: Takeover) -> bool:
+    """Return whether the new cluster may take over any machines. A restore made by 0.3.0 has no `takeover_terms`."""
+    return takeover_terms.found_down or bool(takeover_terms.confirmed) or not takeover_terms.began
 
 
 class Evidence(Record):
@@ -96,21 +98,23 @@ class Verdict(enum.Enum):
 
 def decide_takeover(offer: ServerGreeting, evidence: Evidence) -> Verdict:
     """Decide whether a machine leaves its cluster for the restored one that sent `offer`."""
-    terms = offer.greeting.takeover
+    takeover_terms = offer.greeting.takeover
     if evidence.has_leader or any(handshake.greeting.has_leader for handshake in evidence.running):
         return Verdict.OBJECT
-    if terms.began and _had_leader(evidence, _to_local_clock(offer, terms.began), math.inf):
+    if takeover_terms.began and _had_leader(evidence, _to_local_clock(offer, takeover_terms.began), math.inf):
         return Verdict.OBJECT
-    incomplete = sum(server.greeting.lacks_log for server in evidence.running) + evidence.lacks_log
-    complete = len(evidence.running) + evidence.is_server - incomplete
-    has_quorum = can_elect(evidence.servers, complete=complete, incomplete=incomplete)
-    if not offer.greeting.has_leader or not is_authorized(terms) or has_quorum:
+    incomplete_count = sum(server.greeting.lacks_log for server in evidence.running) + evidence.lacks_log
+    complete_count = len(evidence.running) + evidence.is_server - incomplete_count
+    has_quorum = can_elect(evidence.servers, complete=complete_count, incomplete=incomplete_count)
+    if not offer.greeting.has_leader or not is_authorized(takeover_terms) or has_quorum:
         return Verdict.WAIT
-    if terms.confirmed or not terms.began:
+    if takeover_terms.confirmed or not takeover_terms.began:
         return Verdict.JOIN
-    may_have_quorum = can_elect(evidence.servers, complete=complete + evidence.unreachable, incomplete=incomplete)
-    is_too_little_known = 2 * (evidence.gone + incomplete) < evidence.servers
-    return Verdict.WAIT if may_have_quorum or is_too_little_known else Verdict.JOIN
+    may_have_quorum = can_elect(
+        evidence.servers, complete=complete_count + evidence.unreachable, incomplete=incomplete_count
+    )
+    lacks_evidence = 2 * (evidence.gone + incomplete_count) < evidence.servers
+    return Verdict.WAIT if may_have_quorum or lacks_evidence else Verdict.JOIN
 
 
 def is_removal_binding(offer: ServerGreeting, evidence: Evidence) -> bool:
@@ -120,13 +124,15 @@ def is_removal_binding(offer: ServerGreeting, evidence: Evidence) -> bool:
     servers that really were lost, and they have since come back together. A restored cluster must also have followers,
     because otherwise it may only be a drill.
     """
-    terms = offer.greeting.takeover
-    if not terms.confirmed or not (terms.recovery or offer.greeting.has_followers):
+    takeover_terms = offer.greeting.takeover
+    if not takeover_terms.confirmed or not (takeover_terms.recovery or offer.greeting.has_followers):
         return False
-    began_ms = _to_local_clock(offer, terms.began)
-    if not any(span.last_ms < began_ms for span in evidence.spans):  # without a record, a gap proves nothing
+    started_ms = _to_local_clock(offer, takeover_terms.began)
+    if not any(span.last_ms < started_ms for span in evidence.spans):  # without a record, a gap proves nothing
         return False
-    return not _had_leader(evidence, began_ms, max(began_ms, _to_local_clock(offer, terms.confirmed) - ROUNDING_MS))
+    return not _had_leader(
+        evidence, started_ms, max(started_ms, _to_local_clock(offer, takeover_terms.confirmed) - ROUNDING_MS)
+    )
 
 
 def _to_local_clock(offer: ServerGreeting, time: int) -> int:
@@ -143,10 +149,10 @@ def _had_leader(evidence: Evidence, first_ms: float, last_ms: float) -> bool:
     ]
     for spans, ahead_ms, has_leader in witnesses:
         for span in spans:
-            begin, end = span.first_ms + ahead_ms, span.last_ms + ahead_ms
+            start, end = span.first_ms + ahead_ms, span.last_ms + ahead_ms
             if end > evidence.now_ms + 2 * ROUNDING_MS:  # written by a clock that has been set back since
                 continue
             is_open = has_leader and span is spans[-1]
-            if begin <= last_ms and (is_open or end >= first_ms):
+            if start <= last_ms and (is_open or end >= first_ms):
                 return True
     return False

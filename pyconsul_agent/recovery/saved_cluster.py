@@ -16,7 +16,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules, sealed_ca
 from pyconsul_agent.runtime.enrollment.certificates import ca_fingerprints
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.server.enrollment.backup_folder import read_chunks
+from pyconsul_agent.server.enrollment.backup_directory import read_chunks
 from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
 from pyconsul_agent.server.metadata_tables import MACHINES, TRUST
 from pyconsul_agent.state.table import fold
@@ -52,11 +52,11 @@ class Archive:
     def _decrypted_archive(self) -> Iterator[bytes]:
         """Return the snapshot archive, decrypted if the file is a backup."""
         chunks = read_chunks(self._files, self._path)
-        first = next(chunks, b"")
-        chunks = itertools.chain([first], chunks)
-        if first.startswith(backup.MAGIC):
+        first_chunk = next(chunks, b"")
+        chunks = itertools.chain([first_chunk], chunks)
+        if first_chunk.startswith(backup.MAGIC):
             chunks = backup.decrypt_backup(chunks, self._keys)
-        elif not first.startswith(GZIP_MAGIC):
+        elif not first_chunk.startswith(GZIP_MAGIC):
             raise DecodeError(
                 "the file is neither a backup nor a snapshot: specify a file from a server's backups directory"
             )
@@ -124,10 +124,10 @@ class SavedCluster(Archive):
 
     def restored_trust(self, name: str, fingerprint: str, now: int, *, found_down: bool) -> Trust:
         """Return the trust record for the restored cluster. Its first server replaces any server of the same name."""
-        old = self.trust
+        old_trust = self.trust
         old_fingerprints = [machine.fingerprint for key, machine in self.machines.items() if key == name.lower()]
-        servers = (*(server for server in old.servers if server not in old_fingerprints), fingerprint)
-        trust = replace(old, servers=servers, removed=(*old.removed, *old_fingerprints))
+        servers = (*(server for server in old_trust.servers if server not in old_fingerprints), fingerprint)
+        trust = replace(old_trust, servers=servers, removed=(*old_trust.removed, *old_fingerprints))
         return rules.restored_trust(trust, fingerprint, now, found_down=found_down)
 
     async def write_to_storage(self, storage: RaftStorage, server: Server, now_ms: int) -> None:

@@ -60,7 +60,7 @@ class ArchivedCA:
         ]
         rows = [build(CAConsulProviderState, state) for state in self._record_values(CommandType.CONNECT_CA_PROVIDER)]
         self._sealed_key = next((row.private_key for row in rows if row.id == SEALED_CA_STATE_ID), "")
-        self.has_clear_key = any(row.private_key and row.id != SEALED_CA_STATE_ID for row in rows)
+        self.has_plaintext_key = any(row.private_key and row.id != SEALED_CA_STATE_ID for row in rows)
         self.is_sealed = bool(self._sealed_key) and not self._record_values(CommandType.CONNECT_CA)
 
     def encrypted_archive(self, key: bytes) -> Iterator[bytes]:
@@ -70,8 +70,8 @@ class ArchivedCA:
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        nonce, clear = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
-        text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, clear, SEALED_CA_STATE_ID.encode())).decode()
+        nonce, plaintext = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
+        text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, plaintext, SEALED_CA_STATE_ID.encode())).decode()
         row = CAConsulProviderState(id=SEALED_CA_STATE_ID, private_key=text)
         records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
         records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
@@ -112,14 +112,14 @@ class ArchivedCA:
         """Yield the state in chunks, each with a flag that says whether it is part of the CA's records."""
         offset = 0
         for chunk in self._read_state():
-            done = 0
+            yielded_offset = 0
             for _, _, span in self._records:
-                begin, end = max(span.start - offset, 0), min(span.stop - offset, len(chunk))
-                if begin < end:
-                    yield False, chunk[done:begin]
-                    yield True, chunk[begin:end]
-                    done = end
-            yield False, chunk[done:]
+                start, end = max(span.start - offset, 0), min(span.stop - offset, len(chunk))
+                if start < end:
+                    yield False, chunk[yielded_offset:start]
+                    yield True, chunk[start:end]
+                    yielded_offset = end
+            yield False, chunk[yielded_offset:]
             offset += len(chunk)
 
     def _read_state(self) -> Iterator[bytes]:

@@ -18,7 +18,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import replace
 from pyconsul_agent.recovery import rules
 from pyconsul_agent.recovery.leader_record import LeaderRecord
-from pyconsul_agent.recovery.restore import NEXT_FILE
+from pyconsul_agent.recovery.restore import NEXT_IDENTITY_FILE
 from pyconsul_agent.recovery.rules import Evidence, Verdict
 from pyconsul_agent.runtime.enrollment import certificates
 from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, ServerGreeting
@@ -57,7 +57,7 @@ class SurvivingNode:
         log: Log,
         identity_store: IdentityStore,
         exchange: EnrollmentClient,
-        census: ServerProber,
+        prober: ServerProber,
         lan: GossipPool,
         record: LeaderRecord,
         *,
@@ -69,31 +69,31 @@ class SurvivingNode:
         self._log = log
         self._identity_store = identity_store
         self._enrollment_client = exchange
-        self._prober = census
+        self._prober = prober
         self._lan = lan
         self._leader_record = record
         self._lacks_log = lacks_log
         self._fatal = fatal
         self._throttled_log = ThrottledLog(env.clock.monotonic)
-        self._waits_for, self._waits_until = "", 0.0
+        self._awaited_server, self._awaited_until = "", 0.0
 
     @property
     def awaited_server(self) -> str:
         """The restored server that this machine would join if its own servers were known to be lost, or ""."""
-        is_waiting = self._env.clock.monotonic() < self._waits_until and not self._leader_record.has_leader
-        return self._waits_for if is_waiting else ""
+        is_waiting = self._env.clock.monotonic() < self._awaited_until and not self._leader_record.has_leader
+        return self._awaited_server if is_waiting else ""
 
     async def run(self) -> None:
         """Search for a restored cluster until cancelled. In a healthy cluster, there are no candidates to contact."""
-        clock, due_at, searches, callers = self._env.clock.monotonic, 0.0, 0, set[str]()
+        clock, due_at, search_count, candidates = self._env.clock.monotonic, 0.0, 0, set[str]()
         while True:
             await sleep(TICK_S)
-            earlier_callers, callers = callers, self._restore_candidates()
+            previous_candidates, candidates = candidates, self._restore_candidates()
             is_recovering = self._identity_store.identity.is_recovering
-            if clock() >= due_at or is_recovering or callers - earlier_callers:
-                with_seeds = not self._leader_record.has_leader and searches % SEARCHES_PER_LOOKUP == 1
-                await self._find_restored_cluster(callers | self._missing_servers(), with_seeds)
-                due_at, searches = clock() + SEARCH_INTERVAL_S, searches + 1
+            if clock() >= due_at or is_recovering or candidates - previous_candidates:
+                with_seeds = not self._leader_record.has_leader and search_count % SEARCHES_PER_LOOKUP == 1
+                await self._find_restored_cluster(candidates | self._missing_servers(), with_seeds)
+                due_at, search_count = clock() + SEARCH_INTERVAL_S, search_count + 1
 
     def _restore_candidates(self) -> set[str]:
         """Return the servers that may have been restored.
@@ -132,8 +132,10 @@ class SurvivingNode:
         )
         if self._identity_store.identity.is_recovering:
             return known_servers
-        is_short = self._options.server and len(live_generations) + 1 < len(self._identity_store.trust.servers)
-        return known_servers - live_generations.keys() if is_short or not self._leader_record.has_leader else set()
+        is_missing_peers = self._options.server and len(live_generations) + 1 < len(self._identity_store.trust.servers)
+        return (
+            known_servers - live_generations.keys() if is_missing_peers or not self._leader_record.has_leader else set()
+        )
 
     def _trusted_cas(self) -> list[str]:
         """Return the CAs used to verify servers.
@@ -194,10 +196,10 @@ class SurvivingNode:
         if self._identity_store.trust != trust:
             return
         verdict = rules.decide_takeover(offer, evidence)
-        self._waits_for = ""
+        self._awaited_server = ""
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
-                self._waits_for, self._waits_until = server, self._env.clock.monotonic() + WAITING_REPORT_TTL_S
+                self._awaited_server, self._awaited_until = server, self._env.clock.monotonic() + WAITING_REPORT_TTL_S
             message = (
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
                 "`cluster recover` on the restored server"
@@ -267,7 +269,7 @@ class SurvivingNode:
             return
         identity = replace(store.identity, grant=grant, servers=servers, founding=False, is_recovering=False)
         try:
-            write_identity(self._env.files, f"{self._options.data_dir}/{NEXT_FILE}", identity)
+            write_identity(self._env.files, f"{self._options.data_dir}/{NEXT_IDENTITY_FILE}", identity)
         except OSError as error:
             self._log.error("cannot join the restored cluster, trying again", error=format_os_error(error))
         else:

@@ -96,46 +96,52 @@ class TokenSource:
             await run_paced(self._authorizers.build_in_steps(self._policy_texts(token, links))), token, links
         )
 
-    def with_rights(self, token: ACLToken, links: TokenLinks) -> ResolvedToken:
+    def with_authorizer(self, token: ACLToken, links: TokenLinks) -> ResolvedToken:
         """Return a token with its current rights. Replicated roles and policies take precedence over fetched ones."""
         return ResolvedToken(self._authorizers.authorizer_for(self._policy_texts(token, links)), token, links)
 
     def _policy_texts(self, token: ACLToken, links: TokenLinks) -> list[PolicyText]:
-        copies = self._replicated_copies
+        replicated_acls = self._replicated_copies
         return effective_policies(
             token,
-            role=lambda role_id: (copies.role(role_id) if copies else None) or links.roles.get(role_id),
-            policy=lambda policy_id: (copies.policy(policy_id) if copies else None) or links.policies.get(policy_id),
+            role=lambda role_id: (
+                (replicated_acls.role(role_id) if replicated_acls else None) or links.roles.get(role_id)
+            ),
+            policy=lambda policy_id: (
+                (replicated_acls.policy(policy_id) if replicated_acls else None) or links.policies.get(policy_id)
+            ),
             datacenter=self._datacenter,
         )
 
     async def _fetch_links(self, token: ACLToken, secret: str) -> TokenLinks:
-        async def ask_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
+        async def fetch_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
             request = ACLRoleBatchGetRequest(
                 role_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
             )
             return (await self._call(methods.ROLE_RESOLVE, request)).roles or ()
 
-        async def ask_policies(ids: tuple[str, ...]) -> Sequence[ACLPolicy]:
+        async def fetch_policies(ids: tuple[str, ...]) -> Sequence[ACLPolicy]:
             request = ACLPolicyBatchGetRequest(
                 policy_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
             )
             return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 
-        copies = self._replicated_copies
+        replicated_acls = self._replicated_copies
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
-        copied_role = copies.role if copies and copies.has_policies() else lambda role_id: None
-        ids_to_fetch = [link.id for link in token.roles or () if not copied_role(link.id)]
-        roles = await self._rows(self._roles, ids_to_fetch, ask_roles)
+        get_replicated_role = (
+            replicated_acls.role if replicated_acls and replicated_acls.has_policies() else lambda role_id: None
+        )
+        ids_to_fetch = [link.id for link in token.roles or () if not get_replicated_role(link.id)]
+        roles = await self._rows(self._roles, ids_to_fetch, fetch_roles)
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]
         policy_ids = [link.id for owner in owners for link in owner.policies or ()]
-        ids_to_fetch = [row_id for row_id in policy_ids if not (copies and copies.policy(row_id))]
-        return TokenLinks(roles, await self._rows(self._policies, ids_to_fetch, ask_policies))
+        ids_to_fetch = [row_id for row_id in policy_ids if not (replicated_acls and replicated_acls.policy(row_id))]
+        return TokenLinks(roles, await self._rows(self._policies, ids_to_fetch, fetch_policies))
 
     async def _rows(
         self,
-        known: RowCache[RowT],
+        row_cache: RowCache[RowT],
         ids: Iterable[str],
         fetch_rows: Callable[[tuple[str, ...]], Awaitable[Sequence[RowT]]],
     ) -> dict[str, RowT]:
@@ -144,9 +150,9 @@ class TokenSource:
         A row missing from the reply is deleted or not yet on that server.
         """
         now, unique_ids = self._clock.monotonic(), dict.fromkeys(ids)
-        rows = {row_id: row for row_id in unique_ids if (row := known.get_fresh(row_id, now)) is not None}
-        if missing := tuple(row_id for row_id in unique_ids if row_id not in rows):
-            for row in await fetch_rows(missing):
+        rows = {row_id: row for row_id in unique_ids if (row := row_cache.get_fresh(row_id, now)) is not None}
+        if missing_ids := tuple(row_id for row_id in unique_ids if row_id not in rows):
+            for row in await fetch_rows(missing_ids):
                 rows[row.id] = row
-                known.put(row.id, row, now)
+                row_cache.put(row.id, row, now)
         return rows

@@ -29,7 +29,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, Forbidden, PermissionDenied, TokenNotFound, UnknownToken
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
-ACLS_OFF_S = 120.0
+ACLS_OFF_TTL_S = 120.0
 """How long lookups are skipped after a server has reported that its ACLs are disabled."""
 
 ATTEMPTS_MAX = 3
@@ -57,11 +57,11 @@ class RemoteTokens:
         clock: Clock,
         log: Log,
         *,
-        opens_with_servers: bool,
+        follows_server_acl_mode: bool,
     ) -> None:
         """Set up the cache.
 
-        With `opens_with_servers`, ACLs are treated as disabled for a while after a server reports that they are.
+        With `follows_server_acl_mode`, ACLs are treated as disabled for a while after a server reports that they are.
         """
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
@@ -74,7 +74,7 @@ class RemoteTokens:
         self._clock = clock
         self._log = log
         self._throttled_log = ThrottledLog(clock.monotonic)
-        self._opens_with_servers = opens_with_servers
+        self._follows_server_acl_mode = follows_server_acl_mode
         # A token is cached together with its policies and roles, so it gets the shortest of the three TTLs.
         self._linked_ttl_s = min(settings.token_ttl_s, settings.policy_ttl_s, settings.role_ttl_s)
         self._token_cache: RowCache[ResolvedToken] = RowCache(settings.token_ttl_s)
@@ -114,15 +114,15 @@ class RemoteTokens:
         if (caller := self.resolve_nowait(secret)) is not None:
             return caller
         cache_key = effective_secret(secret)
-        answer, started_at = self._start_lookup(cache_key)
-        stand_in = self._token_cache.get(cache_key) if self._down_policy in CACHE_EXTENDING_POLICIES else None
-        stand_in = self._down_policy_token if self._down_policy == "allow" else stand_in
-        if stand_in is None:
-            return self._unwrap_outcome(await asyncio.shield(answer))
+        lookup_future, started_at = self._start_lookup(cache_key)
+        stale_token = self._token_cache.get(cache_key) if self._down_policy in CACHE_EXTENDING_POLICIES else None
+        stale_token = self._down_policy_token if self._down_policy == "allow" else stale_token
+        if stale_token is None:
+            return self._unwrap_outcome(await asyncio.shield(lookup_future))
         with suppress(TimeoutError):
             async with timeout(max(0.0, started_at + RECHECK_TIMEOUT_S - self._clock.monotonic())):
-                return self._unwrap_outcome(await asyncio.shield(answer))
-        return self._unwrap_outcome(stand_in)
+                return self._unwrap_outcome(await asyncio.shield(lookup_future))
+        return self._unwrap_outcome(stale_token)
 
     def _unwrap_outcome(self, outcome: Outcome) -> ResolvedToken:
         if not isinstance(outcome, ResolvedToken):
@@ -134,24 +134,24 @@ class RemoteTokens:
     def _start_lookup(self, secret: str) -> tuple[asyncio.Future[Outcome], float]:
         """Start a lookup, or return the pending one, so that concurrent callers with the same secret share it."""
         if secret not in self._pending_lookups:
-            answer: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-            self._pending_lookups[secret] = answer, self._clock.monotonic()
-            self._tasks.start(self._refresh(secret, answer), "token look-up")
+            lookup_future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
+            self._pending_lookups[secret] = lookup_future, self._clock.monotonic()
+            self._tasks.start(self._refresh(secret, lookup_future), "token look-up")
         return self._pending_lookups[secret]
 
-    async def _refresh(self, secret: str, answer: asyncio.Future[Outcome]) -> None:
+    async def _refresh(self, secret: str, lookup_future: asyncio.Future[Outcome]) -> None:
         try:
             outcome = await self._fetch_token(secret)
             if isinstance(outcome, ResolvedToken):
                 self._cache_token(secret, outcome)
             else:
                 self._token_cache.forget(secret)
-            answer.set_result(outcome)
+            lookup_future.set_result(outcome)
         except ConsulError as error:
-            answer.set_result(self._on_lookup_failed(secret, error))
+            lookup_future.set_result(self._on_lookup_failed(secret, error))
         finally:
             del self._pending_lookups[secret]
-            answer.cancel()  # release the waiters if this task was cancelled
+            lookup_future.cancel()  # release the waiters if this task was cancelled
 
     def _cache_token(self, secret: str, resolved_token: ResolvedToken) -> None:
         has_links = resolved_token.fetched is not None and any(resolved_token.fetched)
@@ -174,8 +174,8 @@ class RemoteTokens:
         return PermissionDenied
 
     def _on_lookup_failed(self, secret: str, error: ConsulError) -> ResolvedToken:
-        if self._opens_with_servers and isinstance(error, ACLsDisabled):
-            self._acls_off_until = self._clock.monotonic() + ACLS_OFF_S
+        if self._follows_server_acl_mode and isinstance(error, ACLsDisabled):
+            self._acls_off_until = self._clock.monotonic() + ACLS_OFF_TTL_S
             return UNRESTRICTED
         text = "cannot resolve a token, applying the down policy"
         self._throttled_log.emit(self._log.error, text, policy=self._down_policy, error=str(error))

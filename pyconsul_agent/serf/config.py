@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.structs.base import GoStruct
 
-USER_EVENT_BYTES_SANE = 9 * 1024
+USER_EVENT_BYTES_HARD_MAX = 9 * 1024
 """The hard limit on the size of a user event, regardless of the configuration."""
 QUERY_BYTES_MAX = 1024
 QUERY_RESPONSE_BYTES_MAX = 1024

@@ -43,7 +43,7 @@ from pyconsul_agent.swim.effects import (
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.swim.timing import retransmit_limit
 from pyconsul_agent.wire.gossip import Address
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER
 from pyconsul_agent.wire.serf import (
     META_BYTES_MAX,
     Filter,
@@ -63,7 +63,7 @@ from pyconsul_agent.wire.serf import (
 )
 from pyconsul_agent.wire.serf_snapshot import SnapshotState
 
-LEAVERS_INTERVAL_S = 30.0
+LEAVE_REPEAT_INTERVAL_S = 30.0
 """The interval for repeating the leave intent of a member that is still present. Longer than any leave takes."""
 MESSAGE_BYTES_MAX = 16 * 1024
 """The maximum size of a serf message, which also bounds queued broadcasts. No peer sends more than 9 KiB."""
@@ -100,8 +100,8 @@ class Serf:
         emit = self._effects.append
         self._events = UserEvents(emit)
         self._intents = IntentHandler(name, self._table, self._broadcasts, emit)
-        ask_owner = self._query_name_owner if config.resolve_name_conflicts else None
-        self._name_conflicts = NameConflicts(name, ask_owner, emit)
+        query_name_owner = self._query_name_owner if config.resolve_name_conflicts else None
+        self._name_conflicts = NameConflicts(name, query_name_owner, emit)
         self._queries = QueryHandler(name, self._table, rng, self._name_conflicts.filter_effect)
         self._queries.answers_key_queries = config.answers_key_queries
         self._coalescer = Coalescer(
@@ -137,7 +137,7 @@ class Serf:
             "reap": config.reap_interval_s,
             "reconnect": config.reconnect_interval_s,
             "reconnect soon": config.reconnect_soon_interval_s,
-            "leavers": LEAVERS_INTERVAL_S,
+            "leavers": LEAVE_REPEAT_INTERVAL_S,
             "queues": config.queue_check_interval_s,
         }
         if self._snapshot_recorder is not None:
@@ -157,7 +157,7 @@ class Serf:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` must next be called, or None before `start`."""
-        deadline = self._schedule.next_due
+        deadline = self._schedule.next_due_at
         flush_deadline = self._coalescer.next_deadline() if self._coalescer.is_on else None
         if flush_deadline is not None:
             deadline = flush_deadline if deadline is None else min(deadline, flush_deadline)
@@ -310,10 +310,10 @@ class Serf:
             self._broadcasts.queries.queue(data)
         return query.id
 
-    def _query_name_owner(self, me: Node, now: float) -> int:
+    def _query_name_owner(self, local_node: Node, now: float) -> int:
         """Ask all members which node owns this node's name."""
         timeout_s = self.query_timeout_s(len(self._table.records))
-        return self.ask(CONFLICT_QUERY, me.name.encode("utf-8", TEXT_ERRORS), now, timeout_s=timeout_s)
+        return self.ask(CONFLICT_QUERY, local_node.name.encode("utf-8", TEXT_ERROR_HANDLER), now, timeout_s=timeout_s)
 
     def end_query(self, id: int) -> None:
         """End a query early, because all members have responded."""
@@ -328,10 +328,10 @@ class Serf:
     def begin_join(self) -> None:
         """Start a join. Until `finish_join`, user events older than the peer's clock are ignored."""
         self._joins_ignoring_old += 1
-        self.name_is_free()
+        self.mark_name_free()
         self.duplicate_member = None
 
-    def name_is_free(self) -> None:
+    def mark_name_free(self) -> None:
         """Record that no other node is using this node's name."""
         self._name_conflicts.taken_by = None
 
@@ -492,9 +492,9 @@ class Serf:
         """Return the last coordinate that a member reported, or this node's own."""
         return self._coordinates.coordinate if name == self.name else self._coordinates.cached(name)
 
-    def query_timeout_s(self, alive: int) -> float:
-        """Return the default query timeout for a pool with `alive` live nodes."""
-        return self.config.gossip_interval_s * retransmit_limit(self.config.query_timeout_mult, alive)
+    def query_timeout_s(self, alive_count: int) -> float:
+        """Return the default query timeout for a pool with `alive_count` live nodes."""
+        return self.config.gossip_interval_s * retransmit_limit(self.config.query_timeout_mult, alive_count)
 
     def stats(self) -> dict[str, int]:
         """Return the pool's statistics for `consul info`. The driver adds health and encryption."""

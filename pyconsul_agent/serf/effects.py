@@ -9,8 +9,8 @@ from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Address
 
 
-class SendUser(Record):
-    """An effect that sends `data` to a single address with `Swim.send_user`."""
+class SendUserMessage(Record):
+    """An effect that sends `data` to a single address with `Swim.send_user_message`."""
 
     to: Address
     data: bytes
@@ -88,7 +88,7 @@ SerfEffect = (
     | QueryFinished
     | NameLost
     | KeyringChanged
-    | SendUser
+    | SendUserMessage
     | Reconnect
     | AppendSnapshot
     | ReplaceSnapshot

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.serf.clock import LamportClock
-from pyconsul_agent.serf.config import EVENT_SLOTS, EVENTS_PER_SLOT_MAX, USER_EVENT_BYTES_SANE
+from pyconsul_agent.serf.config import EVENT_SLOTS, EVENTS_PER_SLOT_MAX, USER_EVENT_BYTES_HARD_MAX
 from pyconsul_agent.serf.effects import SerfEffect
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.swim.effects import LogLevel, log_line
@@ -65,15 +65,17 @@ class UserEvents:
         size = len(name.encode("utf-8", "surrogateescape")) + len(payload)
         if size > bytes_max:
             raise UserEventTooLong(f"user event exceeds configured limit of {bytes_max} bytes before encoding")
-        if size > USER_EVENT_BYTES_SANE:
-            raise UserEventTooLong(f"user event exceeds sane limit of {USER_EVENT_BYTES_SANE} bytes before encoding")
+        if size > USER_EVENT_BYTES_HARD_MAX:
+            raise UserEventTooLong(
+                f"user event exceeds sane limit of {USER_EVENT_BYTES_HARD_MAX} bytes before encoding"
+            )
         message = UserEventMessage(ltime=self.clock.time, name=name, payload=payload or None, coalesce=coalesce)
         data = encode(message)
         if len(data) > bytes_max:
             raise UserEventTooLong(f"encoded user event exceeds configured limit of {bytes_max} bytes after encoding")
-        if len(data) > USER_EVENT_BYTES_SANE:
+        if len(data) > USER_EVENT_BYTES_HARD_MAX:
             raise UserEventTooLong(
-                f"encoded user event exceeds reasonable limit of {USER_EVENT_BYTES_SANE} bytes after encoding"
+                f"encoded user event exceeds reasonable limit of {USER_EVENT_BYTES_HARD_MAX} bytes after encoding"
             )
         self.clock.increment()
         return message, data

@@ -10,7 +10,7 @@ import enum
 from collections.abc import Callable, Iterable, Mapping
 
 from pyconsul_agent.serf.broadcasts import Broadcasts
-from pyconsul_agent.serf.effects import IntentSent, SendUser, SerfEffect
+from pyconsul_agent.serf.effects import IntentSent, SendUserMessage, SerfEffect
 from pyconsul_agent.serf.table import LeaveOutcome, MemberTable
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, encode
@@ -49,7 +49,7 @@ class IntentHandler:
         if outcome is LeaveOutcome.REBROADCAST:
             self._broadcasts.intents.queue(data)
         elif outcome is LeaveOutcome.REFUTE:
-            self._deny_leave(now)
+            self._refute_leave(now)
 
     def merge(self, status_ltimes: Mapping[str, int], left_members: Iterable[str], now: float) -> None:
         """Merge a peer's member statuses from a push/pull, without rebroadcasting them."""
@@ -57,18 +57,18 @@ class IntentHandler:
         for name in left_names:
             message = LeaveIntent(ltime=status_ltimes.get(name, 0) + 1, node=name)
             if self._apply_leave_intent(message, now) is LeaveOutcome.REFUTE:
-                self._deny_leave(now)
+                self._refute_leave(now)
         for name in sorted(status_ltimes.keys() - left_names.keys()):
             intent = JoinIntent(ltime=status_ltimes[name], node=name)
-            deny = self.state is SerfState.ALIVE and self._table.is_unannounced_own_status(intent)
+            should_refute = self.state is SerfState.ALIVE and self._table.is_unannounced_own_status(intent)
             self._table.join_intent(intent, now)
-            if deny:
-                self._deny_leave(now)
+            if should_refute:
+                self._refute_leave(now)
 
     def _apply_leave_intent(self, message: LeaveIntent, now: float) -> LeaveOutcome:
         return self._table.leave_intent(message, now, local_is_staying=self.state is SerfState.ALIVE)
 
-    def _deny_leave(self, now: float) -> None:
+    def _refute_leave(self, now: float) -> None:
         """Refute a claim that this node has left.
 
         Push/pulls spread that claim with a time one higher, so exceed that too.
@@ -108,7 +108,7 @@ class IntentHandler:
             data = encode(message)
             self._broadcasts.intents.queue(data)
             member = self._table.records[message.node].member
-            self._emit(SendUser((member.address, member.port), data))
+            self._emit(SendUserMessage((member.address, member.port), data))
 
     def drop_unsendable(self) -> None:
         """Stop waiting for broadcasts if no recipient is left, so that two nodes leaving at once need not time out."""

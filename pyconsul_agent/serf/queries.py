@@ -25,7 +25,7 @@ from pyconsul_agent.serf.effects import (
     QueryAnswered,
     QueryFinished,
     QueryReceived,
-    SendUser,
+    SendUserMessage,
     SerfEffect,
 )
 from pyconsul_agent.serf.table import MemberTable
@@ -244,7 +244,7 @@ class QueryHandler:
         self,
         name: str,
         payload: bytes,
-        asker: Member,
+        source_member: Member,
         now: float,
         *,
         timeout_s: float,
@@ -258,8 +258,8 @@ class QueryHandler:
         query = Query(
             ltime=self.clock.time,
             id=self._rng.getrandbits(31),
-            address=address_bytes(asker.address),
-            port=asker.port,
+            address=address_bytes(source_member.address),
+            port=source_member.port,
             source_node=self._name,
             filters=tuple(map(encode_filter, filters)) or None,
             flags=QUERY_FLAG_ACK if ack else 0,
@@ -317,7 +317,7 @@ class QueryHandler:
         except DecodeError as error:
             self._warn("query has no reply address", query=query.name, error=error.reason)
             return
-        self._emit(SendUser(destination, data))
+        self._emit(SendUserMessage(destination, data))
         self._relay(query, data)
 
     def _relay(self, query: Query, data: bytes) -> None:
@@ -338,14 +338,14 @@ class QueryHandler:
             and record.member.protocol_max >= RELAY_PROTOCOL_MIN
         ]
         for member in self._rng.sample(candidates, min(count, len(candidates))):
-            self._emit(SendUser((member.address, member.port), relay_message))
+            self._emit(SendUserMessage((member.address, member.port), relay_message))
 
     def forward(self, message: Relay) -> None:
         """Forward a relayed message, but only if it is a query response, so that relays cannot send
         arbitrary traffic.
         """
-        inner = message.inner
-        if not 0 < len(inner) <= QUERY_RESPONSE_BYTES_MAX or inner[0] != QueryResponse.TYPE:
+        relayed_message = message.inner
+        if not 0 < len(relayed_message) <= QUERY_RESPONSE_BYTES_MAX or relayed_message[0] != QueryResponse.TYPE:
             self._warn("ignored a relay message that is not a query response")
             return
         try:
@@ -353,7 +353,7 @@ class QueryHandler:
         except DecodeError as error:
             self._warn("relay message has no usable address", error=error.reason)
             return
-        self._emit(SendUser(destination, inner))
+        self._emit(SendUserMessage(destination, relayed_message))
 
     def _warn(self, message: str, **pairs: object) -> None:
         self._emit(log_line(LogLevel.WARN, message, **pairs))

@@ -11,20 +11,20 @@ class PeriodicSchedule:
     def __init__(self) -> None:
         self._intervals_s: dict[str, float] = {}
         self._due_times: dict[str, float] = {}
-        self.next_due: float | None = None
+        self.next_due_at: float | None = None
         """The earliest due time in monotonic seconds, or None before `start`."""
 
     def start(self, intervals_s: Mapping[str, float], now: float) -> None:
         """Start the schedule. Each task is first due after one interval."""
         self._intervals_s = dict(intervals_s)
         self._due_times = {name: now + interval_s for name, interval_s in intervals_s.items()}
-        self.next_due = min(self._due_times.values(), default=None)
+        self.next_due_at = min(self._due_times.values(), default=None)
 
-    def take_due(self, what: str, now: float) -> bool:
+    def take_due(self, task_name: str, now: float) -> bool:
         """Return whether a task is due, and if so schedule its next run. An unknown task is never due."""
-        deadline = self._due_times.get(what)
+        deadline = self._due_times.get(task_name)
         if deadline is None or now < deadline:
             return False
-        self._due_times[what] = now + self._intervals_s[what]
-        self.next_due = min(self._due_times.values())
+        self._due_times[task_name] = now + self._intervals_s[task_name]
+        self.next_due_at = min(self._due_times.values())
         return True

@@ -35,12 +35,12 @@ class AgentCertificates:
         leaf = await self._remote(CONNECT_CA_SIGN, request)
         if not leaf.agent_uri:  # compat: Consul 1.10 also issues service certificates here
             raise RPCError("SPIFFE ID in CSR must be an agent ID")
-        material = self._tls.now.rpc_material
+        tls_material = self._tls.now.rpc_material
         return SignedResponse(
             issued_cert=leaf,
             connect_ca_roots=await self._remote(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=self._datacenter)),
-            manual_ca_roots=tuple(map(ssl.DER_cert_to_PEM_cert, material.authorities)),
-            verify_server_hostname=material.settings.verify_server_hostname,
+            manual_ca_roots=tuple(map(ssl.DER_cert_to_PEM_cert, tls_material.authorities)),
+            verify_server_hostname=tls_material.settings.verify_server_hostname,
         )
 
 
@@ -56,12 +56,12 @@ class AnonymousService:
         if method_name == AUTO_CONFIG_METHOD:
             raise RPCError("Auto Config is disabled")
         if method_name != AUTO_ENCRYPT_METHOD:
-            raise RPCError(netrpc.unknown_method(method_name, {"AutoEncrypt", "AutoConfig"}))
+            raise RPCError(netrpc.unknown_method_text(method_name, {"AutoEncrypt", "AutoConfig"}))
         if self._certificates is None:
             setting = "AutoEncrypt.AllowTLS" if self._connect_enabled else "Connect"
             raise RPCError(f"{setting} must be enabled in order to use this endpoint")
         try:
             request = msgpack.decode(CASignRequest, body)
         except DecodeError as error:
-            raise RPCError(netrpc.decoder_failed(error.reason)) from error
+            raise RPCError(netrpc.decoder_error_text(error.reason)) from error
         return msgpack.encode(await self._certificates.sign(request))

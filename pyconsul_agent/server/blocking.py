@@ -15,7 +15,7 @@ from pyconsul_agent.env.pacing import WakeQueue, run_paced
 from pyconsul_agent.record import MutableRecord, Record, set_frozen_fields
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
-from pyconsul_agent.state.rights import RightsBasis, empty_basis
+from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, seconds
@@ -23,7 +23,7 @@ from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryO
 from pyconsul_agent.structs.slices import Steps, count_rows
 
 JITTER_FRACTION = 16
-AFTER_RESTORE_S = 60.0
+POST_RESTORE_WINDOW_S = 60.0
 """The period after a restore during which a query for a lost index waits only `LOST_INDEX_WAIT_S`."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
@@ -39,11 +39,11 @@ class QueryTimeLimits(Record):
 DEFAULT_TIME_LIMITS = QueryTimeLimits()
 
 
-def wait_s(options: QueryOptions, draw: random.Random, waits: QueryTimeLimits = DEFAULT_TIME_LIMITS) -> float:
+def wait_s(options: QueryOptions, rng: random.Random, waits: QueryTimeLimits = DEFAULT_TIME_LIMITS) -> float:
     """Return how long a blocking query may wait, including jitter."""
     requested_s = seconds(options.max_query_time)
     wait = waits.default_s if requested_s <= 0 else min(requested_s, waits.max_s)
-    return wait + draw.random() * wait / JITTER_FRACTION
+    return wait + rng.random() * wait / JITTER_FRACTION
 
 
 class IndexThreshold(MutableRecord):
@@ -104,22 +104,22 @@ class BlockingQueries:
         self,
         store: Store,
         consistency: Consistency,
-        draw: random.Random,
+        rng: random.Random,
         *,
         waits: QueryTimeLimits = DEFAULT_TIME_LIMITS,
-        basis: Callable[[str], RightsBasis] = empty_basis,
+        basis: Callable[[str], PermissionBasis] = empty_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,
     ) -> None:
         self.cache = QueryCache(store, is_enabled=caches_replies)
         self._applied_index = applied
-        self._restored_until = 0.0
+        self._post_restore_until = 0.0
         store.on_replaced = self._on_restore
         self._rights_basis = basis
         self._store = store
         self._consistency = consistency
         self._leadership = consistency.leadership
-        self._random = draw
+        self._random = rng
         self._time_limits = waits
         self._deadlines = Deadlines()
         self._wake_queue = WakeQueue()
@@ -174,12 +174,12 @@ class BlockingQueries:
                 blocked_read()
             # Thousands of reads may be sleeping, and each would keep its old rows alive.
             del watch, reply
-            instant = self._deadlines.add(blocked_read, deadline)
+            deadline_slot = self._deadlines.add(blocked_read, deadline)
             try:
                 can_block = await blocked_read.done and asyncio.get_running_loop().time() < deadline
             finally:
                 self._store.watchers.unregister(token)
-                self._deadlines.remove(blocked_read, instant)
+                self._deadlines.remove(blocked_read, deadline_slot)
             # A restore during the wait may have lowered the rows' indexes, so that they never pass the threshold:
             # respond after the next run. Otherwise check leadership again. Another server may have been elected during
             # the wait, and its writes would never wake a read that blocks on a partitioned former leader.
@@ -195,10 +195,10 @@ class BlockingQueries:
         state, and would block although its data is outdated. compat: Consul ends only the queries that are waiting at
         the time of the restore.
         """
-        return self._applied_index() if asyncio.get_running_loop().time() < self._restored_until else 0
+        return self._applied_index() if asyncio.get_running_loop().time() < self._post_restore_until else 0
 
     def _on_restore(self) -> None:
-        self._restored_until = asyncio.get_running_loop().time() + AFTER_RESTORE_S
+        self._post_restore_until = asyncio.get_running_loop().time() + POST_RESTORE_WINDOW_S
 
     def deadline(self, options: QueryOptions) -> float:
         """Return the deadline, in event loop time, for a blocking read that starts now."""
@@ -224,12 +224,12 @@ class BlockingQueries:
 
         if (token := self._store.watchers.register(watch, touched)) is None:
             return False
-        instant = self._deadlines.add(blocked_read, deadline)
+        deadline_slot = self._deadlines.add(blocked_read, deadline)
         try:
             can_block = await blocked_read.done and asyncio.get_running_loop().time() < deadline
         finally:
             self._store.watchers.unregister(token)
-            self._deadlines.remove(blocked_read, instant)
+            self._deadlines.remove(blocked_read, deadline_slot)
         if not has_ended:
             on_end()
         await self._consistency.verify_before_read(options)

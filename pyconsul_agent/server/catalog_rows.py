@@ -13,7 +13,7 @@ from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.server.acl.view import filtered_store
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.read_shortcuts import known_rights
+from pyconsul_agent.server.read_shortcuts import known_authorizer
 from pyconsul_agent.server.request_limits import RequestLimiter
 from pyconsul_agent.state import catalog, health
 from pyconsul_agent.state.table import fold
@@ -37,28 +37,28 @@ class CatalogRows:
         """Return the caller's permissions, or None if this server cannot serve the caller immediately."""
         if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
             return None
-        return known_rights(self._tokens, secret)
+        return known_authorizer(self._tokens, secret)
 
     def node(self, name: str, secret: str, stale: bool) -> Sequence[Node] | None:
-        rights = self._authorizer_if_ready(secret, stale)
-        if rights is None:
+        authorizer = self._authorizer_if_ready(secret, stale)
+        if authorizer is None:
             return None
-        store = filtered_store(self._store, rights)
+        store = filtered_store(self._store, authorizer)
         node = store.tables.nodes.get(fold(name)) or catalog.node_services(store, WatchSet(), name)[1]
-        self._meter.own_reads(1, False)
+        self._meter.record_own_reads(1, False)
         return () if node is None else (node,)
 
     def instances(self, service: str, tag: str, secret: str, stale: bool) -> Sequence[CheckServiceNode] | None:
-        rights = self._authorizer_if_ready(secret, stale)
-        if rights is None:
+        authorizer = self._authorizer_if_ready(secret, stale)
+        if authorizer is None:
             return None
-        store, tags = filtered_store(self._store, rights), (tag,) if tag else ()
+        store, tags = filtered_store(self._store, authorizer), (tag,) if tag else ()
         service_rows = store.tables.services.lookup("name", fold(service))
         if len(service_rows) > LARGE_ROW_COUNT:
             return None
         rows = [
             health.with_checks(store, row) for row in service_rows if not tags or catalog.has_tags(row.service, tags)
         ]
-        self._meter.record_lookup("health.service", service, tags, old_tag=False, found=bool(rows))
-        self._meter.own_reads(1, False)
+        self._meter.record_lookup("health.service", service, tags, uses_legacy_tag=False, found=bool(rows))
+        self._meter.record_own_reads(1, False)
         return rows

@@ -34,7 +34,7 @@ class ServerDirectory:
 
     # --- feeding ----------------------------------------------------------------------------------------------
 
-    def lan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
+    def handle_lan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
         """Apply a LAN event. Return the affected server, or None if the member is not a server in this datacenter."""
         info = parse_server(member)
         if info is None or info.datacenter != self._datacenter:
@@ -51,7 +51,7 @@ class ServerDirectory:
                 self._pre_vote_capable.discard(info.id)
         return info
 
-    def wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
+    def handle_wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
         """Apply a WAN event. Return the affected server, or None if the member is not a server."""
         info = parse_server(member)
         if info is None:

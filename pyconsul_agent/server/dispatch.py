@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
 from typing import Any, Protocol, TypeVar
 
-from pyconsul_agent.acl.access import CALL_BYTES_FREE
+from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
@@ -35,7 +35,7 @@ from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
-from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard
+from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard
 from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
@@ -80,7 +80,7 @@ class Dispatcher:
       switch to another server.
     * `settled`: False while a restore may still be undone. Not even stale reads see that state (P4). It has no default,
       because omitting it by mistake would let such reads through.
-    * `caught_up`: False while a server replays its log after starting. Until then, stale reads go to the leader.
+    * `is_caught_up`: False while a server replays its log after starting. Until then, stale reads go to the leader.
     * `strip_local_token`: prepares a request for another datacenter.
     * `off`: maps each disabled service to the error for its callers.
     * `admit_large`: authorizes a caller before its large request is decoded.
@@ -95,14 +95,14 @@ class Dispatcher:
         *,
         guard: EndpointGuard,
         strip_local_token: Callable[[Any], Any] = lambda request: request,
-        admit_large: AdmitLarge | None = None,
+        admit_large: AdmitLargeRequest | None = None,
         off: Mapping[str, str] = NO_DISABLED_SERVICES,
         datacenter: str,
         primary_datacenter: str = "",
         is_leaving: Callable[[], bool] = lambda: False,
         is_transferring: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
-        caught_up: Callable[[], bool] = lambda: True,
+        is_caught_up: Callable[[], bool] = lambda: True,
         replies: ReplyDecoder | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
@@ -119,11 +119,11 @@ class Dispatcher:
         self._forwarder = forwarder
         self._leader_wait = wait
         self._datacenter = datacenter
-        self._primary = primary_datacenter or datacenter
+        self._primary_datacenter = primary_datacenter or datacenter
         self._is_leaving = is_leaving
         self._is_transferring = is_transferring
         self._is_state_settled = settled
-        self._caught_up = caught_up
+        self._caught_up = is_caught_up
         self._reply_decoder = replies or ReplyDecoder()
         self.encoded_replies = EncodedReplies()
 
@@ -143,13 +143,13 @@ class Dispatcher:
         endpoint = self._find_endpoint(method_name)
         try:
             if (
-                len(body) > CALL_BYTES_FREE
+                len(body) > ANY_CALLER_CALL_BYTES_MAX
                 and (forwarded_reply := await self._authorize_large_call(endpoint.method, body)) is not None
             ):
                 return forwarded_reply
             request = decode_call(endpoint.method, body)
         except DecodeError as error:
-            raise RPCError(netrpc.decoder_failed(error.reason)) from error
+            raise RPCError(netrpc.decoder_error_text(error.reason)) from error
         outcome = await self._route_call(endpoint, request, body)
         if isinstance(outcome, _Remote):
             return outcome.body
@@ -173,7 +173,7 @@ class Dispatcher:
         try:
             await self._admit_large(method.name, secret, len(body))
         except RPCError:
-            datacenter = self._primary if method.where is Where.PRIMARY else datacenter or self._datacenter
+            datacenter = self._primary_datacenter if method.where is Where.PRIMARY else datacenter or self._datacenter
             if datacenter != self._datacenter and method.where is not Where.LOCAL:
                 if self._strip_local_token(WriteRequest(token=secret)).token == secret:
                     return await self._forwarder.to_datacenter(datacenter, method.name, body)
@@ -222,17 +222,17 @@ class Dispatcher:
         Returns None if the read would have to wait or be retried.
         """
         endpoint = self._endpoints[name]
-        work = endpoint.run(request).__await__()
+        coroutine = endpoint.run(request).__await__()
         try:
-            next(work)
+            next(coroutine)
         except StopIteration as done:
             return self._with_meta(endpoint.method, done.value)
         except RPCError as error:
             return None if error.may_retry(is_read=True) else error
-        work.close()
+        coroutine.close()
         return None
 
-    def _is_own_read(self, endpoint: Endpoint, request: Any) -> bool:
+    def _is_local_read(self, endpoint: Endpoint, request: Any) -> bool:
         """Return whether this is a default read that this leader can run without verifying leadership first."""
         if endpoint.method.name not in self._leader_local_reads or request.allow_stale or request.require_consistent:
             return False
@@ -247,13 +247,13 @@ class Dispatcher:
         if endpoint is None:
             if text := self._disabled_services.get(name.rpartition(".")[0]):
                 raise RPCError(text)
-            raise RPCError(netrpc.unknown_method(name, self._service_names))
+            raise RPCError(netrpc.unknown_method_text(name, self._service_names))
         return endpoint
 
     async def _route_call(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Route a call, and return its reply or a `_Remote`. `body` is the encoded request, if it arrived encoded."""
         method = endpoint.method
-        if self._is_own_read(endpoint, request):
+        if self._is_local_read(endpoint, request):
             # The common case is inlined, because each of thousands of blocked reads keeps every frame down to its wait.
             try:
                 reply = await endpoint.run(request)
@@ -267,8 +267,8 @@ class Dispatcher:
                     raise
         if not method.may_be_stale:
             request, body = replace(request, allow_stale=False, require_consistent=True), None
-        if method.where is Where.PRIMARY and request.datacenter != self._primary:
-            request, body = replace(request, datacenter=self._primary), None
+        if method.where is Where.PRIMARY and request.datacenter != self._primary_datacenter:
+            request, body = replace(request, datacenter=self._primary_datacenter), None
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
             outgoing_request = self._strip_local_token(request)
@@ -297,7 +297,7 @@ class Dispatcher:
 
     async def _serve_at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
-        first_failure: float | None = None
+        first_failure_at: float | None = None
         while True:
             if self._is_leaving():
                 raise NoLeader
@@ -322,8 +322,8 @@ class Dispatcher:
                     raise
                 failure = error
             now = asyncio.get_running_loop().time()
-            first_failure = now if first_failure is None else first_failure
-            if now - first_failure >= self._leader_wait.timeout_s:
+            first_failure_at = now if first_failure_at is None else first_failure_at
+            if now - first_failure_at >= self._leader_wait.timeout_s:
                 raise failure
             await self._leader_wait.pause(seen_version)
 

@@ -11,7 +11,7 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, entry_name
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, newer_header_field
 from pyconsul_agent.version import STORED_FEATURES, Presented, presented_for_release
@@ -43,7 +43,7 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
         risks.append(
             f"{subject} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
         )
-    if not release.virtual_ips and enabled_at(store.tables, VIRTUAL_IPS):
+    if not release.virtual_ips and feature_enabled_index(store.tables, VIRTUAL_IPS):
         risks.append(f"{subject} and lacks virtual IPs, which this cluster has: upgrade or remove it")
     if store.expiries.rows:
         risks.append(
@@ -125,7 +125,7 @@ def _describe_divergences(store: Store) -> Iterator[str]:
             f"node {node.node} has a Locality, which a Consul server omits from its snapshots and therefore loses "
             "when it loads one: save snapshots on a pyconsul server"
         )
-    if enabled_at(store.tables, GATEWAY_VIRTUAL_IPS):
+    if feature_enabled_index(store.tables, GATEWAY_VIRTUAL_IPS):
         for link in store.tables.gateway_services.lookup("service", WILDCARD.encode()):
             if link.gateway_kind == TERMINATING_GATEWAY:
                 yield (

@@ -101,14 +101,20 @@ class Feed:
     """The instances of one service under one topic, shared by all readers that have the same `rights`."""
 
     def __init__(
-        self, store: Store, topic: Topic, name: str, rights: Authorizer, share: Callable[[], int], peer: str = ""
+        self,
+        store: Store,
+        topic: Topic,
+        name: str,
+        authorizer: Authorizer,
+        bytes_per_feed: Callable[[], int],
+        peer: str = "",
     ) -> None:
-        self.rights = rights
+        self.rights = authorizer
         self._peer = peer
         self._store = store
         self._name = name
         self._is_connect = topic is Topic.SERVICE_HEALTH_CONNECT
-        self._bytes_per_feed = share
+        self._bytes_per_feed = bytes_per_feed
         self._rows: dict[bytes, dict[bytes, _EncodedInstance]] = {}
         """The current view, keyed by node and then by the key in the services table."""
         self._common_service_name: str | None = None
@@ -153,15 +159,15 @@ class Feed:
             # The index of an absent service advances with the catalog's index, which this feed does not watch.
             index, _ = health.service_nodes(self._visible_store(), WatchSet(), self._name, connect=self._is_connect)
             self.index = self._index_of(index)
-        index, rows = self.index, {key: row for on_node in self._rows.values() for key, row in on_node.items()}
+        index, rows = self.index, {key: row for node_rows in self._rows.values() for key, row in node_rows.items()}
         return index, (yield from map_in_slices(sorted(rows), lambda key: encode_event(index, rows[key].part())))
 
     def since(self, position: int) -> list[bytes]:
         """Return the events published since a position. Raises Interrupted."""
-        missing = self.end - position
-        if self.broken or missing > len(self._events):
+        unread_count = self.end - position
+        if self.broken or unread_count > len(self._events):
             raise Interrupted("the requested events are no longer buffered")
-        return [self._events[offset].data for offset in range(len(self._events) - missing, len(self._events))]
+        return [self._events[offset].data for offset in range(len(self._events) - unread_count, len(self._events))]
 
     def position_of(self, index: int) -> int | None:
         """Return the position after the event with `index`, or None if it is not retained."""
@@ -209,8 +215,8 @@ class Feed:
         watch, view = WatchSet(), self._visible_store()
         index, instances = health.service_nodes(view, watch, self._name, connect=self._is_connect)
         if self._peer:
-            watch, looked_at = WatchSet(), watch
-            watch_at_peer(watch, self._peer, looked_at)
+            watch, read_watch = WatchSet(), watch
+            watch_at_peer(watch, self._peer, read_watch)
         self._watcher_id = self._store.watchers.register(watch, self._schedule_update)
         if self._watcher_id is None:
             raise TooManyFeeds("too many watchers")
@@ -224,7 +230,7 @@ class Feed:
         Returns None if the set of watched items might change. That set is stable as long as all instances share one
         name and at least one remains, which is why there must be fewer changes than nodes.
         """
-        nodes = self._store.changed_nodes.since(self._read_position, at_most=len(self._rows) - 1)
+        nodes = self._store.changed_nodes.since(self._read_position, count_max=len(self._rows) - 1)
         if self._peer or nodes is None or self._common_service_name is None or self._has_gateways():
             return None
         instances = health.service_on_nodes(self._store, self._name, nodes, connect=self._is_connect)
@@ -241,32 +247,36 @@ class Feed:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._is_connect else ()
         return any(mapping.gateway_kind == TERMINATING_GATEWAY for mapping in mappings)
 
-    def _replace_node_instances(self, nodes: list[bytes], found: list[CheckServiceNode], index: int) -> Iterator[bytes]:
-        """Replace the view's instances on `nodes` with `found`, and return the differences, encoded lazily."""
+    def _replace_node_instances(
+        self, nodes: list[bytes], instances: list[CheckServiceNode], index: int
+    ) -> Iterator[bytes]:
+        """Replace the view's instances on `nodes` with `instances`, and return the differences, encoded lazily."""
         if self.rights is not MANAGE_ALL and not self._peer:
-            found = [instance for instance in found if self._is_visible(instance)]
-        old = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
-        new, respelled_instances = [], []
-        for instance in found:
+            instances = [instance for instance in instances if self._is_visible(instance)]
+        old_rows = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
+        new_rows, respelled_instances = [], []
+        for instance in instances:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)
-            row = old.pop(key, None)
+            row = old_rows.pop(key, None)
             if row is None or row.instance != instance:
                 if row is not None and _node_and_service_id(row.instance) != _node_and_service_id(instance):
                     respelled_instances.append(row.instance)
                 row = _EncodedInstance(instance)
-                new.append(row)
+                new_rows.append(row)
             self._rows.setdefault(node_of(key), {})[key] = row
         self.index, self._read_position = self._index_of(index), self._store.changed_nodes.position
         # Consul agents compare instance names case-sensitively and pyconsul does not, so remove the old spelling first.
-        gone_first = map(encode_deregistered, respelled_instances)
+        early_deregistrations = map(encode_deregistered, respelled_instances)
         return chain(
-            gone_first, map(_EncodedInstance.part, new), (encode_deregistered(row.instance) for row in old.values())
+            early_deregistrations,
+            map(_EncodedInstance.part, new_rows),
+            (encode_deregistered(row.instance) for row in old_rows.values()),
         )
 
-    def _index_of(self, of_instances: int) -> int:
+    def _index_of(self, instances_index: int) -> int:
         """Return the index that a query for the same instances would report."""
-        return max(1, connect_index(self._visible_store(), of_instances) if self._is_connect else of_instances)
+        return max(1, connect_index(self._visible_store(), instances_index) if self._is_connect else instances_index)
 
     def _is_visible(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
@@ -279,9 +289,9 @@ class Feed:
         self._bytes += len(data)
         self.end += 1
         while len(self._events) > 1 and (len(self._events) > EVENTS_MAX or self._bytes > self._bytes_per_feed()):
-            oldest = self._events.popleft()
-            self._bytes -= len(oldest.data)
-            self._base_index = oldest.index
+            oldest_event = self._events.popleft()
+            self._bytes -= len(oldest_event.data)
+            self._base_index = oldest_event.index
         for reader in self.readers:
             reader.changed.set()
 
@@ -312,14 +322,14 @@ class Feeds:
         return len(self._feeds)
 
     @contextmanager
-    def read(self, topic: Topic, name: str, rights: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
+    def read(self, topic: Topic, name: str, authorizer: Authorizer, peer: str = "") -> Iterator[tuple[Feed, Reader]]:
         """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
-        if self._acl_watcher is None and rights is not MANAGE_ALL:
+        if self._acl_watcher is None and authorizer is not MANAGE_ALL:
             watch = WatchSet()
             for table in acl.AUTHORIZATION_TABLES:
                 watch.table(table)
             self._acl_watcher = self._store.watchers.register(watch, self._wake_readers)
-        key = (topic, name, rights, peer)
+        key = (topic, name, authorizer, peer)
         feed = self._open(key)
         reader = Reader(feed)
         feed.readers[reader] = None
@@ -359,8 +369,8 @@ class Feeds:
                 return feed
         elif len(self._feeds) >= FEEDS_MAX:
             self._evict_idle_feed()
-        topic, name, rights, peer = key
-        self._feeds[key] = Feed(self._store, topic, name, rights, self._bytes_per_feed, peer)
+        topic, name, authorizer, peer = key
+        self._feeds[key] = Feed(self._store, topic, name, authorizer, self._bytes_per_feed, peer)
         return self._feeds[key]
 
     def _evict_idle_feed(self) -> None:

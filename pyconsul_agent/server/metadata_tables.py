@@ -13,7 +13,7 @@ from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTable
 from pyconsul_agent.state import system
 from pyconsul_agent.structs.base import GoStruct
-from pyconsul_agent.structs.key_expiry import KEYS_AGED
+from pyconsul_agent.structs.key_expiry import KEYS_AGED_OP
 from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService, RevivedServices
 from pyconsul_agent.structs.peering import PendingTermination, TokenExpiry
 from pyconsul_agent.wire.go import gojson, gojson_reader
@@ -31,23 +31,23 @@ KEPT_PREFIX_BYTES_MAX = 1024
 LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
-RESTORE_REPLACES = "replaced by the snapshot's"
-RESTORE_WRITES_BACK = (
+RESTORE_REPLACES_TEXT = "replaced by the snapshot's"
+RESTORE_WRITES_BACK_TEXT = (
     "the leader writes the current rows back. The snapshot's other rows stay only if it is from another cluster"
 )
 
 
-def go_json_codec(form: type[StructT]) -> Codec[StructT]:
+def go_json_codec(struct_type: type[StructT]) -> Codec[StructT]:
     """Return the codec for new tables: a struct as one JSON object."""
-    return Codec("JSON", _encode_json, lambda text: _decode_json(form, text))
+    return Codec("JSON", _encode_json, lambda text: _decode_json(struct_type, text))
 
 
 def _encode_json(value: GoStruct) -> str:
     return gojson.encode(value).decode()
 
 
-def _decode_json(form: type[StructT], text: str) -> StructT:
-    return gojson_reader.decode(form, gojson_reader.parse(text.encode()))
+def _decode_json(struct_type: type[StructT], text: str) -> StructT:
+    return gojson_reader.decode(struct_type, gojson_reader.parse(text.encode()))
 
 
 def _decode_backup_key(text: str) -> BackupKey:
@@ -141,7 +141,7 @@ KEPT_VALUES = MetadataTable(
     Codec("JSON, with hexadecimal prefixes", setting.Setting.encode, setting.decode),
     content="The key prefixes whose values the history keeps",
     bound=f"one row with {KEPT_PREFIXES_MAX} prefixes of {KEPT_PREFIX_BYTES_MAX:,} bytes",
-    on_restore=f"{RESTORE_REPLACES}; if it has none, the leader writes the current setting back",
+    on_restore=f"{RESTORE_REPLACES_TEXT}; if it has none, the leader writes the current setting back",
 )
 INCIDENTS = MetadataTable(
     "pyconsul-notifications/",
@@ -149,7 +149,7 @@ INCIDENTS = MetadataTable(
     id_name="RECEIVER/ID",
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
-    on_restore=RESTORE_WRITES_BACK,
+    on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )
 MISSING_SERVICES = MetadataTable(
@@ -158,7 +158,7 @@ MISSING_SERVICES = MetadataTable(
     id_name="NAME",
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=RESTORE_WRITES_BACK,
+    on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )
 ABSENT_MACHINES = MetadataTable(
@@ -167,7 +167,7 @@ ABSENT_MACHINES = MetadataTable(
     id_name="NAME",
     content="How an enrolled machine left the catalog, and its services",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
-    on_restore=RESTORE_WRITES_BACK,
+    on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )
 SERVER_COUNT = MetadataTable(
@@ -175,7 +175,7 @@ SERVER_COUNT = MetadataTable(
     TEXT_CODEC,
     content="The number of enrolled servers when there were last three or more",
     bound="one row",
-    on_restore=RESTORE_WRITES_BACK,
+    on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )
 REVIVED_SERVICES = MetadataTable(
@@ -194,7 +194,7 @@ PEERING_SIGNING_KEY = MetadataTable(
     TEXT_CODEC,
     content="The key for `Peering.Sign`. Each new peering token replaces it",
     bound="one row",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 PEERING_TOKEN_EXPIRIES = MetadataTable(
     "pyconsul-peering/token/",
@@ -202,7 +202,7 @@ PEERING_TOKEN_EXPIRIES = MetadataTable(
     id_name="ID",
     content="The digest of a peering token's secret, and when the token expires",
     bound=f"one row for each of at most {PEERINGS_MAX} peerings",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 DELETED_PEERINGS = MetadataTable(
     "pyconsul-peering/deleted/",
@@ -210,7 +210,7 @@ DELETED_PEERINGS = MetadataTable(
     id_name="ID",
     content="A deleted peering with its secret",
     bound="one row for each deletion, until the peer is notified or 30 days have passed",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 
 # --- ACLs and features ------------------------------------------------------------------------------------------------
@@ -221,7 +221,7 @@ DELETED_INITIAL_TOKENS = MetadataTable(
     id_name="DIGEST",
     content="Marks a deleted initial management token, so that no leader creates it again",
     bound="one row for each such deletion",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
     is_optional=True,
 )
 SERVER_TOKEN = MetadataTable(
@@ -229,31 +229,31 @@ SERVER_TOKEN = MetadataTable(
     TEXT_CODEC,
     content="The token with which Consul servers request their certificates. Consul defines this row",
     bound="one row",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 VIRTUAL_IPS = MetadataTable(
     system.VIRTUAL_IPS,
     TEXT_CODEC,
     content="Enables virtual IPs. Consul defines this row",
     bound="one row",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 GATEWAY_VIRTUAL_IPS = MetadataTable(
     system.GATEWAY_VIRTUAL_IPS,
     TEXT_CODEC,
     content="Enables virtual IPs for the services of terminating gateways. Consul defines this row",
     bound="one row",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 NODE_INDEXES = MetadataOperation(
     name=system.NODE_INDEXES,
     encoding="a row in the index table",
     content="Gives the services of each node their own query index",
     bound="one row",
-    on_restore=RESTORE_REPLACES,
+    on_restore=RESTORE_REPLACES_TEXT,
 )
 KEY_AGES = MetadataOperation(
-    name=KEYS_AGED,
+    name=KEYS_AGED_OP,
     encoding="extra fields in the key's snapshot record",
     content="How much of an expiring key's lifetime has passed",
     bound="one timer for each expiring key",

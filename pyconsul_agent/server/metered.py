@@ -52,14 +52,14 @@ class MeteredDispatch:
             raise
         finally:
             meter = self._meter
-            meter.own_call(failed=has_failed, rate_limited=was_rate_limited)
-            consistent = read and request.require_consistent  # type: ignore[attr-defined]
-            meter.record_request(self._now() - started_at, read=read, consistent=consistent, failed=has_failed)
+            meter.record_own_call(failed=has_failed, rate_limited=was_rate_limited)
+            is_consistent = read and request.require_consistent  # type: ignore[attr-defined]
+            meter.record_request(self._now() - started_at, read=read, consistent=is_consistent, failed=has_failed)
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Rate-limit and measure `Dispatcher.serve`."""
         started_at, has_failed = self._now(), True
-        self._meter.network_call()
+        self._meter.record_network_call()
         try:
             if self.limiter.active:
                 self.limiter.admit(method_name, peer[0], is_read=self._inner.is_read(method_name))
@@ -84,28 +84,28 @@ def _meter_endpoint(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float
     if metric:
         samples = meter.method(metric)
 
-        async def timed(request: Any, **caller: Any) -> Any:
+        async def timed_handler(request: Any, **caller: Any) -> Any:
             started_at = now()
             try:
                 return await run(request, **caller)
             finally:
                 samples.add((now() - started_at) * 1000)
 
-        return replace(endpoint, run=timed)
+        return replace(endpoint, run=timed_handler)
     if name in LOOKUP_METHODS:
 
-        async def counted(request: Any, **caller: Any) -> Any:
+        async def counted_handler(request: Any, **caller: Any) -> Any:
             reply = await run(request, **caller)
             _count_lookup(meter, name, request, reply)
             return reply
 
-        return replace(endpoint, run=counted)
+        return replace(endpoint, run=counted_handler)
     return endpoint
 
 
 def _count_lookup(meter: RPCMeter, name: str, request: Any, reply: Any) -> None:
-    area = LOOKUP_METHODS[name]
-    kind = f"{area}.{'connect' if request.connect else 'service'}"
+    api_name = LOOKUP_METHODS[name]
+    kind = f"{api_name}.{'connect' if request.connect else 'service'}"
     tags = request.service_tags or ((request.service_tag,) if request.service_tag else ())
-    was_found = bool(reply.nodes if area == "health" else reply.service_nodes)
-    meter.record_lookup(kind, request.service_name, tags, old_tag=not request.service_tags, found=was_found)
+    was_found = bool(reply.nodes if api_name == "health" else reply.service_nodes)
+    meter.record_lookup(kind, request.service_name, tags, uses_legacy_tag=not request.service_tags, found=was_found)

@@ -66,7 +66,7 @@ ReplyT = TypeVar("ReplyT")
 EnrollmentFactory = Callable[[Core, RemoteCaller, Callable[[], bool]], ServerEnrollment]
 """A factory for a server's enrollment. Its last argument returns whether this server is the leader and is ready."""
 
-NEW_FOUNDER_S = 60.0
+NEW_FOUNDER_PERIOD_S = 60.0
 
 
 class ServerNode(ServerDelegate):
@@ -100,7 +100,7 @@ class ServerNode(ServerDelegate):
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
         self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
-        timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
+        session_timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
 
@@ -114,11 +114,11 @@ class ServerNode(ServerDelegate):
             config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
         )
         autopilot.on_evaluated = quota.update_limit
-        self._access_control = access = access_control(core, remote, web)
+        self._access_control = access = make_access_control(core, remote, web)
         methods = build_endpoints(
             core,
             consistency,
-            timers,
+            session_timers,
             server_states,
             forwarder,
             remote,
@@ -134,7 +134,14 @@ class ServerNode(ServerDelegate):
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
-            core, autopilot, timers, methods, access, self._leader_wait.wake_waiters, self.peering.lead, self._enrolling
+            core,
+            autopilot,
+            session_timers,
+            methods,
+            access,
+            self._leader_wait.wake_waiters,
+            self.peering.lead,
+            self._enrolling,
         )
         self._query_cache = methods.blocking.cache
         dispatcher: Dispatcher = Dispatcher(
@@ -150,7 +157,7 @@ class ServerNode(ServerDelegate):
             primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._is_leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
-            caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
+            is_caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
             replies=core.pool.decoder,
             is_transferring=lambda: core.raft.is_transferring,
         )
@@ -163,13 +170,13 @@ class ServerNode(ServerDelegate):
             own_name=config.node_name,
             members=core.lan.members,
         )
-        diverging = DivergenceWatch(
+        divergence_watch = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
         ).lines
         self.observer = ServerObserver(
             core,
             server_states,
-            diverging,
+            divergence_watch,
             self._enrolling,
             self.peering,
             quota.status,
@@ -185,7 +192,7 @@ class ServerNode(ServerDelegate):
                 lambda: core.store,
                 core.lan.members,
                 server_states,
-                lambda: len(timers),
+                lambda: len(session_timers),
                 datacenter=config.datacenter,
                 journal=core.history.journal,
                 extra_gauges=lambda: (*self.peering.gauges(), *self.problems.gauges()),
@@ -194,7 +201,7 @@ class ServerNode(ServerDelegate):
                 lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
                 env.clock,
                 log,
-                diverging,
+                divergence_watch,
             ),
             access.tokens,
             quota,
@@ -207,7 +214,7 @@ class ServerNode(ServerDelegate):
             listeners,
             log,
             wan=core.wan,
-            server_moved=self._on_server_moved,
+            on_server_moved=self._on_server_moved,
             met=self._search.member_event,
         )
         self._streaming, self._rpc = self._make_port_servers(core)
@@ -238,7 +245,7 @@ class ServerNode(ServerDelegate):
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
         return RequestLimiter(rates, core.env.clock.monotonic, lambda: core.raft.is_leader, core.meters.rpc, log)
 
-    def _make_snapshots(self, core: Core, consistency: Consistency, admit: Admit) -> Snapshots:
+    def _make_snapshots(self, core: Core, consistency: Consistency, authorize: Admit) -> Snapshots:
         env, log = core.env, core.log.named("snapshot")
         return Snapshots(
             core.raft,
@@ -250,10 +257,10 @@ class ServerNode(ServerDelegate):
             wall_ns=env.clock.wall_ns,
             consistent=consistency.prove,
             reassert=self._leader.reassert,
-            admit=lambda secret: admit("snapshot", SNAPSHOT_ACCESS, secret),
+            admit=lambda secret: authorize("snapshot", SNAPSHOT_ACCESS, secret),
             log=log,
             store=core.store,
-            restored_behind=core.history.index_after_restore,
+            restore_index_of=core.history.index_after_restore,
             around_restore=RestoreRecord(
                 core, self._access_control.tokens, self._enrolling, consistency.prove, self.problems
             ).wrap_restore,
@@ -278,10 +285,10 @@ class ServerNode(ServerDelegate):
         if config.auto_encrypt:
             certificates = AgentCertificates(self._service.call, core.tls, config.datacenter)
             core.tls.admit(lambda: [root.root_cert for root in core.store.tables.ca_roots.scan()])
-        anonymous: RequestDispatcher = AnonymousService(
+        anonymous_service: RequestDispatcher = AnonymousService(
             connect_enabled=config.connect_enabled, certificates=certificates
         )
-        rpc = RPCServer(
+        rpc_server = RPCServer(
             env.net,
             env.clock,
             log.named("rpc"),
@@ -297,9 +304,9 @@ class ServerNode(ServerDelegate):
             accepted=core.meters.rpc.accepted.add,
             tls=core.tls,
             datacenter=config.datacenter,
-            anonymous=anonymous if self._enrolling is None else self._enrolling.anonymous(anonymous),
+            anonymous=anonymous_service if self._enrolling is None else self._enrolling.anonymous(anonymous_service),
         )
-        return streaming, rpc
+        return streaming, rpc_server
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         await self._streaming.transfer_leader(request)
@@ -323,7 +330,7 @@ class ServerNode(ServerDelegate):
     ) -> None:
         """Apply the snapshot and connection limits after a reload."""
         policy = SnapshotPolicy(interval_s=snapshot_interval_s, threshold=snapshot_threshold)
-        self._raft.set_snapshots(policy, trailing_logs)
+        self._raft.set_snapshot_policy(policy, trailing_logs)
         self._rpc.set_connections_per_client(connections_per_client)
 
     # --- life -------------------------------------------------------------------------------------------------
@@ -358,7 +365,7 @@ class ServerNode(ServerDelegate):
             self._tasks.start(self._clear_founder_flag(), "new founder")
 
     async def _clear_founder_flag(self) -> None:
-        await sleep(NEW_FOUNDER_S)
+        await sleep(NEW_FOUNDER_PERIOD_S)
         self._is_new_founder = False
 
     def _may_be_stray(self) -> bool:
@@ -403,7 +410,7 @@ class ServerNode(ServerDelegate):
         self._log.event("leave_start", mode="server")
         self._search.leave()
         local_server, clock = self._config.raft_server, self._core.env.clock
-        departure = GracefulLeave(
+        graceful_leave = GracefulLeave(
             self._raft,
             clock,
             self._log,
@@ -411,7 +418,7 @@ class ServerNode(ServerDelegate):
             address=local_server.address,
             drain_s=self._config.leave_drain_s,
         )
-        await departure.run([pool for pool in (self._wan, self._lan) if pool is not None], self._mark_leaving)
+        await graceful_leave.run([pool for pool in (self._wan, self._lan) if pool is not None], self._mark_leaving)
 
     # --- callbacks --------------------------------------------------------------------------------------------
 
@@ -440,13 +447,13 @@ class ServerNode(ServerDelegate):
         await self._raft.accept(reader, writer, f"{peer[0]}:{peer[1]}")
 
 
-def access_control(core: Core, remote: RemoteCaller, web: HTTPClient | None) -> AccessControl:
+def make_access_control(core: Core, remote: RemoteCaller, http_client: HTTPClient | None) -> AccessControl:
     """Build the configured access control. `remote` makes this server's own calls."""
     settings = core.config.acl
     if settings is None:
         return AccessControl()
-    assert web is not None, "a server with ACLs needs an HTTP client to reach identity providers"
+    assert http_client is not None, "a server with ACLs needs an HTTP client to reach identity providers"
     # Imported here because loading the ACL modules takes a noticeable share of the startup time.
     from pyconsul_agent.server.acl.enabled import build_access_control
 
-    return build_access_control(core, remote, web, settings)
+    return build_access_control(core, remote, http_client, settings)

@@ -34,7 +34,7 @@ class PoolWatcher:
         log: Log,
         *,
         wan: GossipPool | None,
-        server_moved: Callable[[ServerInfo], None],
+        on_server_moved: Callable[[ServerInfo], None],
         met: Callable[[MemberEvent], None],
     ) -> None:
         self._directory = directory
@@ -43,7 +43,7 @@ class PoolWatcher:
         self._listeners = listeners
         self._log = log
         self._wan = wan
-        self._on_server_moved = server_moved
+        self._on_server_moved = on_server_moved
         self._member_event_callback = met
         self._tasks = TaskOwner(log)
 
@@ -81,7 +81,7 @@ class PoolWatcher:
 
     def _on_member_event(self, event: MemberEvent) -> None:
         self._member_event_callback(event)
-        info = self._directory.lan_event(event.kind, event.member)
+        info = self._directory.handle_lan_event(event.kind, event.member)
         if info is not None:
             self._on_server_event(event.kind, info)
         self._leader.member_event(event)
@@ -103,8 +103,8 @@ class PoolWatcher:
         """Periodically retry, one at a time, the WAN joins that did not succeed when the servers first appeared."""
         while True:
             await sleep(FLOOD_INTERVAL_S)
-            missing = [info for info in self._directory.lan_servers if self._is_missing_from_wan(wan, info)]
-            for info in missing[:FLOOD_JOINS_MAX]:
+            missing_servers = [info for info in self._directory.lan_servers if self._is_missing_from_wan(wan, info)]
+            for info in missing_servers[:FLOOD_JOINS_MAX]:
                 await self._join_wan(wan, info)
 
     def _flood_join(self, info: ServerInfo) -> None:
@@ -132,7 +132,7 @@ class PoolWatcher:
                 self._on_wan_member_event(event)
 
     def _on_wan_member_event(self, event: MemberEvent) -> None:
-        info = self._directory.wan_event(event.kind, event.member)
+        info = self._directory.handle_wan_event(event.kind, event.member)
         if info is None:
             return
         fields = {"pool": "wan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}

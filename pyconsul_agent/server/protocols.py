@@ -43,7 +43,7 @@ class EndpointGuard(Protocol):
         """Return the guarded handler that the dispatcher runs for this endpoint."""
 
 
-AdmitLarge = Callable[[str, str, int], Awaitable[None]]
+AdmitLargeRequest = Callable[[str, str, int], Awaitable[None]]
 """The signature of `server.acl.guard.Guard.admit_large`."""
 
 

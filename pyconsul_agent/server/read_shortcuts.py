@@ -52,7 +52,7 @@ def known_caller(tokens: TokenResolver, secret: str) -> ResolvedToken | None:
         return None
 
 
-def known_rights(tokens: TokenResolver, secret: str) -> Authorizer | None:
+def known_authorizer(tokens: TokenResolver, secret: str) -> Authorizer | None:
     """Return a token's permissions if it can be resolved without waiting, and None otherwise."""
     caller = known_caller(tokens, secret)
     return None if caller is None else caller.authorizer
@@ -77,16 +77,16 @@ class ServerReads:
         self.decode = core.pool.decoder.decode
         self._awaiting_leader_check: list[tuple[bytes, str, ReplyCallback]] = []
         """The key, token and callback of each consistent read in this loop iteration."""
-        to_leader = partial(
+        make_forwarder = partial(
             Relay,
             core.pool,
             self._log,
             shares_calls=True,
             server=lambda: core.directory.server_at(raft.leader_address),
-            retries=lambda server, error, took_s: error.may_retry(is_read=True),
+            retries=lambda server, error, elapsed_s: error.may_retry(is_read=True),
         )
-        self._own_forwarder = to_leader(count=meter.own_reads)
-        self._network_forwarder = to_leader(count=meter.network_reads)
+        self._own_forwarder = make_forwarder(count=meter.record_own_reads)
+        self._network_forwarder = make_forwarder(count=meter.record_network_reads)
 
     # --- for this agent -------------------------------------------------------------------------------------------
 
@@ -99,7 +99,9 @@ class ServerReads:
     def key(self, key: bytes, secret: str, stale: bool) -> DirEntry | int | None:
         if self._limiter.limits_reads or not self._dispatcher.can_serve_reads(stale):
             return None
-        if self._has_acls and ((rights := known_rights(self._tokens, secret)) is None or not may_get_key(rights, key)):
+        if self._has_acls and (
+            (authorizer := known_authorizer(self._tokens, secret)) is None or not may_get_key(authorizer, key)
+        ):
             return None
         if stale and not self._raft.leader_address:
             return None
@@ -110,7 +112,7 @@ class ServerReads:
             return None
         reply: ReplyT | RPCError | None = self._dispatcher.read_now(method.name, request)
         if reply is not None:
-            self._meter.own_reads(1, isinstance(reply, RPCError))
+            self._meter.record_own_reads(1, isinstance(reply, RPCError))
         return reply
 
     def last_contact(self) -> int:
@@ -125,7 +127,7 @@ class ServerReads:
 
     # --- for other agents -----------------------------------------------------------------------------------------
 
-    def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
+    def serve(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
         """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.FastPathHandler`."""
         outcome: bytes | RPCError | None = None
         request = None
@@ -139,7 +141,7 @@ class ServerReads:
                     if not request.require_consistent:
                         outcome = self._key_reply(key, request.token, request.allow_stale)
                     elif not request.allow_stale and self._allows_fast_path(stale=False):
-                        self._queue_consistent_read(key, request.token, answered)
+                        self._queue_consistent_read(key, request.token, on_reply)
                         return
             except RPCError:
                 # The request is invalid. The general path reports that to the caller.
@@ -148,11 +150,11 @@ class ServerReads:
             except Exception as error:
                 self._log.error("RPC handler failed", method=name, error=f"{type(error).__name__}: {error}")
         if outcome is not None:
-            self._meter.network_reads(1, isinstance(outcome, RPCError))
+            self._meter.record_network_reads(1, isinstance(outcome, RPCError))
         elif request is not None and self.forwards(request.allow_stale):
-            self._network_forwarder.forward(name, body, answered)
+            self._network_forwarder.forward(name, body, on_reply)
             return
-        answered(outcome)
+        on_reply(outcome)
 
     def _decode_read(self, name: str, body: bytes) -> Any:
         """Decode a request. Returns None unless it is a single complete read that qualifies for the fast path."""
@@ -171,13 +173,13 @@ class ServerReads:
         parts = split_key_call(body)
         if parts is None:
             return None
-        before, key, after = parts
-        request = self._key_request_cache.get((before, after))
+        before_key, key, after_key = parts
+        request = self._key_request_cache.get((before_key, after_key))
         if request is None:
             request = self._decode_read(KVS_GET.name, body)
             if request is None or request.key != key:
                 return None
-            self._key_request_cache.put((before, after), request)
+            self._key_request_cache.put((before_key, after_key), request)
         return request, key
 
     def _key_reply(self, key: bytes, secret: str, stale: bool) -> bytes | None:
@@ -187,23 +189,23 @@ class ServerReads:
     def _queue_consistent_read(self, key: bytes, secret: str, on_reply: ReplyCallback) -> None:
         if not self._awaiting_leader_check:
             loop = asyncio.get_running_loop()
-            loop.call_soon(lambda: inline.start(loop, self._prove_and_answer()))
+            loop.call_soon(lambda: inline.start(loop, self._verify_leader_and_reply()))
         self._awaiting_leader_check.append((key, secret, on_reply))
 
-    async def _prove_and_answer(self) -> None:
+    async def _verify_leader_and_reply(self) -> None:
         """Serve the queued consistent reads after one shared leadership check. If it fails, use the general path."""
         # Take the batch before the round starts. A read that arrives later needs a new round: the followers may have
         # confirmed this one and then elected another leader, which acknowledged a write before that read arrived.
         pending_reads, self._awaiting_leader_check = self._awaiting_leader_check, []
         try:
             await self._dispatcher.prove()
-            is_proven = True
+            is_leader_verified = True
         except RPCError:
-            is_proven = False
+            is_leader_verified = False
         for key, secret, callback in pending_reads:
-            reply = self._key_reply(key, secret, False) if is_proven else None
+            reply = self._key_reply(key, secret, False) if is_leader_verified else None
             if reply is not None:
-                self._meter.network_reads(1, False)
+                self._meter.record_network_reads(1, False)
             callback(reply)
 
     def _list_reply(self, name: str, request: Any) -> bytes | RPCError | None:
@@ -214,6 +216,6 @@ class ServerReads:
         try:
             next(self._dispatcher.encoded_replies.encode(SHORTCUT_METHODS[name], request, reply))
         except StopIteration as done:
-            encoded: bytes = done.value
-            return encoded
+            encoded_reply: bytes = done.value
+            return encoded_reply
         return None

@@ -14,7 +14,7 @@ from pyconsul_agent.server.history.folder import TERMS_FILE
 from pyconsul_agent.state.store import Store
 
 
-async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], RaftStorage], log: Log) -> bool:
+async def recover_if_requested(env: Env, directory: str, make_storage: Callable[[], RaftStorage], log: Log) -> bool:
     """Apply `<directory>/peers.json` before raft starts, and return whether a recovery took place.
 
     `make_storage` must return an unshared storage, because it is closed afterwards. The file is removed last, so that
@@ -23,12 +23,12 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     Raises ConfigError (invalid file), RaftError (nothing to recover) or StorageError.
     """
     files = env.files
-    is_relic = files.exists(f"{directory}/peers.json") and not files.exists(f"{directory}/peers.info")
+    has_stale_peers_file = files.exists(f"{directory}/peers.json") and not files.exists(f"{directory}/peers.info")
     try:
         configuration = raft_recovery.requested_configuration(files, directory)
     except ConfigError as error:
         raise ConfigError(f"recovery failed to parse {error}") from None
-    if is_relic:
+    if has_stale_peers_file:
         log.warn("removed a peers.json that existed before the first start; see peers.info", path=directory)
     if configuration is None:
         return False
@@ -42,8 +42,8 @@ async def recover_if_asked(env: Env, directory: str, make_storage: Callable[[], 
     finally:
         await storage.close()
         await worker.close()
-    if files.exists(terms := f"{directory}/history/{TERMS_FILE}"):  # invalidates earlier journal positions
-        files.remove(terms)
+    if files.exists(terms_path := f"{directory}/history/{TERMS_FILE}"):  # invalidates earlier journal positions
+        files.remove(terms_path)
         files.sync_dir(f"{directory}/history")
     raft_recovery.remove_peers_file(files, directory)
     return True

@@ -12,7 +12,7 @@ from pyconsul_agent.state.store import Store
 GAUGE_NAME = "health.instances"
 SERVICES_MAX = 1000
 """The maximum number of services with gauges. Each takes three series, and an agent has at most 4,096 gauges."""
-GONE_SHOWN_READS = 90
+REMOVED_SERVICE_SAMPLES = 90
 """The number of samples (15 minutes) for which a deregistered service is reported as zero, so alerts can fire."""
 
 
@@ -30,12 +30,14 @@ class ServiceGauges:
         self._reads += 1
         for key in islice(store.tables.services.index_keys("name"), SERVICES_MAX):
             self._last_seen[key.decode("utf-8", "surrogateescape")] = self._reads
-        recent = [name for name, read in self._last_seen.items() if self._reads - read < GONE_SHOWN_READS]
-        recent.sort(key=lambda name: -self._last_seen[name])
-        self._last_seen = {name: self._last_seen[name] for name in recent[:SERVICES_MAX]}
-        states = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
+        recent_services = [
+            name for name, read in self._last_seen.items() if self._reads - read < REMOVED_SERVICE_SAMPLES
+        ]
+        recent_services.sort(key=lambda name: -self._last_seen[name])
+        self._last_seen = {name: self._last_seen[name] for name in recent_services[:SERVICES_MAX]}
+        state_counts = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
         for name in self._last_seen:
-            failing_count, maintenance_count = states[name, CRITICAL], states[name, MAINTENANCE]
+            failing_count, maintenance_count = state_counts[name, CRITICAL], state_counts[name, MAINTENANCE]
             yield (
                 GAUGE_NAME,
                 instance_count(store, name) - failing_count - maintenance_count,

@@ -29,7 +29,7 @@ from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
 CHUNK_BYTES = 64 * 1024
-FEED_BYTES = 16 * 1024
+FEED_CHUNK_BYTES = 16 * 1024
 """The size of the pieces in which an archive is validated. A piece can inflate about 1000-fold in memory."""
 
 NANOSECONDS_PER_SECOND = 1_000_000_000
@@ -52,7 +52,7 @@ class RestorableRaft(Protocol):
     def scratch(self) -> SnapshotSink:
         """Return temporary storage for a state that has not been validated yet."""
 
-    async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
         """Replace the state on all servers. Raises RaftError, NotLeader or DecodeError."""
 
     async def barrier(self) -> None:
@@ -63,7 +63,7 @@ class Snapshots:
     """Serves snapshot requests from this server's own agent, other servers and clients.
 
     `consistent` proves leadership for a consistent read. `reassert` restarts the leader's duties. `admit` authorizes a
-    caller by its secret, because a snapshot contains all tokens. `restored_behind` returns the index after which the
+    caller by its secret, because a snapshot contains all tokens. `restore_index_of` returns the index after which the
     log continues. `store` has the records of dropped data, which a save warns of.
     """
 
@@ -81,14 +81,14 @@ class Snapshots:
         reassert: Callable[[], Awaitable[None]],
         admit: Callable[[str], Awaitable[None]],
         log: Log,
-        restored_behind: Callable[[SnapshotMeta], int] = lambda saved: saved.index,
+        restore_index_of: Callable[[SnapshotMeta], int] = lambda snapshot_meta: snapshot_meta.index,
         around_restore: AroundRestore = lambda request, meta: nullcontext(""),
         store: Store | None = None,
     ) -> None:
         self._store = store
         self._incomplete_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, INCOMPLETE_WARNING)
         self._around_restore = around_restore
-        self._restore_index_of = restored_behind
+        self._restore_index_of = restore_index_of
         self._raft = raft
         self._leadership = leadership
         self._servers = servers
@@ -166,7 +166,7 @@ class Snapshots:
     async def _stream_archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
         """Yield the archive in pieces, packed on the worker on demand. The caller is reauthorized for each piece."""
         archive = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
-        while chunk := await self._worker(lambda: _next_archive_piece(archive)):
+        while chunk := await self._worker(lambda: _next_archive_chunk(archive)):
             await self._authorize(secret)
             yield chunk
 
@@ -177,22 +177,22 @@ class Snapshots:
             raise RPCError("a snapshot is already being restored")
         self._restoring = True
         try:
-            scratch = self._raft.scratch()
+            scratch_sink = self._raft.scratch()
             try:
-                meta = await self._validate_archive(archive, scratch)
+                meta = await self._validate_archive(archive, scratch_sink)
                 # Authorize again. The sender can prolong the upload at will, and the token may have been revoked since
                 # the upload began.
                 await self._authorize(request.token)
                 async with self._around_restore(request, meta) as backup:
-                    await self._put_in_place(scratch, meta)
+                    await self._put_in_place(scratch_sink, meta)
             finally:
-                await scratch.abort()
+                await scratch_sink.abort()
         finally:
             self._restoring = False
         return SnapshotAnswer(SnapshotResponse(backup=backup), empty_archive())
 
-    async def _validate_archive(self, archive: Archive, scratch: SnapshotSink) -> SnapshotMeta:
-        """Validate the whole archive, write its state to `scratch`, and return its metadata. Raises DecodeError."""
+    async def _validate_archive(self, archive: Archive, scratch_sink: SnapshotSink) -> SnapshotMeta:
+        """Validate the archive, write its state to `scratch_sink`, and return its metadata. Raises DecodeError."""
         state: list[bytes] = []
         reader = ArchiveReader(state.append)
 
@@ -203,18 +203,18 @@ class Snapshots:
             return state_data
 
         async for data in archive:
-            for offset in range(0, len(data), FEED_BYTES):
-                chunk = data[offset : offset + FEED_BYTES]
+            for offset in range(0, len(data), FEED_CHUNK_BYTES):
+                chunk = data[offset : offset + FEED_CHUNK_BYTES]
                 if state_data := await self._worker(lambda chunk=chunk: feed(chunk)):  # type: ignore[misc]
-                    await scratch.write(state_data)
+                    await scratch_sink.write(state_data)
         meta = reader.finish()
-        await scratch.finish()
+        await scratch_sink.finish()
         return meta
 
-    async def _put_in_place(self, scratch: SnapshotSink, meta: SnapshotMeta) -> None:
+    async def _put_in_place(self, scratch_sink: SnapshotSink, meta: SnapshotMeta) -> None:
         self._log.warn("restoring a snapshot", id=meta.id, index=meta.index, bytes=meta.size)
         try:
-            await self._raft.restore(scratch.chunks(), replace(meta, index=self._restore_index_of(meta)))
+            await self._raft.restore(scratch_sink.chunks(), replace(meta, index=self._restore_index_of(meta)))
         except DecodeError as error:
             raise RPCError(f"Raft error when restoring snapshot: failed to restore snapshot: {error}") from error
         except ConsulError as error:
@@ -226,7 +226,7 @@ class Snapshots:
         self._log.info("snapshot restored", id=meta.id, index=meta.index)
 
 
-def _next_archive_piece(chunks: Iterator[bytes]) -> bytes:
+def _next_archive_chunk(chunks: Iterator[bytes]) -> bytes:
     """Return about `CHUNK_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
     parts, size = [], 0
     for part in chunks:

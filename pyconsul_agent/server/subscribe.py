@@ -17,12 +17,12 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
-from pyconsul_agent.state.rights import rights_basis
+from pyconsul_agent.state.rights import permission_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.subscribe import (
-    KEY_REQUIRED,
+    KEY_REQUIRED_ERROR,
     REQUEST,
     STATE_REPLACED_ERROR,
     encode_end_of_snapshot,
@@ -67,17 +67,17 @@ class Subscriptions:
             # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls.
             raise GRPCError(Status.UNAVAILABLE, RESTORING_ERROR)
         if not request.key:
-            raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED)
+            raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED_ERROR)
         try:
             topic = Topic(request.topic)
         except ValueError:
             raise GRPCError(Status.UNKNOWN, f"unknown topic {request.topic}") from None
         try:
-            rights = await self._resolve_rights(request.token)
+            authorizer = await self._resolve_authorizer(request.token)
         except RPCError as error:
             raise GRPCError(Status.UNKNOWN, str(error)) from None
         try:
-            with self._feeds.read(topic, request.key, rights, request.peer_name) as (feed, reader):
+            with self._feeds.read(topic, request.key, authorizer, request.peer_name) as (feed, reader):
                 await self._stream_events(request, feed, reader, send)
         except (Interrupted, PermissionRevoked):
             raise GRPCError(Status.ABORTED, STATE_REPLACED_ERROR) from None
@@ -86,12 +86,12 @@ class Subscriptions:
 
     async def _stream_events(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         # A position from before the token's last change was read with other permissions, and cannot be resumed.
-        changed_at = rights_basis(self._store, effective_secret(request.token)).changed_at
-        if request.index < max(1, changed_at) or not reader.resume(request.index):
+        acl_change_index = permission_basis(self._store, effective_secret(request.token)).changed_at
+        if request.index < max(1, acl_change_index) or not reader.resume(request.index):
             index, messages = await run_paced(feed.snapshot())
             if request.index:
                 messages.insert(0, encode_new_snapshot())
-            await _send_all([*messages, encode_end_of_snapshot(max(index, changed_at))], send)
+            await _send_all([*messages, encode_end_of_snapshot(max(index, acl_change_index))], send)
         while True:
             await _send_all(reader.take(), send)
             # compat: any change to the caller's permissions ends the stream, so that it has to subscribe again.
@@ -99,7 +99,7 @@ class Subscriptions:
                 request.token, lambda caller: caller.authorizer is feed.rights, reader.changed.wait()
             )
 
-    async def _resolve_rights(self, secret: str) -> Authorizer:
+    async def _resolve_authorizer(self, secret: str) -> Authorizer:
         """Return the caller's permissions. Raises RPCError."""
         return (self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)).authorizer
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from pyconsul_agent.acl.access import CALL_BYTES_FREE
+from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import DecodeError, QuotaExceeded, Retryable, RPCError
@@ -64,17 +64,17 @@ class ServerWrites:
     def is_open(self) -> bool:
         return not self._limiter.limits_writes and self._dispatcher.can_serve_writes()
 
-    def write(self, body: bytes, answered: ReplyCallback) -> bool:
-        return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._on_proposal_done, answered, True))
+    def write(self, body: bytes, on_reply: ReplyCallback) -> bool:
+        return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._on_proposal_done, on_reply, True))
 
-    def serve(self, name: str, body: bytes, answered: ReplyCallback) -> None:
+    def serve(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
         """Serve a call that came over the network: a `runtime.rpc.served_streams.FastPathHandler`."""
         if name != KVS_APPLY.name:
-            self._serve_other_calls(name, body, answered)
-        elif len(body) <= CALL_BYTES_FREE and self.is_open() and self._serve_write(body, answered):
-            self._meter.network_call()
+            self._serve_other_calls(name, body, on_reply)
+        elif len(body) <= ANY_CALLER_CALL_BYTES_MAX and self.is_open() and self._serve_write(body, on_reply):
+            self._meter.record_network_call()
         else:
-            answered(None)
+            on_reply(None)
 
     def _serve_write(self, body: bytes, on_reply: ReplyCallback) -> bool:
         # The request is re-encoded for the log. The caller's bytes could hold a field twice, or in a form that only our
@@ -85,7 +85,7 @@ class ServerWrites:
             return False
         return self._propose(request, msgpack.encode(request), partial(self._on_proposal_done, on_reply, False))
 
-    def _propose(self, request: KVSRequest, body: bytes, ended: partial[None]) -> bool:
+    def _propose(self, request: KVSRequest, body: bytes, on_done: partial[None]) -> bool:
         """Propose a request that is encoded in `body`. Return False if it needs the general path."""
         entry = request.dir_ent
         if request.op not in SHORTCUT_OPERATIONS or request.datacenter != self.datacenter or request.expire_after:
@@ -98,13 +98,13 @@ class ServerWrites:
             if caller is None or not may_set_key(caller.authorizer, entry.key):
                 return False
             extensions = single_chunk_extensions(actor) if (actor := caller.actor) else None
-        if self._quota.is_tight:
+        if self._quota.is_near_limit:
             try:
                 self._quota.admit(KVS_APPLY.name, request, actor)
             except (QuotaExceeded, Retryable):  # the general path reports or retries it
                 return False
         self._proposed_requests.remember(body, request)
-        return self._raft.propose(_KVS_TYPE_BYTE + body, ended, extensions)
+        return self._raft.propose(_KVS_TYPE_BYTE + body, on_done, extensions)
 
     def _can_lock_now(self, entry: DirEntry) -> bool:
         """Return whether `KeyValues.write` would propose this lock request without waiting."""
@@ -117,7 +117,7 @@ class ServerWrites:
         has_failed = isinstance(result, Exception)
         self._latency_samples.add(seconds * 1000)
         if is_own:
-            self._meter.own_call(failed=has_failed)
+            self._meter.record_own_call(failed=has_failed)
         try:
             if has_failed:
                 self._meter.record_request(seconds, read=False, consistent=False, failed=True)

@@ -39,7 +39,7 @@ POLL_S = 0.1
 LEAVE_TIMEOUT_S = 15.0
 
 
-class Unmet(AssertionError):
+class ConditionNotMet(AssertionError):
     """An expected condition did not become true in time."""
 
 
@@ -96,7 +96,7 @@ class Node:
             await env.blocking.close()
 
     async def _run_agent(self, env: Env) -> None:
-        stop, leave = self._stop, self._leave
+        stop_event, leave = self._stop, self._leave
 
         def read() -> Options:
             sources = self._config_sources()
@@ -125,9 +125,9 @@ class Node:
             self._attach_probes(agent)
             await agent.start()
             self.started = True
-            await run_until_first_done(stop.wait(), leave.wait(), agent.finished.wait())
-            if leave.is_set() and not stop.is_set():
-                await self._leave_in_time(agent, stop)
+            await run_until_first_done(stop_event.wait(), leave.wait(), agent.finished.wait())
+            if leave.is_set() and not stop_event.is_set():
+                await self._leave_in_time(agent, stop_event)
             self.exit_codes.append(agent.exit_code)
         except (ConsulError, OSError) as error:
             logs.logger().error("Error starting agent", error=str(error))
@@ -139,7 +139,7 @@ class Node:
     def _config_sources(self) -> Sources:
         return Sources(flags=self.flags, init=self.init, join_token=self.join_token, **self.init_flags)
 
-    async def _leave_in_time(self, agent: Agent, stop: asyncio.Event) -> None:
+    async def _leave_in_time(self, agent: Agent, stop_event: asyncio.Event) -> None:
         """Leave the cluster as `app.process` does, giving up on a timeout, a second signal or an error."""
 
         async def leave() -> None:
@@ -148,7 +148,7 @@ class Node:
 
         with contextlib.suppress(TimeoutError, ConsulError):
             async with timeout(LEAVE_TIMEOUT_S):
-                await run_until_first_done(stop.wait(), leave())
+                await run_until_first_done(stop_event.wait(), leave())
 
     def _logs(self, options: Options, env: Env) -> LogStream:
         level = parse_level(options.log_level)
@@ -299,18 +299,18 @@ class Cluster:
         node = self.nodes[name] = Node(self, name, ip, flags)
         return node
 
-    def add_example(self, *, servers: int = 3, join: str = "10.0.0.11", **flags: Any) -> None:
+    def add_example_nodes(self, *, servers: int = 3, join: str = "10.0.0.11", **flags: Any) -> None:
         """Add the example cluster's servers and one client. By default, they all join through server1."""
-        joins = {"retry_join": [join], "retry_interval": "3s"}
+        join_settings = {"retry_join": [join], "retry_interval": "3s"}
         for number in range(1, servers + 1):
             name, ip = f"server{number}", f"10.0.0.{10 + number}"
-            self.add(name, ip, server=True, bootstrap_expect=servers, **({} if number == 1 else joins), **flags)
-        self.add("client1", "10.0.0.21", **joins, **flags)
+            self.add(name, ip, server=True, bootstrap_expect=servers, **({} if number == 1 else join_settings), **flags)
+        self.add("client1", "10.0.0.21", **join_settings, **flags)
 
-    def start(self, *, between_s: float = 1.0) -> None:
-        """Start all nodes in order, `between_s` seconds apart."""
+    def start(self, *, interval_s: float = 1.0) -> None:
+        """Start all nodes in order, `interval_s` seconds apart."""
         for number, node in enumerate(self.nodes.values()):
-            self.world.loop.call_later(number * between_s, node.start)
+            self.world.loop.call_later(number * interval_s, node.start)
 
     # --- inspection -------------------------------------------------------------------------------------------------
 
@@ -336,13 +336,13 @@ class Cluster:
         leaders = [node for node in self.servers if node.is_leader]
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
-    async def until(self, what: str, holds: Callable[[], object], within_s: float) -> None:
-        """Wait until `holds()` is true. Raises Unmet after `within_s` seconds."""
+    async def until(self, description: str, predicate: Callable[[], object], within_s: float) -> None:
+        """Wait until `predicate()` is true. Raises Unmet after `within_s` seconds."""
         loop = self.world.loop
         deadline = loop.time() + within_s
-        while not holds():
+        while not predicate():
             if loop.time() >= deadline:
-                raise Unmet(f"{what}: condition not met within {within_s:g} s\n{self.describe()}")
+                raise ConditionNotMet(f"{description}: condition not met within {within_s:g} s\n{self.describe()}")
             await asyncio.sleep(POLL_S)
 
     async def ready(self, within_s: float = 60.0) -> Node:
@@ -385,14 +385,14 @@ class Cluster:
             if other is not node:
                 self.world.network.cut(node.host, other.host)
 
-    def readdress(self, places: Mapping[str, str]) -> None:
+    def readdress(self, ips_by_name: Mapping[str, str]) -> None:
         """Assign new addresses to stopped machines, as Docker does when containers start in a different order.
 
         The configured `retry_join` addresses are not updated.
         """
-        assert not any(self.nodes[name].process.running for name in places)
-        self.world.network.move_hosts({self.nodes[name].host.name: [ip] for name, ip in places.items()})
-        for name, ip in places.items():
+        assert not any(self.nodes[name].process.running for name in ips_by_name)
+        self.world.network.move_hosts({self.nodes[name].host.name: [ip] for name, ip in ips_by_name.items()})
+        for name, ip in ips_by_name.items():
             self.nodes[name].ip = ip
             self.nodes[name].flags.update(bind_addr=ip, client_addr=ip)
 

@@ -22,10 +22,10 @@ T = TypeVar("T")
 WALL_START_NS = 1_767_225_600 * 10**9
 """The initial wall-clock time on every host: 2026-01-01 UTC."""
 
-BOOTTIME_AHEAD_S = 500.0
+BOOTTIME_OFFSET_S = 500.0
 SYNC_POLL_S = 0.25
 DNS_LOOKUP_S = 0.002
-SILENT_LOOKUP_S = 20.0
+DNS_TIMEOUT_S = 20.0
 
 
 class SimClock:
@@ -42,7 +42,7 @@ class SimClock:
         return max(self._loop.time() - due_at, 0.0)
 
     def boottime(self) -> float:
-        return self._loop.time() + BOOTTIME_AHEAD_S
+        return self._loop.time() + BOOTTIME_OFFSET_S
 
     def wall_ns(self) -> int:
         return WALL_START_NS + round((self._loop.time() + self._host.wall_offset_s) * 1e9)
@@ -64,7 +64,7 @@ class SimWorker:
         self._idle.set()
         self._closed = False
 
-    async def __call__(self, work: Callable[[], T]) -> T:
+    async def __call__(self, function: Callable[[], T]) -> T:
         if self._closed:
             raise RuntimeError("the worker is closed")
         await self._queue_slots.acquire()
@@ -77,7 +77,7 @@ class SimWorker:
             disk = self._disk
             syncs_before = disk.syncs if disk else 0
             try:
-                result = work()
+                result = function()
             except Exception as error:  # like a real thread, pass any exception to the caller
                 self._loop.call_later(self._loop.job_delay(), self._finish_job, future, None, error)
             else:
@@ -92,11 +92,13 @@ class SimWorker:
             self._start_next_job()
         return await future
 
-    def _wait_for_syncs(self, disk: SimDisk, count: int, began: float, future: asyncio.Future[T], result: T) -> None:
+    def _wait_for_syncs(
+        self, disk: SimDisk, count: int, started_at: float, future: asyncio.Future[T], result: T
+    ) -> None:
         """Finish a job after the delay of its syncs. It polls, because the disk may recover in the meantime."""
-        left_s = began + count * disk.sync_delay_s - self._loop.time()
+        left_s = started_at + count * disk.sync_delay_s - self._loop.time()
         if left_s > SYNC_POLL_S:
-            self._loop.call_later(SYNC_POLL_S, self._wait_for_syncs, disk, count, began, future, result)
+            self._loop.call_later(SYNC_POLL_S, self._wait_for_syncs, disk, count, started_at, future, result)
         else:
             self._loop.call_later(max(left_s, 0.0), self._finish_job, future, result, None)
 
@@ -124,10 +126,10 @@ class SyncingWorker:
         self._worker = worker
         self._disk = disk
 
-    async def __call__(self, work: Callable[[], T]) -> T:
+    async def __call__(self, function: Callable[[], T]) -> T:
         def synced() -> T:
             self._disk.syncs += 1
-            return work()
+            return function()
 
         return await self._worker(synced)
 
@@ -144,8 +146,8 @@ class SimBlocking:
         self._workers: list[SimWorker] = []
         self._shared_worker = self.worker("blocking")
 
-    async def __call__(self, work: Callable[[], T]) -> T:
-        return await self._shared_worker(work)
+    async def __call__(self, function: Callable[[], T]) -> T:
+        return await self._shared_worker(function)
 
     def worker(self, name: str, *, queue_max: int = 64) -> SimWorker:
         worker = SimWorker(self._loop, queue_max, self._disk)
@@ -204,7 +206,7 @@ class SimResolver:
         if ":" in host or host.replace(".", "").isdigit():
             return [host]
         if host in self._network.silent_names:
-            await asyncio.sleep(SILENT_LOOKUP_S)
+            await asyncio.sleep(DNS_TIMEOUT_S)
             raise NetError(f"lookup {host}: Temporary failure in name resolution")
         await asyncio.sleep(DNS_LOOKUP_S)
         addresses = self._network.names.get(host.lower().rstrip("."))

@@ -29,8 +29,8 @@ class Fault(Record, order=True):
     magnitude: float = 0.0
 
     def __str__(self) -> str:
-        magnitude = f" {self.magnitude:g}" if self.magnitude else ""
-        return f"{self.at:6.2f} {self.kind}{magnitude} {','.join(self.nodes)} for {self.lasts_s:.2f} s"
+        magnitude_text = f" {self.magnitude:g}" if self.magnitude else ""
+        return f"{self.at:6.2f} {self.kind}{magnitude_text} {','.join(self.nodes)} for {self.lasts_s:.2f} s"
 
 
 FAULT_WEIGHTS: dict[str, int] = {
@@ -129,7 +129,7 @@ class FaultDriver:
         self._cluster = cluster
         self._faults = faults
         self._network = cluster.world.network
-        self.may_exit: set[str] = set()
+        self.nodes_allowed_to_exit: set[str] = set()
         """The nodes that are allowed to exit on their own because of an injected fault."""
 
     async def run(self) -> None:
@@ -145,11 +145,11 @@ class FaultDriver:
 
     async def _kill(self, fault: Fault, node: Node) -> None:
         node.kill()
-        await self._start_again(node, fault.lasts_s)
+        await self._restart_after(node, fault.lasts_s)
 
     async def _power(self, fault: Fault, node: Node) -> None:
         node.kill(power_loss=True)
-        await self._start_again(node, fault.lasts_s)
+        await self._restart_after(node, fault.lasts_s)
 
     async def _power_all(self, fault: Fault) -> None:
         for node in self._cluster.nodes.values():
@@ -162,12 +162,12 @@ class FaultDriver:
     async def _stop(self, fault: Fault, node: Node) -> None:
         if node.running:
             await node.stop()
-        await self._start_again(node, fault.lasts_s)
+        await self._restart_after(node, fault.lasts_s)
 
     async def _leave(self, fault: Fault, node: Node) -> None:
         if node.running:
             await (node.leave() if self._cluster.containers is None else self._leave_in_time(node))
-        await self._start_again(node, fault.lasts_s)
+        await self._restart_after(node, fault.lasts_s)
 
     async def _all_leave(self, fault: Fault) -> None:
         await self._all(fault, self._leave_in_time)
@@ -203,15 +203,15 @@ class FaultDriver:
         nodes = [node for node in nodes if node not in late_nodes]
         rng.shuffle(nodes)
         for node in nodes:
-            await self._start_again(node, rng.uniform(0, 1))
+            await self._restart_after(node, rng.uniform(0, 1))
         for node in late_nodes:
-            await self._start_again(node, LAST_SERVER_DELAY_S)
+            await self._restart_after(node, LAST_SERVER_DELAY_S)
 
     async def _replace(self, fault: Fault, node: Node) -> None:
         """Replace a container with a new one that has the same name but an empty disk."""
         node.kill()
         node.host.disk = SimDisk(random.Random(fault.magnitude))  # noqa: S311 - a simulation
-        await self._start_again(node, fault.lasts_s)
+        await self._restart_after(node, fault.lasts_s)
 
     async def _leave_in_time(self, node: Node) -> None:
         """Ask a node to leave, and kill it after a timeout, as `docker stop` does."""
@@ -220,8 +220,8 @@ class FaultDriver:
                 await node.leave()
         node.kill()
 
-    async def _start_again(self, node: Node, after_s: float) -> None:
-        await asyncio.sleep(after_s)
+    async def _restart_after(self, node: Node, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
         if not node.process.running:
             node.start()
 
@@ -239,8 +239,8 @@ class FaultDriver:
                 self._network.uncut(node.host, other.host)
 
     async def _halves(self, fault: Fault, first: Node, other: Node) -> None:
-        rest = [node.host for node in self._cluster.nodes.values() if node not in (first, other)]
-        self._network.partition([[first.host, other.host], rest])
+        other_hosts = [node.host for node in self._cluster.nodes.values() if node not in (first, other)]
+        self._network.partition([[first.host, other.host], other_hosts])
         await asyncio.sleep(fault.lasts_s)
         self._network.partition([])
 
@@ -258,25 +258,25 @@ class FaultDriver:
     async def _bytewise(self, fault: Fault) -> None:
         await self._degrade_all_links(min(fault.lasts_s, 1.0), {"segment_bytes_max": 7})
 
-    async def _degrade_all_links(self, lasts_s: float, changes: dict[str, Any]) -> None:
-        normal = {name: getattr(self._network.link, name) for name in changes}
+    async def _degrade_all_links(self, duration_s: float, changes: dict[str, Any]) -> None:
+        original_options = {name: getattr(self._network.link, name) for name in changes}
         hosts = [node.host for node in self._cluster.nodes.values()]
         pairs = [(a, b) for number, a in enumerate(hosts) for b in hosts[number + 1 :]]
         for a, b in pairs:
             self._network.set_link(a, b, **changes)
-        await asyncio.sleep(lasts_s)
+        await asyncio.sleep(duration_s)
         for a, b in pairs:
-            self._network.set_link(a, b, **normal)
+            self._network.set_link(a, b, **original_options)
 
     async def _bad_disk(self, fault: Fault, node: Node) -> None:
         disk = node.host.disk.store.get("raft")
         if not isinstance(disk, RaftDisk):
             return
-        self.may_exit.add(node.name)
+        self.nodes_allowed_to_exit.add(node.name)
         disk.fail_in = int(fault.magnitude)
         await asyncio.sleep(fault.lasts_s)
         disk.repair()
-        await self._start_again(node, 0.5)
+        await self._restart_after(node, 0.5)
 
     async def _wall(self, fault: Fault, node: Node) -> None:
         node.host.wall_offset_s = fault.magnitude

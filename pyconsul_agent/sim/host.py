@@ -12,7 +12,7 @@ from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.sim.disk import SimDisk
 
 EPHEMERAL_PORTS = (32768, 60999)
-WILDCARDS = ("0.0.0.0", "::", "")  # noqa: S104 - names of "any address", nothing is bound here
+WILDCARD_IPS = ("0.0.0.0", "::", "")  # noqa: S104 - names of "any address", nothing is bound here
 LOOPBACK = "127.0.0.1"
 
 Command = Callable[[Sequence[str], bytes], Awaitable[tuple[int, bytes]]]
@@ -46,9 +46,9 @@ class SimHost:
     def owns(self, ip: str) -> bool:
         return ip in self.ips or is_loopback(ip)
 
-    def source_ip(self, to_ip: str) -> str:
-        """Return the source address for packets sent to `to_ip`."""
-        return LOOPBACK if is_loopback(to_ip) else self.ips[0]
+    def source_ip(self, destination_ip: str) -> str:
+        """Return the source address for packets sent to `destination_ip`."""
+        return LOOPBACK if is_loopback(destination_ip) else self.ips[0]
 
     def ephemeral_port(self) -> int:
         low, high = EPHEMERAL_PORTS
@@ -58,13 +58,13 @@ class SimHost:
 
     def take_port(self, bound_addresses: Sequence[Address], network: str, ip: str, port: int) -> Address:
         """Return the address to bind, choosing a free port for port 0. Raises NetError with Go's wording."""
-        if ip not in WILDCARDS and not self.owns(ip):
+        if ip not in WILDCARD_IPS and not self.owns(ip):
             raise listen_failure(network, endpoint(ip, port), OSError(errno.EADDRNOTAVAIL, ""))
         if port == 0:
             port = self.ephemeral_port()
-            while any(bound[1] == port for bound in bound_addresses):
+            while any(bound_address[1] == port for bound_address in bound_addresses):
                 port = self.ephemeral_port()
         for bound_ip, bound_port in bound_addresses:
-            if bound_port == port and (bound_ip == ip or bound_ip in WILDCARDS or ip in WILDCARDS):
+            if bound_port == port and (bound_ip == ip or bound_ip in WILDCARD_IPS or ip in WILDCARD_IPS):
                 raise listen_failure(network, endpoint(ip, port), OSError(errno.EADDRINUSE, ""))
         return ip, port

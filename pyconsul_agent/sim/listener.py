@@ -48,7 +48,7 @@ class SimListener:
     def accept(self, transport: SimTransport) -> None:
         """Queue the connection for the process."""
         self.backlog += 1
-        transport.in_process(self._accept, transport)
+        transport.call_in_process(self._accept, transport)
 
     def _accept(self, transport: SimTransport) -> None:
         self.backlog -= 1

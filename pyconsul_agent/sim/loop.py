@@ -2,8 +2,8 @@
 
 The seed determines the execution order. Callbacks run in FIFO order *within* a process, as asyncio guarantees. With
 `shuffle`, callbacks from different simulated processes are interleaved randomly, and timers that are due at the same
-instant fire in random order, since neither order is guaranteed. With `postponed_steps`, a ready task may be delayed
-behind other callbacks, or briefly as if on a slow machine. This exposes races around each `await`.
+instant fire in random order, since neither order is guaranteed. With `postpone_probability`, a ready task may be
+delayed behind other callbacks, or briefly as if on a slow machine. This exposes races around each `await`.
 
 The cyclic garbage collector can call finalizers that schedule callbacks, so it runs only at fixed step counts (see
 `GC_STEPS`).
@@ -35,7 +35,7 @@ STEPS_MAX = 50_000_000
 TIME_MAX_S = 30 * 24 * 3600.0
 GC_STEPS = 200_000
 CANCELLED_TIMERS_MIN = 256
-JOB_DELAY_S = (0.00002, 0.002)
+JOB_DELAY_RANGE_S = (0.00002, 0.002)
 """The range of delays before a job starts on a simulated thread, and before its result is delivered."""
 POSTPONED_S_MAX = 0.004
 
@@ -57,7 +57,7 @@ class SimFuture(asyncio.Future[T]):
 
     def __init__(self, *, loop: SimLoop) -> None:
         super().__init__(loop=loop)
-        self._serial_number = loop.next_number()
+        self._serial_number = loop.next_serial_number()
 
     def __hash__(self) -> int:
         return self._serial_number
@@ -77,7 +77,9 @@ class SimTask(asyncio.Task[T]):
         name: str | None = None,
         context: contextvars.Context | None = None,
     ) -> None:
-        self._serial_number = loop.next_number()  # set this first, because asyncio hashes the task during construction
+        self._serial_number = (
+            loop.next_serial_number()
+        )  # set this first, because asyncio hashes the task during construction
         super().__init__(coro, loop=loop, name=name, context=context)
 
     def __hash__(self) -> int:
@@ -101,7 +103,7 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> None:
         super().__init__()
         self.steps = 0
-        self.postponed_steps = 0.0
+        self.postpone_probability = 0.0
         """The fraction of task steps that are postponed. Other callbacks keep their order."""
         self.digest = hashlib.sha256()
         self._random = rng
@@ -114,7 +116,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self._object_count = 0
         self._generator_owners: dict[int, Owner | None] = {}
         self._cancelled_count = 0
-        self._next_gc = GC_STEPS if collect_garbage else None
+        self._next_gc_step = GC_STEPS if collect_garbage else None
         self._ready: collections.deque[asyncio.Handle]
         self._stopping: bool
 
@@ -126,8 +128,8 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> asyncio.TimerHandle:
-        tie = self._random.random() if self._shuffle else 0.0
-        return self._add_timer(when, tie, callback, args, context)
+        tiebreaker = self._random.random() if self._shuffle else 0.0
+        return self._add_timer(when, tiebreaker, callback, args, context)
 
     def call_in_order(
         self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context
@@ -138,7 +140,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def _add_timer(
         self,
         when: float,
-        tie: float,
+        tiebreaker: float,
         callback: Callable[..., object],
         args: tuple[Any, ...],
         context: contextvars.Context | None,
@@ -147,7 +149,7 @@ class SimLoop(asyncio.BaseEventLoop):
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         handle._scheduled = True  # type: ignore[attr-defined]
         self._timer_count += 1
-        heapq.heappush(self._timers, (when, tie, self._timer_count, handle))
+        heapq.heappush(self._timers, (when, tiebreaker, self._timer_count, handle))
         return handle
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
@@ -182,20 +184,20 @@ class SimLoop(asyncio.BaseEventLoop):
                 if owner.state is ProcessState.PAUSED:
                     owner.held.append(handle)
                 continue
-            if self.postponed_steps and self._maybe_postpone(handle):
+            if self.postpone_probability and self._maybe_postpone(handle):
                 continue
             self.steps += 1
             handle._run()
         if self.steps > self._steps_max:
             raise LimitExceeded(f"more than {self._steps_max} steps, at virtual second {self._now - START_S:.3f}")
-        if self._next_gc is not None and self.steps >= self._next_gc:
-            self._next_gc = self.steps + GC_STEPS
+        if self._next_gc_step is not None and self.steps >= self._next_gc_step:
+            self._next_gc_step = self.steps + GC_STEPS
             gc.collect()
 
     def _maybe_postpone(self, handle: asyncio.Handle) -> bool:
         """Randomly postpone a task step by one loop iteration or a short delay. Returns whether it was postponed."""
         task = getattr(handle._callback, "__self__", None)  # type: ignore[attr-defined]
-        if not isinstance(task, asyncio.Task | Job) or self._random.random() >= self.postponed_steps:
+        if not isinstance(task, asyncio.Task | Job) or self._random.random() >= self.postpone_probability:
             return False
         if self._random.random() < 0.5:
             self._ready.append(handle)
@@ -267,7 +269,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def create_future(self) -> asyncio.Future[Any]:
         return SimFuture(loop=self)
 
-    def next_number(self) -> int:
+    def next_serial_number(self) -> int:
         """Return the next sequence number for a task or future."""
         self._object_count += 1
         return self._object_count
@@ -289,7 +291,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def job_delay(self) -> float:
         """Return a random delay, in seconds, for passing work to or from a simulated thread."""
-        return self._random.uniform(*JOB_DELAY_S)
+        return self._random.uniform(*JOB_DELAY_RANGE_S)
 
     def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run `func` on the loop after a random delay, and deliver its result after another delay."""

@@ -18,7 +18,7 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.disk import SimDisk
-from pyconsul_agent.sim.host import WILDCARDS, SimHost, is_loopback
+from pyconsul_agent.sim.host import WILDCARD_IPS, SimHost, is_loopback
 from pyconsul_agent.sim.host_net import SimNet
 from pyconsul_agent.sim.listener import BACKLOG_MAX, SimListener
 from pyconsul_agent.sim.loop import SimLoop
@@ -78,7 +78,7 @@ class SimNetwork:
         self._transports: dict[SimTransport, float | None] = {}  # maps to the time when the path broke, if it has
         self._context = contextvars.Context()
         self._digest = hashlib.sha256()
-        self.deliveries = 0
+        self.delivery_count = 0
 
     # --- hosts and faults -------------------------------------------------------------------------------------------
 
@@ -113,9 +113,9 @@ class SimNetwork:
                 raise ValueError(f"address {ip} is taken by {self._hosts_by_ip[ip].name}")
         self.move_hosts({machine.name: ips})
 
-    def move_hosts(self, places: Mapping[str, Sequence[str]]) -> None:
+    def move_hosts(self, ips_by_host: Mapping[str, Sequence[str]]) -> None:
         """Change the addresses of several machines atomically, which allows them to swap addresses."""
-        machines = {self.find(name): ips for name, ips in places.items()}
+        machines = {self.find(name): ips for name, ips in ips_by_host.items()}
         for machine in machines:
             for ip in machine.ips:
                 del self._hosts_by_ip[ip]
@@ -155,9 +155,9 @@ class SimNetwork:
         source, target = self.find(a), self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
         for transport in list(self._transports) if include_established else ():
-            other = transport.pipe.receiver
-            if transport.host is source and other.host is target and transport.peer[1] == port:
-                for end in (transport, other):
+            peer_transport = transport.pipe.receiver
+            if transport.host is source and peer_transport.host is target and transport.peer[1] == port:
+                for end in (transport, peer_transport):
                     self.call_later(0.0, end.receive, RST)
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
@@ -172,9 +172,9 @@ class SimNetwork:
         self._partition_by_host.clear()
         self.changed()
 
-    def set_up(self, host: str | SimHost, up: bool) -> None:
+    def set_up(self, host: str | SimHost, is_up: bool) -> None:
         """Plug a machine into the network or pull its cable."""
-        self.find(host).up = up
+        self.find(host).up = is_up
         self.changed()
 
     def reaches(self, a: SimHost, b: SimHost) -> bool:
@@ -191,26 +191,30 @@ class SimNetwork:
         """Handle a topology change by resuming stalled connections and starting timeouts for newly broken ones."""
         now = self.loop.time()
         for transport, broken_since in list(self._transports.items()):
-            other = transport.pipe.receiver
-            path_ok = self.reaches(transport.host, other.host) and self.reaches(other.host, transport.host)
+            peer_transport = transport.pipe.receiver
+            path_ok = self.reaches(transport.host, peer_transport.host) and self.reaches(
+                peer_transport.host, transport.host
+            )
             if path_ok:
                 self._transports[transport] = None
-                if other.pipe.abandoned:  # a keep-alive probe discovers that the peer is gone
-                    self.call_later(self.latency(transport.host, other.host), self._answer_for_dead, transport)
+                if peer_transport.pipe.abandoned:  # a keep-alive probe discovers that the peer is gone
+                    self.call_later(
+                        self.latency(transport.host, peer_transport.host), self._respond_for_dead_peer, transport
+                    )
             elif broken_since is None:
                 self._transports[transport] = now
-                wait = self.options(transport.host, other.host).dead_after_s
+                wait = self.options(transport.host, peer_transport.host).dead_after_s
                 self.call_later(wait, self._time_out_connection, transport, now)
             transport.pipe.retry()
             transport.incoming.retry()
 
-    def _answer_for_dead(self, transport: SimTransport) -> None:
-        other = transport.pipe.receiver
-        if not transport.gone and self.reaches(other.host, transport.host):
+    def _respond_for_dead_peer(self, transport: SimTransport) -> None:
+        peer_transport = transport.pipe.receiver
+        if not transport.gone and self.reaches(peer_transport.host, transport.host):
             transport.receive(RST)
 
-    def _time_out_connection(self, transport: SimTransport, since: float) -> None:
-        if self._transports.get(transport) == since:
+    def _time_out_connection(self, transport: SimTransport, broken_since: float) -> None:
+        if self._transports.get(transport) == broken_since:
             transport.fail(TimeoutError(110, "connection timed out"))
 
     # --- links --------------------------------------------------------------------------------------------------------
@@ -229,8 +233,10 @@ class SimNetwork:
 
     def segment_bytes(self, a: SimHost, b: SimHost) -> int:
         """Return the size of the next TCP segment from `a` to `b`."""
-        largest = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
-        return largest if largest >= SEGMENT_BYTES_MAX else self.random.randint(1, largest)
+        segment_bytes_max = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
+        return (
+            segment_bytes_max if segment_bytes_max >= SEGMENT_BYTES_MAX else self.random.randint(1, segment_bytes_max)
+        )
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a network event that does not belong to any process."""
@@ -238,7 +244,7 @@ class SimNetwork:
 
     def record(self, kind: str, source: Address, target: Address, data: bytes) -> None:
         """Add a network delivery to the simulation's digest."""
-        self.deliveries += 1
+        self.delivery_count += 1
         line = f"{kind} {source[0]}:{source[1]} {target[0]}:{target[1]} {len(data)} "
         self._digest.update(line.encode() + struct.pack("<d", self.loop.time()) + data)
 
@@ -256,7 +262,7 @@ class SimNetwork:
                     self.call_later(delay, self._deliver_to_group, member, data, socket.local, destination)
             return
         source, target = socket.host, self._target_host(socket.host, destination[0])
-        ip = socket.local[0] if socket.local[0] not in WILDCARDS else source.source_ip(destination[0])
+        ip = socket.local[0] if socket.local[0] not in WILDCARD_IPS else source.source_ip(destination[0])
         if target is None or not self.reaches(source, target) or len(data) > DATAGRAM_BYTES_MAX:
             return
         link = self.options(source, target)
@@ -271,19 +277,21 @@ class SimNetwork:
                 delay += self.random.uniform(0, 10 * link.latency_s)
             self.call_later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), destination)
 
-    def _deliver_datagram(self, source: SimHost, target: SimHost, data: bytes, from_: Address, to: Address) -> None:
+    def _deliver_datagram(
+        self, source: SimHost, target: SimHost, data: bytes, from_: Address, destination: Address
+    ) -> None:
         if not self.reaches(source, target):
             return
-        for ip in (to[0], *WILDCARDS):
-            socket = target.datagrams.get((ip, to[1]))
+        for ip in (destination[0], *WILDCARD_IPS):
+            socket = target.datagrams.get((ip, destination[1]))
             if socket is not None:
-                self.record("udp", from_, to, data)
+                self.record("udp", from_, destination, data)
                 socket.arrive(data, from_)
                 return
 
-    def _deliver_to_group(self, member: SimDatagrams, data: bytes, from_: Address, to: Address) -> None:
-        if member in self.groups[to]:
-            self.record("udp", from_, to, data)
+    def _deliver_to_group(self, member: SimDatagrams, data: bytes, from_: Address, destination: Address) -> None:
+        if member in self.groups[destination]:
+            self.record("udp", from_, destination, data)
             member.arrive(data, from_)
 
     def _target_host(self, source: SimHost, ip: str) -> SimHost | None:
@@ -310,15 +318,15 @@ class SimNetwork:
             return
         if (source.name, target.name, port) in self._blocked_ports:
             return
-        bound = [
-            target.listeners[bound_ip, port] for bound_ip in (ip, *WILDCARDS) if (bound_ip, port) in target.listeners
+        bound_listeners = [
+            target.listeners[bound_ip, port] for bound_ip in (ip, *WILDCARD_IPS) if (bound_ip, port) in target.listeners
         ]
-        if bound:
-            if bound[0].backlog >= BACKLOG_MAX:
+        if bound_listeners:
+            if bound_listeners[0].backlog >= BACKLOG_MAX:
                 return
-            self.establish(client, bound[0])
+            self.establish(client, bound_listeners[0])
         self.record("syn", client.local, client.peer, b"")
-        self.call_later(self.latency(target, source), self._on_syn_answer, client, outcome)
+        self.call_later(self.latency(target, source), self._on_syn_response, client, outcome)
 
     def establish(self, client: SimTransport, listener: SimListener) -> None:
         """Create the server side of a connection and queue it for the listening process."""
@@ -328,7 +336,7 @@ class SimNetwork:
         self._transports[server] = None
         listener.accept(server)
 
-    def _on_syn_answer(self, client: SimTransport, outcome: asyncio.Future[None]) -> None:
+    def _on_syn_response(self, client: SimTransport, outcome: asyncio.Future[None]) -> None:
         if outcome.done():  # the dialer gave up and has already reset the connection
             return
         if client.joined:
@@ -352,9 +360,9 @@ class SimNetwork:
         return [socket for socket in sockets if socket.owner is owner]
 
     def forget_listener(self, listener: SimListener) -> None:
-        bound = listener.host.unix if listener.local[1] < 0 else listener.host.listeners
-        for key in [key for key, bound_listener in bound.items() if bound_listener is listener]:
-            del bound[key]  # type: ignore[arg-type]
+        bound_listeners = listener.host.unix if listener.local[1] < 0 else listener.host.listeners
+        for key in [key for key, bound_listener in bound_listeners.items() if bound_listener is listener]:
+            del bound_listeners[key]  # type: ignore[arg-type]
 
     def forget_datagrams(self, socket: SimDatagrams) -> None:
         if socket in self.groups.get(socket.local, ()):
@@ -366,7 +374,7 @@ class SimNetwork:
         """Close a dead process's sockets, as its operating system would. After a power loss, peers are not notified."""
         for socket in self.sockets_of(owner):
             if isinstance(socket, SimTransport):
-                reset = None if power_loss else self.random.random() < self.crash_reset_probability
-                socket.kill(reset=reset)
+                sends_reset = None if power_loss else self.random.random() < self.crash_reset_probability
+                socket.kill(reset=sends_reset)
             else:
                 socket.kill()

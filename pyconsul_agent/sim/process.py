@@ -15,7 +15,7 @@ from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState
 
 T = TypeVar("T")
 
-Main = Callable[[Env], Coroutine[Any, Any, object]]
+MainFunction = Callable[[Env], Coroutine[Any, Any, object]]
 
 
 class ProcessKilled(Exception):
@@ -26,7 +26,7 @@ class SimProcess:
     """Runs `main(env)` on a host. Each start creates a new `Owner` and a new `Env`."""
 
     def __init__(
-        self, world: WorldView, host: SimHost, main: Main, *, name: str, environ: dict[str, str] | None = None
+        self, world: WorldView, host: SimHost, main: MainFunction, *, name: str, environ: dict[str, str] | None = None
     ) -> None:
         self.name = name
         self.host = host
@@ -45,9 +45,9 @@ class SimProcess:
         self._pending_calls: dict[asyncio.Future[Any], None] = {}
         self._clean_exits: list[Owner] = []
 
-    def exited_cleanly(self, life: Owner) -> bool:
+    def exited_cleanly(self, owner: Owner) -> bool:
         """Return whether the given run exited without being killed, and so had a chance to clean up."""
-        return life in self._clean_exits
+        return owner in self._clean_exits
 
     @property
     def running(self) -> bool:
@@ -128,11 +128,11 @@ class SimProcess:
 
     def stall(self, seconds: float) -> None:
         """Pause the process for the given time, as if a long computation were blocking its event loop."""
-        life = self._owner
+        owner = self._owner
         self.pause()
 
         def wake() -> None:
-            if self._owner is life:
+            if self._owner is owner:
                 self.resume()
 
         self._world.loop.call_later(seconds, wake)

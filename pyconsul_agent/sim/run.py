@@ -29,7 +29,7 @@ from pyconsul_agent.sim.checkers import (
 from pyconsul_agent.sim.checkers.election_deadline import ElectionDeadlineChecker
 from pyconsul_agent.sim.checkers.one_leader import SingleLeaderChecker
 from pyconsul_agent.sim.checkers.same_sequence import ApplyOrderChecker
-from pyconsul_agent.sim.cluster import Cluster, Node, Unmet
+from pyconsul_agent.sim.cluster import Cluster, ConditionNotMet, Node
 from pyconsul_agent.sim.containers import IMAGE_SETTINGS, ContainerNetwork
 from pyconsul_agent.sim.faults import CONTAINER_FAULT_WEIGHTS, FAULT_WEIGHTS, Fault, FaultDriver, FaultOptions, schedule
 from pyconsul_agent.sim.history import AppliedLog, History, Violation
@@ -42,16 +42,16 @@ from pyconsul_agent.structs.raft import LogEntry, Suffrage
 LEADER_WITHIN_ELECTIONS = 10
 ELECTION_TIMEOUT_S = 1.0
 """The base election timeout, which is multiplied by `raft_multiplier`."""
-LEADER_WITHIN_S = 10.0
+LEADER_TIMEOUT_S = 10.0
 """How quickly a quorum of containers must elect a leader after any fault."""
 LIVENESS_WRITES = 20
-WRITE_WITHIN_S = 20.0
-AGREE_WITHIN_S = 120.0
-VOTE_WITHIN_S = 90.0
-EQUAL_WITHIN_S = 30.0
+WRITE_TIMEOUT_S = 20.0
+AGREEMENT_TIMEOUT_S = 120.0
+ALL_VOTERS_TIMEOUT_S = 90.0
+SAME_STATE_TIMEOUT_S = 30.0
 ANTI_ENTROPY_CHECK_EVERY = 4
 """Only one in this many seeds waits for anti-entropy, which takes minutes of virtual time."""
-CATALOG_WITHIN_S = 250.0
+CATALOG_SYNC_TIMEOUT_S = 250.0
 STEPS_MAX = 3_000_000
 TIME_MAX_S = 3600.0
 
@@ -178,7 +178,7 @@ def run_seed(
         try:
             world.run(run.scenario())
             run.check_history()
-        except (Violation, Unmet, SimError) as error:
+        except (Violation, ConditionNotMet, SimError) as error:
             failure = f"{type(error).__name__}: {error}\n{run.cluster.describe()}"
         except ExceptionGroup as error:
             failure = f"{error!r}"
@@ -201,17 +201,19 @@ class SeedRun:
         self.run_plan = run_plan
         self._print_line = print_line
         self.cluster = Cluster(world, verbose=print_line)
-        containers = PROFILES[run_plan.profile].containers
-        image: Mapping[str, Any] = self._set_up_containers() if containers else {}
-        self.cluster.add_example(
+        uses_containers = PROFILES[run_plan.profile].containers
+        image_settings: Mapping[str, Any] = self._set_up_containers() if uses_containers else {}
+        self.cluster.add_example_nodes(
             servers=run_plan.servers,
-            **image,
+            **image_settings,
             performance={"raft_multiplier": run_plan.raft_multiplier},
             raft_snapshot_threshold=run_plan.snapshot_threshold,
             raft_snapshot_interval="5s",
             raft_trailing_logs=run_plan.trailing_logs,
         )
-        self._election_checker = ElectionDeadlineChecker(self.cluster, within_s=LEADER_WITHIN_S) if containers else None
+        self._election_checker = (
+            ElectionDeadlineChecker(self.cluster, within_s=LEADER_TIMEOUT_S) if uses_containers else None
+        )
         if run_plan.tls:
             enable_tls(self.cluster)
         self.applied_log = AppliedLog()
@@ -234,11 +236,11 @@ class SeedRun:
         Half of the seeds join by DNS name, and some of those never reuse an address.
         """
         rng = self.world.draw("containers")
-        use_names = rng.random() < 0.5
+        uses_dns_names = rng.random() < 0.5
         self.cluster.containers = ContainerNetwork(
-            self.cluster, fresh_addresses=use_names and rng.random() < 0.3, dns_names=use_names
+            self.cluster, fresh_addresses=uses_dns_names and rng.random() < 0.3, dns_names=uses_dns_names
         )
-        return {**IMAGE_SETTINGS, **({"join": "server1"} if use_names else {})}
+        return {**IMAGE_SETTINGS, **({"join": "server1"} if uses_dns_names else {})}
 
     # --- watching ---------------------------------------------------------------------------------------------------
 
@@ -249,10 +251,10 @@ class SeedRun:
         self._run_checker(lambda: self.sequence.applied(node.name, node.process.start_count, entry, result))
         self.applied_log.add(entry, result, self.world.loop.time())
 
-    def _run_checker(self, look: Callable[[], None]) -> None:
+    def _run_checker(self, checker: Callable[[], None]) -> None:
         """Run a checker and save any violation for the scenario to raise. It must not propagate into the agent."""
         try:
-            look()
+            checker()
         except Violation as error:
             self.violations.append(error)
 
@@ -267,9 +269,9 @@ class SeedRun:
         if self.violations:
             raise self.violations[0]
         for node in self.cluster.nodes.values():
-            if any(node.exit_codes) and node.name not in self.driver.may_exit:
+            if any(node.exit_codes) and node.name not in self.driver.nodes_allowed_to_exit:
                 raise Violation(f"an agent exited unexpectedly: {node.name}, exit codes {node.exit_codes}")
-        if self.cluster.bug_log_lines and not self.driver.may_exit:
+        if self.cluster.bug_log_lines and not self.driver.nodes_allowed_to_exit:
             raise Violation("an agent logged an internal error: " + self.cluster.bug_log_lines[0])
 
     # --- the scenario -----------------------------------------------------------------------------------------------
@@ -290,11 +292,11 @@ class SeedRun:
         self._raise_violations()
 
     async def _inject_faults(self) -> None:
-        work = asyncio.get_running_loop().create_task(self.load.run())
+        workload_task = asyncio.get_running_loop().create_task(self.load.run())
         await self.driver.run()
         self._log_phase("faults are over")
         self.load.stop()
-        await work
+        await workload_task
         self.cluster.heal()
 
     def _log_phase(self, text: str) -> None:
@@ -304,7 +306,7 @@ class SeedRun:
     async def _check_liveness(self) -> None:
         timeout_s = LEADER_WITHIN_ELECTIONS * ELECTION_TIMEOUT_S * self.run_plan.raft_multiplier + 10.0
         if self._election_checker is not None:
-            timeout_s = LEADER_WITHIN_S
+            timeout_s = LEADER_TIMEOUT_S
         await self.cluster.ready(timeout_s)
         self._log_phase("ready")
         for number in range(LIVENESS_WRITES):
@@ -312,30 +314,30 @@ class SeedRun:
         self._log_phase("written")
         # A server that was declared dead rejoins Raft once gossip finds it (push/pull runs every 30 s).
         await self.cluster.until(
-            "all agents see each other as alive", lambda: not self._find_disagreements(), AGREE_WITHIN_S
+            "all agents see each other as alive", lambda: not self._find_disagreements(), AGREEMENT_TIMEOUT_S
         )
         self._log_phase("alive")
-        await self.cluster.until("all servers are voters", self._are_all_voters, VOTE_WITHIN_S)
-        await self.cluster.until("equal applied indexes", self._states_equal, EQUAL_WITHIN_S)
+        await self.cluster.until("all servers are voters", self._are_all_voters, ALL_VOTERS_TIMEOUT_S)
+        await self.cluster.until("equal applied indexes", self._states_equal, SAME_STATE_TIMEOUT_S)
         same_state.check(self._server_states())
         if self.run_plan.seed % ANTI_ENTROPY_CHECK_EVERY == 0:
             await self._check_catalog_sync()
 
     async def _write_one(self, number: int) -> None:
         loop, nodes = self.world.loop, self.load.nodes
-        deadline, attempt = loop.time() + WRITE_WITHIN_S, 0
+        deadline, attempt = loop.time() + WRITE_TIMEOUT_S, 0
         while loop.time() < deadline:
             node, attempt = nodes[(number + attempt) % len(nodes)], attempt + 1
             value = f"live.{number}.{attempt}"
-            done = await self.load.run_in_process(lambda: self.load.put(-1, node, "key/live", value))  # noqa: B023
-            if done.outcome == "ok":
+            operation = await self.load.run_in_process(lambda: self.load.put(-1, node, "key/live", value))  # noqa: B023
+            if operation.outcome == "ok":
                 return
             await asyncio.sleep(0.2)
-        raise Unmet(f"write {number} of the liveness phase failed: {done}\n{self.cluster.describe()}")
+        raise ConditionNotMet(f"write {number} of the liveness phase failed: {operation}\n{self.cluster.describe()}")
 
     async def _check_catalog_sync(self) -> None:
         """Check that anti-entropy brings the catalog back in line with the agents within two rounds."""
-        deadline = self.world.loop.time() + CATALOG_WITHIN_S
+        deadline = self.world.loop.time() + CATALOG_SYNC_TIMEOUT_S
         for node in self.cluster.nodes.values():
             while True:
                 catalog = await self.load.services(self.load.nodes[0], node.name)

@@ -8,23 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-TRIES_MAX = 200
+ATTEMPTS_MAX = 200
 
 
 def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool]) -> tuple[int, ...]:
     """Return a failing subset of `range(count)` from which no single position can be removed.
 
-    `fails` runs the seed with only the given faults, and must be true for the full set. After TRIES_MAX runs, the
+    `fails` runs the seed with only the given faults, and must be true for the full set. After ATTEMPTS_MAX runs, the
     smallest subset found so far is returned.
     """
     subset, parts, attempts = tuple(range(count)), 2, 0
     if fails(()):
         return ()
-    while len(subset) >= 2 and attempts < TRIES_MAX:
-        for rest in _slice_complements(subset, parts):
+    while len(subset) >= 2 and attempts < ATTEMPTS_MAX:
+        for complement in _slice_complements(subset, parts):
             attempts += 1
-            if fails(rest):
-                subset, parts = rest, max(parts - 1, 2)
+            if fails(complement):
+                subset, parts = complement, max(parts - 1, 2)
                 break
         else:
             if parts >= len(subset):

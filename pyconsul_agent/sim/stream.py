@@ -29,7 +29,7 @@ WINDOW_BYTES = 256 * 1024
 """The maximum number of bytes that have been sent but not yet read by the peer's application."""
 
 SEGMENT_BYTES_MAX = 64 * 1024
-WRITE_HIGH_BYTES = 64 * 1024
+WRITE_HIGH_WATER_BYTES = 64 * 1024
 RETRANSMIT_S_MAX = 1.0
 """The maximum delay before stalled data is retransmitted after a link is healed."""
 
@@ -47,7 +47,7 @@ class Pipe:
         self.unacknowledged = 0
         self._window_credit_owed = 0
         self._in_flight: deque[bytes | object] = deque()
-        self._last_arrival = 0.0
+        self._last_arrival_at = 0.0
         self._stalled_count = 0
         self.abandoned = False
         """Whether the sender's machine lost power, which discards in-flight data and its side of the connection."""
@@ -66,8 +66,8 @@ class Pipe:
             self.unacknowledged += len(item)
         self._in_flight.append(item)
         delay = network.latency(self.sender.host, self.receiver.host)
-        self._last_arrival = max(self._last_arrival, network.loop.time() + delay)
-        network.call_later(self._last_arrival - network.loop.time(), self._arrive)
+        self._last_arrival_at = max(self._last_arrival_at, network.loop.time() + delay)
+        network.call_later(self._last_arrival_at - network.loop.time(), self._arrive)
 
     def _arrive(self) -> None:
         if not self._in_flight:  # abandoned
@@ -126,7 +126,7 @@ class SimTransport(asyncio.Transport):
         self._protocol: asyncio.BaseProtocol | None = None
         self._send_buffer: deque[bytes] = deque()
         self._send_buffer_bytes = 0
-        self._high, self._low = WRITE_HIGH_BYTES, WRITE_HIGH_BYTES // 4
+        self._high, self._low = WRITE_HIGH_WATER_BYTES, WRITE_HIGH_WATER_BYTES // 4
         self._writing_paused = False
         self._wake_scheduled = False
         self._inbox: deque[bytes | object] = deque()
@@ -139,7 +139,7 @@ class SimTransport(asyncio.Transport):
 
     # --- the operating system's side --------------------------------------------------------------------------------
 
-    def in_process(self, callback: Callable[..., object], *args: Any) -> None:
+    def call_in_process(self, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a callback in the owning process.
 
         It is delayed if the process is paused, and dropped if it is dead.
@@ -165,7 +165,7 @@ class SimTransport(asyncio.Transport):
         self._inbox.clear()
         self._send_buffer.clear()
         self._send_buffer_bytes = 0
-        self.in_process(self._connection_lost, error)
+        self.call_in_process(self._connection_lost, error)
 
     def kill(self, *, reset: bool | None) -> None:
         """Close the socket of a dead process.
@@ -191,7 +191,7 @@ class SimTransport(asyncio.Transport):
     def _schedule_drain(self) -> None:
         if self._inbox and not self._drain_scheduled and not self._reading_paused and self._protocol is not None:
             self._drain_scheduled = True
-            self.in_process(self._drain)
+            self.call_in_process(self._drain)
 
     def _drain(self) -> None:
         """Hand one item to the protocol, as one turn of a real loop would."""
@@ -253,7 +253,7 @@ class SimTransport(asyncio.Transport):
         """Resume writing now that the send window has room."""
         if (self._send_buffer or self._writing_paused) and not self.gone and not self._wake_scheduled:
             self._wake_scheduled = True
-            self.in_process(self._on_writable)
+            self.call_in_process(self._on_writable)
 
     def _on_writable(self) -> None:
         self._wake_scheduled = False
@@ -282,7 +282,7 @@ class SimTransport(asyncio.Transport):
             self.pipe.transit(FIN)
         if self._closing and not self.gone:
             self._detach_from_network()
-            self.in_process(self._connection_lost, None)
+            self.call_in_process(self._connection_lost, None)
 
     def write_eof(self) -> None:
         if self._closing or self._eof or self.gone or is_dead(self.owner):
@@ -301,7 +301,7 @@ class SimTransport(asyncio.Transport):
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         if high is None:
-            high = WRITE_HIGH_BYTES if low is None else 4 * low
+            high = WRITE_HIGH_WATER_BYTES if low is None else 4 * low
         self._high, self._low = high, high // 4 if low is None else low
 
     # --- lifecycle ----------------------------------------------------------------------------------------------------
@@ -311,7 +311,7 @@ class SimTransport(asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
         if self.gone and not self._closing:
-            self.in_process(self._connection_lost, ConnectionResetError(104, "connection reset by peer"))
+            self.call_in_process(self._connection_lost, ConnectionResetError(104, "connection reset by peer"))
         self._schedule_drain()
 
     @property
@@ -348,7 +348,7 @@ class SimTransport(asyncio.Transport):
         self._send_buffer_bytes = 0
         self._detach_from_network()
         self.pipe.transit(RST)
-        self.in_process(self._connection_lost, error)
+        self.call_in_process(self._connection_lost, error)
 
     def _connection_lost(self, error: Exception | None) -> None:
         if self._is_connection_lost or self._protocol is None:

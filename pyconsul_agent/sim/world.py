@@ -22,7 +22,7 @@ from typing import Any, Self, TypeVar
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.loop import STEPS_MAX, TIME_MAX_S, SimError, SimLoop, discard_task
 from pyconsul_agent.sim.net import LinkOptions, SimNetwork
-from pyconsul_agent.sim.process import Main, SimProcess
+from pyconsul_agent.sim.process import MainFunction, SimProcess
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class World:
     def process(
         self,
         host: str | SimHost,
-        main: Main,
+        main: MainFunction,
         *,
         name: str | None = None,
         environ: dict[str, str] | None = None,
@@ -112,12 +112,12 @@ class World:
 
     def run(self, scenario: Coroutine[Any, Any, T]) -> T:
         """Run until `scenario` finishes. Raises its exception or UnhandledErrors. Call it again to continue."""
-        collecting = gc.isenabled()
+        was_gc_enabled = gc.isenabled()
         gc.disable()
         try:
             result = self.loop.run_until_complete(scenario)
         finally:
-            if collecting:
+            if was_gc_enabled:
                 gc.enable()
         if self.errors:
             raise UnhandledErrors("\n".join(self.errors)) from self._first_error
@@ -169,6 +169,6 @@ class World:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, exc_traceback: TracebackType | None
     ) -> None:
         self.close()

@@ -160,8 +160,8 @@ def _with_closed_rules(
 def _rule_refusal(rule: HTTPRouteRule, tables: Tables, chains: Chains) -> str | None:
     """Return the first reason why a rule of an HTTP route is invalid, or None."""
     names = [service.name for service in rule.services or ()]
-    of_services = _service_problems(HTTPRouteConfigEntry.PROTOCOL, names, tables, chains)
-    return next(envoy_routes.rule_problems(rule), None) or next(of_services, None)
+    service_problems = _service_problems(HTTPRouteConfigEntry.PROTOCOL, names, tables, chains)
+    return next(envoy_routes.rule_problems(rule), None) or next(service_problems, None)
 
 
 def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chains: Chains) -> Iterator[str]:
@@ -171,7 +171,7 @@ def _service_problems(protocol: str, names: Sequence[str], tables: Tables, chain
     """
     for name in names:
         if name not in chains:
-            request = CompileRequest(name, config_entry.VALIDATION_DATACENTER, config_entry.TRIAL_TRUST_DOMAIN)
+            request = CompileRequest(name, config_entry.VALIDATION_DATACENTER, config_entry.VALIDATION_TRUST_DOMAIN)
             try:
                 chains[name] = compile_chain(request, config_entry.chain_entries(tables, name)[0])
             except RPCError as error:
@@ -221,13 +221,17 @@ class _GatewayBinding:
         """Attach a route to each compatible listener that the parent reference selects."""
         listeners = self.listeners_named_by(parent)
         refusals = [self._binding_refusal(route, listener, is_accepted) for listener in listeners]
-        fitting = [listener for listener, refusal in zip(listeners, refusals, strict=True) if refusal is None]
-        if not fitting:
-            unknown = f"failed to bind route {route.name} to gateway {self.entry.name}"
-            unknown += f" with listener '{parent.section_name}'"
-            self.refusals[_route_reference(route), parent] = "; ".join(dict.fromkeys(filter(None, refusals))) or unknown
+        matching_listeners = [
+            listener for listener, refusal in zip(listeners, refusals, strict=True) if refusal is None
+        ]
+        if not matching_listeners:
+            bind_error = f"failed to bind route {route.name} to gateway {self.entry.name}"
+            bind_error += f" with listener '{parent.section_name}'"
+            self.refusals[_route_reference(route), parent] = (
+                "; ".join(dict.fromkeys(filter(None, refusals))) or bind_error
+            )
             return
-        for listener in fitting:
+        for listener in matching_listeners:
             self._routes[listener.name][_route_reference(route)] = None
         for service in route_services(route):
             self._services.setdefault(service.name, {})[_route_reference(route)] = None
@@ -249,8 +253,10 @@ class _GatewayBinding:
         """Return whether the port of a TCP listener has several routes. Listeners may share a port."""
         if listener.protocol != "tcp":
             return False
-        sharing = [other_listener for other_listener in self._listeners if other_listener.port == listener.port]
-        return len({route for other_listener in sharing for route in self._routes[other_listener.name]}) > 1
+        same_port_listeners = [
+            other_listener for other_listener in self._listeners if other_listener.port == listener.port
+        ]
+        return len({route for other_listener in same_port_listeners for route in self._routes[other_listener.name]}) > 1
 
     def conditions(self) -> list[Condition]:
         if self._missing_certificates:
@@ -261,10 +267,12 @@ class _GatewayBinding:
             conditions = [_condition("Accepted", True, "Accepted", "gateway is valid")]
         for listener in self._listeners:
             resource = ResourceReference(kind=API_GATEWAY, name=self.entry.name, section_name=listener.name)
-            if missing := [
+            if missing_certificates := [
                 reference for reference in listener.tls.certificates or () if reference in self._missing_certificates
             ]:
-                message = "; ".join(f"certificate {quote(reference.name)} not found" for reference in missing)
+                message = "; ".join(
+                    f"certificate {quote(reference.name)} not found" for reference in missing_certificates
+                )
                 conditions.append(_condition("ResolvedRefs", False, "InvalidCertificateRef", message, resource))
             else:
                 conditions.append(_condition("ResolvedRefs", True, "ResolvedRefs", "resolved refs", resource))
@@ -312,9 +320,12 @@ def _status_write(entry: ControlledEntry, conditions: Sequence[Condition], now: 
     previous = {_condition_key(condition): condition for condition in old_conditions}
     new_conditions = []
     for condition in sorted(conditions, key=_condition_key):
-        before = previous.get(_condition_key(condition))
-        if before is not None and (before.status, before.reason) == (condition.status, condition.reason):
-            new_conditions.append(replace(before, message=condition.message))
+        old_condition = previous.get(_condition_key(condition))
+        if old_condition is not None and (old_condition.status, old_condition.reason) == (
+            condition.status,
+            condition.reason,
+        ):
+            new_conditions.append(replace(old_condition, message=condition.message))
         else:
             new_conditions.append(replace(condition, last_transition_time=now))
     if new_conditions == old_conditions:

@@ -12,7 +12,7 @@ from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
 from pyconsul_agent.state.keys import exact_key, node_prefix
 from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService, ServiceName, ServiceNode, Weights
@@ -143,22 +143,22 @@ def instances(
     which any service last lost its final instance, or else `service.<name>` (with `connect`, there may be instances
     without a proxy), or else the highest index of the tables in `missing`. Names are case-insensitive.
     """
-    index_name, floor = "connect" if connect else "name", 0
+    index_name, min_index = "connect" if connect else "name", 0
     watch.lookup(SERVICES, index_name, fold(name))
     rows = yield from store.tables.services.lookup_in_steps(index_name, fold(name))
     if connect:
-        floor, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
+        min_index, gateways = gateway_instances(store, watch, name, TERMINATING_GATEWAY)
         rows = rows + gateways
     hidden_names = [
         service_name for service_name in store.hidden_services if connect or fold(service_name) == fold(name)
     ]
-    indexes = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden_names]
-    if not indexes:
-        own_indexes = _service_index_names(store.tables.services.lookup("name", fold(name)))
-        return store.index(LAST_EXTINCTION_INDEX) or store.index(*own_indexes) or store.index(*missing), []
-    for entry in indexes:
+    index_names = _service_index_names(rows) + [f"service.{service_name}" for service_name in hidden_names]
+    if not index_names:
+        own_index_names = _service_index_names(store.tables.services.lookup("name", fold(name)))
+        return store.index(LAST_EXTINCTION_INDEX) or store.index(*own_index_names) or store.index(*missing), []
+    for entry in index_names:
         watch.row(INDEX_TABLE, exact_key(entry))
-    return max(floor, store.index(*indexes)), rows
+    return max(min_index, store.index(*index_names)), rows
 
 
 def connect_index(store: Store, index: int) -> int:
@@ -198,7 +198,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     watch.row(INDEX_TABLE, exact_key(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
     index, mappings = store.index(GATEWAY_SERVICES), []
-    kinds_since = enabled_at(store.tables, VIRTUAL_IPS)
+    kinds_enabled_index = feature_enabled_index(store.tables, VIRTUAL_IPS)
     for row in store.tables.gateway_services.scan(prefix):
         index = max(index, row.modify_index)
         if row.service.name == WILDCARD:
@@ -209,7 +209,7 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
             if service_protocol(store.tables, row.service.name) != row.protocol:
                 continue
         # The link was written before links stored their kind.
-        is_unmarked = not kinds_since or row.modify_index < kinds_since
+        is_unmarked = not kinds_enabled_index or row.modify_index < kinds_enabled_index
         if is_unmarked and row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
             index, row = max(index, store.index(CONFIG_ENTRIES)), replace(row, service_kind="destination")
         mappings.append(row)

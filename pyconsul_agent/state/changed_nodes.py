@@ -33,7 +33,7 @@ class ChangedNodes:
         self._recent_node_keys.extendleft(nodes)
         self.position += len(nodes)
 
-    def since(self, position: int, at_most: int) -> list[bytes] | None:
-        """Return the nodes changed since `position`, sorted, or None if the changes exceed `at_most` or the history."""
+    def since(self, position: int, count_max: int) -> list[bytes] | None:
+        """Return the nodes changed since `position`, sorted, or None if they exceed `count_max` or the history."""
         count = self.position - position
-        return sorted(set(islice(self._recent_node_keys, count))) if count <= min(at_most, CHANGES_MAX) else None
+        return sorted(set(islice(self._recent_node_keys, count))) if count <= min(count_max, CHANGES_MAX) else None

@@ -20,7 +20,7 @@ from pyconsul_agent.state.discovery_chain import (
 )
 from pyconsul_agent.state.schema import Tables, unserved_parts
 from pyconsul_agent.state.store import Store, Txn
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_entry import (
@@ -31,13 +31,13 @@ from pyconsul_agent.structs.config_entry import (
     TerminatingGatewayConfigEntry,
 )
 from pyconsul_agent.structs.config_kinds import (
+    CONSUL_1_10_KINDS,
     EXPORTED_SERVICES,
     INGRESS_GATEWAY,
     JWT_PROVIDER,
     MESH,
     PROXY_DEFAULTS,
     PROXY_GLOBAL,
-    REFERENCE_KINDS,
     SERVICE_DEFAULTS,
     SERVICE_INTENTIONS,
     SERVICE_RESOLVER,
@@ -62,7 +62,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 CONFIG_ENTRIES = "config-entries"
 GRAPH_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
 VALIDATION_DATACENTER = "dc1"
-TRIAL_TRUST_DOMAIN = "b6fc9da3-03d4-4b5a-9134-c045e9b20152.consul"
+VALIDATION_TRUST_DOMAIN = "b6fc9da3-03d4-4b5a-9134-c045e9b20152.consul"
 """Placeholders for chains that are compiled only for validation. Both may appear in an error message."""
 
 Overrides = Mapping[bytes, ConfigEntry | None]
@@ -111,8 +111,8 @@ def put(txn: Txn, entry: ConfigEntry, *, with_status: bool = False) -> None:
     if not with_status:
         entry = with_status_of(entry, existing)
     _record_case_mismatch(txn, entry)
-    _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _form_to_validate(entry))
-    virtual_ip.entry_written(txn, entry, existing)
+    _validate_graph(txn.tables, entry_kind(entry), entry_name(entry), _entry_to_validate(entry))
+    virtual_ip.on_entry_written(txn, entry, existing)
     insert(txn, entry)
     txn.has_unknown_data |= bool(unserved_parts(entry))
 
@@ -136,7 +136,7 @@ def to_stored_form(entry: EntryT) -> EntryT:
     return entry
 
 
-def _form_to_validate(entry: ConfigEntry) -> ConfigEntry:
+def _entry_to_validate(entry: ConfigEntry) -> ConfigEntry:
     """Return the entry in the form to validate.
 
     compat: a Consul 1.16.4 leader logs an empty `Protocol`, and Consul servers use that value instead of `Config`.
@@ -173,7 +173,7 @@ def insert(txn: Txn, entry: ConfigEntry) -> None:
     txn.put(txn.tables.config_entries, row_key, to_stored_form(entry))
     txn.raise_index(CONFIG_ENTRIES)
     if has_destination(entry):
-        gateway.destination_changed(txn, entry_name(entry))
+        gateway.on_destination_changed(txn, entry_name(entry))
     elif has_destination(existing):  # compat: an explicitly listed link keeps its `ServiceKind`
         gateway.update_wildcard_links(txn, entry_name(entry))
 
@@ -213,7 +213,7 @@ def delete(txn: Txn, kind: str, name: str) -> None:
     txn.delete(txn.tables.config_entries, row_key)
     txn.set_index(CONFIG_ENTRIES)
     if has_destination(existing):
-        gateway.destination_changed(txn, name)
+        gateway.on_destination_changed(txn, name)
     if virtual_ip.entry_has_address(kind, name):
         virtual_ip.release(txn, name)
 
@@ -223,7 +223,7 @@ def _with_legacy_fields(
 ) -> ServiceIntentionsConfigEntry:
     """Return the entry with the legacy IDs and creation times of its previous version preserved."""
     by_name = {(source.peer, source.name): source for source in previous.sources or ()}
-    by_id = {source.legacy_id: source for source in previous.sources or () if source.legacy_id}
+    sources_by_id = {source.legacy_id: source for source in previous.sources or () if source.legacy_id}
     sources = []
     for position, source in enumerate(entry.sources or ()):
         if source.legacy_id:
@@ -232,7 +232,7 @@ def _with_legacy_fields(
                 raise RPCError(f"Sources[{position}].LegacyID: cannot set this field")
             if same_name_source is not None and same_name_source.legacy_id != source.legacy_id:
                 raise RPCError(f"Sources[{position}].LegacyID: cannot set this field to a different value")
-            same_id_source = by_id.get(source.legacy_id)
+            same_id_source = sources_by_id.get(source.legacy_id)
             if same_id_source is not None and same_id_source.legacy_create_time is not None:
                 time = same_id_source.legacy_create_time
                 source = replace(source, legacy_create_time=None if time.is_zero else time)
@@ -253,30 +253,31 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
     if kind == EXPORTED_SERVICES and entry is not None:
         for service in _exported_services(tables, entry):
             _check_exportable(service, chain_entries(tables, service)[0])
-    if kind == MESH or kind not in REFERENCE_KINDS or (kind == PROXY_DEFAULTS and name != PROXY_GLOBAL):
+    if kind == MESH or kind not in CONSUL_1_10_KINDS or (kind == PROXY_DEFAULTS and name != PROXY_GLOBAL):
         return
     if kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY) and entry is None:
         return
     affected_entries = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
-    protocols, tops = {}, {}
+    protocols, start_node_types = {}, {}
     # This selects the name format in errors. If virtual IPs are enabled, all servers are newer than 1.10.
-    is_later = bool(enabled_at(tables, VIRTUAL_IPS))
+    with_partitions = bool(feature_enabled_index(tables, VIRTUAL_IPS))
     exported_names = _exported_services(
         tables, tables.config_entries.get(entry_key(EXPORTED_SERVICES, "default")), overrides
     )
     for service in sorted(affected_entries.chains.values()):
         entries = chain_entries(tables, service, overrides)[0]
         chain = compile_chain(
-            CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=is_later), entries
+            CompileRequest(service, VALIDATION_DATACENTER, VALIDATION_TRUST_DOMAIN, with_partitions=with_partitions),
+            entries,
         )
         if service in exported_names:
             _check_exportable(service, entries)
             _check_same_targets(tables, service, entries)
         protocols[key(service)] = chain.protocol
-        tops[key(service)] = (chain.nodes or {})[chain.start_node].type
+        start_node_types[key(service)] = (chain.nodes or {})[chain.start_node].type
     for ingress in affected_entries.ingresses:
-        _check_ingress(ingress, protocols, tops, strict=kind == INGRESS_GATEWAY)
+        _check_ingress(ingress, protocols, start_node_types, strict=kind == INGRESS_GATEWAY)
     for intentions in affected_entries.intentions:
         _check_intentions(intentions, protocols)
 
@@ -285,11 +286,14 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
     """Raise RPCError if a referenced JWT provider would be missing, or the mesh forbids permissive mutual TLS."""
     table = tables.config_entries
     if isinstance(entry, ServiceIntentionsConfigEntry) and (provider_names := jwt_providers(entry)):
-        if missing := sorted(
+        if missing_providers := sorted(
             provider_names - {entry_name(provider) for provider in _entries_of_kind(tables, JWT_PROVIDER)}
         ):
             raise combine_problems(
-                [f"Referenced JWT Provider does not exist. Provider Name: {provider_name}" for provider_name in missing]
+                [
+                    f"Referenced JWT Provider does not exist. Provider Name: {provider_name}"
+                    for provider_name in missing_providers
+                ]
             )
     elif kind == JWT_PROVIDER and entry is None:
         provider = entry_name(table.rows[entry_key(kind, name)])
@@ -300,8 +304,8 @@ def _check_references(tables: Tables, kind: str, name: str, entry: ConfigEntry |
                     f"Provider name: {provider}, intention name: {intentions.name}"
                 )
     elif is_permissive(entry) and not is_permissive(table.get(entry_key(kind, name))):
-        mesh = table.get(entry_key(MESH, MESH))
-        if not (isinstance(mesh, MeshConfigEntry) and mesh.allow_enabling_permissive_mutual_tls):
+        mesh_entry = table.get(entry_key(MESH, MESH))
+        if not (isinstance(mesh_entry, MeshConfigEntry) and mesh_entry.allow_enabling_permissive_mutual_tls):
             raise RPCError(
                 "cannot set MutualTLSMode=permissive because "
                 "AllowEnablingPermissiveMutualTLS=false in the mesh config entry"
@@ -330,17 +334,17 @@ def _check_exportable(service: str, entries: ChainEntries) -> None:
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
     from pyconsul_agent.state import config_exports
 
-    request = CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN, with_partitions=True)
+    request = CompileRequest(service, VALIDATION_DATACENTER, VALIDATION_TRUST_DOMAIN, with_partitions=True)
     config_exports.check_targets(
         compile_chain(request, chain_entries(tables, service)[0]), compile_chain(request, entries)
     )
 
 
-def _reject_name_clash(tables: Tables, kind: str, name: str, other: str) -> None:
-    if tables.config_entries.get(entry_key(other, name)) is not None:
+def _reject_name_clash(tables: Tables, kind: str, name: str, other_kind: str) -> None:
+    if tables.config_entries.get(entry_key(other_kind, name)) is not None:
         raise RPCError(
             f"cannot create a {quote(kind)} config entry with name {quote(name)}, "
-            f"a {quote(other)} config entry with that name already exists"
+            f"a {quote(other_kind)} config entry with that name already exists"
         )
 
 
@@ -382,7 +386,11 @@ class _AffectedEntries:
 
 
 def _check_ingress(
-    ingress: IngressGatewayConfigEntry, protocols: Mapping[str, str], tops: Mapping[str, str], *, strict: bool
+    ingress: IngressGatewayConfigEntry,
+    protocols: Mapping[str, str],
+    start_node_types: Mapping[str, str],
+    *,
+    strict: bool,
 ) -> None:
     for listener in ingress.listeners or ():
         for service in listener.services or ():
@@ -392,7 +400,7 @@ def _check_ingress(
             if protocol == listener.protocol:
                 continue
             # A TCP listener may serve a service of any protocol, unless its requests are routed or split.
-            if strict or listener.protocol != "tcp" or tops.get(key(service.name)) != "resolver":
+            if strict or listener.protocol != "tcp" or start_node_types.get(key(service.name)) != "resolver":
                 raise RPCError(
                     f"service {quote(service.name)} has protocol {quote(protocol)}, "
                     f"which does not match defined listener protocol {quote(listener.protocol)}"
@@ -420,10 +428,10 @@ class _ProposedEntryReader:
         self._table = tables.config_entries
         self._overrides = overrides
 
-    def get(self, kind: str, name: str, form: type[EntryT]) -> EntryT | None:
+    def get(self, kind: str, name: str, entry_type: type[EntryT]) -> EntryT | None:
         row_key = entry_key(kind, name)
         entry = self._overrides[row_key] if row_key in self._overrides else self._table.get(row_key)
-        return entry if isinstance(entry, form) else None
+        return entry if isinstance(entry, entry_type) else None
 
 
 def chain_entries(tables: Tables, service: str, overrides: Overrides | None = None) -> tuple[ChainEntries, set[bytes]]:
@@ -432,19 +440,22 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
     entries = ChainEntries()
     read_keys: set[bytes] = set()
 
-    def read(kind: str, name: str, form: type[Any]) -> Any:
+    def read(kind: str, name: str, entry_type: type[Any]) -> Any:
         read_keys.add(entry_key(kind, name))
-        return reader.get(kind, name, form)
+        return reader.get(kind, name, entry_type)
 
     names = {key(service): service}
     router = read(SERVICE_ROUTER, service, ServiceRouterConfigEntry)
-    todo = {key(service): service}
+    pending_names = {key(service): service}
     if router is not None:
         entries.routers[key(service)] = router
-        todo = {key(name): name for name in related_services(router)}
+        pending_names = {key(name): name for name in related_services(router)}
     resolvers: dict[str, str] = {}
     _read_transitively(
-        todo, resolvers, lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry), entries.splitters
+        pending_names,
+        resolvers,
+        lambda name: read(SERVICE_SPLITTER, name, ServiceSplitterConfigEntry),
+        entries.splitters,
     )
     names |= resolvers
     resolver_names: dict[str, str] = {}
@@ -463,9 +474,11 @@ def chain_entries(tables: Tables, service: str, overrides: Overrides | None = No
     return entries, read_keys
 
 
-def _read_transitively(todo: dict[str, str], visited: dict[str, str], read: Any, entries: dict[str, Any]) -> None:
-    """Read the entries of the services in `todo`, and transitively of all services that they refer to."""
-    stack = sorted(todo.items())
+def _read_transitively(
+    pending_names: dict[str, str], visited: dict[str, str], read: Any, entries: dict[str, Any]
+) -> None:
+    """Read the entries of the services in `pending_names`, and transitively of all services that they refer to."""
+    stack = sorted(pending_names.items())
     while stack:
         folded_name, name = stack.pop()
         if folded_name in visited:
@@ -474,21 +487,21 @@ def _read_transitively(todo: dict[str, str], visited: dict[str, str], read: Any,
         entry = read(name)
         if entry is not None:
             entries[folded_name] = entry
-            stack += [(key(other), other) for other in sorted(related_services(entry))]
+            stack += [(key(related_name), related_name) for related_name in sorted(related_services(entry))]
 
 
-def discovery_chain(store: Store, watch: WatchSet, asked: CompileRequest) -> tuple[int, CompiledDiscoveryChain]:
+def discovery_chain(store: Store, watch: WatchSet, request: CompileRequest) -> tuple[int, CompiledDiscoveryChain]:
     """Compile the discovery chain of a service. Raises RPCError."""
-    entries, looked_at = chain_entries(store.tables, asked.service)
-    for row_key in looked_at:
+    entries, read_keys = chain_entries(store.tables, request.service)
+    for row_key in read_keys:
         watch.row(CONFIG_ENTRIES, row_key)
-    chain = compile_chain(asked, entries)
+    chain = compile_chain(request, entries)
     index = store.index(CONFIG_ENTRIES, TRUST_DOMAIN_INDEX)
-    if not asked.with_partitions:
+    if not request.with_partitions:
         return index, chain
-    ip_index, row = virtual_ip.get(store, watch, asked.service)
+    ip_index, row = virtual_ip.get(store, watch, request.service)
     if row is not None:
-        address = virtual_ip.address_of(store.tables, asked.service)
+        address = virtual_ip.address_of(store.tables, request.service)
         chain = replace(chain, auto_virtual_ips=(address,), manual_virtual_ips=row.manual_ips or ())
     return max(index, ip_index), chain
 
@@ -500,4 +513,4 @@ def service_protocol(tables: Tables, service: str) -> str:
     defaults = reader.get(SERVICE_DEFAULTS, service, ServiceConfigEntry)
     if defaults is not None:
         entries.services[key(service)] = defaults
-    return compile_chain(CompileRequest(service, VALIDATION_DATACENTER, TRIAL_TRUST_DOMAIN), entries).protocol
+    return compile_chain(CompileRequest(service, VALIDATION_DATACENTER, VALIDATION_TRUST_DOMAIN), entries).protocol

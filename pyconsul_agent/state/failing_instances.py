@@ -9,7 +9,7 @@ from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 
 CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
 OUTPUT_CHARACTERS_MAX = 300
@@ -34,7 +34,10 @@ def combined_state(checks: Sequence[HealthCheck]) -> str:
 
     Maintenance takes precedence, because a drained instance may have been stopped on purpose.
     """
-    if any(check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE) for check in checks):
+    if any(
+        check.check_id == NODE_MAINTENANCE_CHECK_ID or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX)
+        for check in checks
+    ):
         return MAINTENANCE
     return CRITICAL if any(check.status == CRITICAL for check in checks) else WARNING
 
@@ -59,7 +62,7 @@ def failing_instances(store: Store) -> list[FailingInstance]:
 
 def instance_count(store: Store, service: str) -> int:
     """Return how many instances a service has, in any state."""
-    return store.tables.services.count_under("name", fold(service))
+    return store.tables.services.count_by_index("name", fold(service))
 
 
 def output_summary(check: HealthCheck) -> str:

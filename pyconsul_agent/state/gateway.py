@@ -15,7 +15,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.schema import MeshLink, ServiceRow, Tables
 from pyconsul_agent.state.store import Txn
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.structs.catalog import GatewayService, NodeService, ServiceName
 from pyconsul_agent.structs.config_entry import (
@@ -92,8 +92,8 @@ def link_gateway(txn: Txn, gateway: str, kind: str, rows: Iterable[GatewayServic
         if row.service.name == WILDCARD:
             _expand_wildcard(txn, row)
         else:
-            known_as = _service_kind(txn.tables, row.service.name) if kind == TERMINATING_GATEWAY else ""
-            _put_link(txn, replace(row, service_kind=known_as))
+            service_kind = _service_kind(txn.tables, row.service.name) if kind == TERMINATING_GATEWAY else ""
+            _put_link(txn, replace(row, service_kind=service_kind))
     txn.raise_index(GATEWAY_SERVICES)
 
 
@@ -177,12 +177,12 @@ def _set_service_kind(txn: Txn, name: str, kind: str) -> None:
 
     compat: only the first link of a service is updated.
     """
-    first = txn.tables.gateway_services.first("service", fold(name))
-    if first is not None and name != WILDCARD:
-        _put_link(txn, replace(first, service_kind=kind))
+    first_link = txn.tables.gateway_services.first("service", fold(name))
+    if first_link is not None and name != WILDCARD:
+        _put_link(txn, replace(first_link, service_kind=kind))
 
 
-def destination_changed(txn: Txn, name: str) -> None:
+def on_destination_changed(txn: Txn, name: str) -> None:
     """Update the links after a service-defaults entry with a `Destination` was written or deleted."""
     kind = _service_kind(txn.tables, name)
     update_wildcard_links(txn, name, kind)
@@ -192,7 +192,9 @@ def destination_changed(txn: Txn, name: str) -> None:
 def _put_link(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
     create_index = existing.create_index if existing is not None else txn.index
-    if not enabled_at(txn.tables, VIRTUAL_IPS):  # there may be 1.10 servers, which do not update a link for its kind
+    if not feature_enabled_index(
+        txn.tables, VIRTUAL_IPS
+    ):  # there may be 1.10 servers, which do not update a link for its kind
         row = replace(row, service_kind="")
     if existing is not None and _is_same_link(existing, row):
         return
@@ -255,7 +257,7 @@ def _link_proxy(txn: Txn, instance: bytes, service: NodeService, existing: NodeS
             txn.raise_index(MESH_TOPOLOGY)
 
 
-def service_removed(txn: Txn, row: ServiceRow) -> None:
+def on_service_removed(txn: Txn, row: ServiceRow) -> None:
     """Update the gateway and topology links after an instance was deleted."""
     if row.service.kind == CONNECT_PROXY:
         instance = service_key(row.node, row.service.id)
@@ -276,9 +278,9 @@ def _mark_if_named(txn: Txn, name: str) -> None:
 
 def _drop_instance(txn: Txn, link: MeshLink, instance: bytes) -> None:
     row_key = link_key(link.upstream, link.downstream)
-    rest = link.instances - {instance}
-    if rest:
-        txn.put(txn.tables.mesh_topology, row_key, replace(link, instances=rest))
+    remaining_instances = link.instances - {instance}
+    if remaining_instances:
+        txn.put(txn.tables.mesh_topology, row_key, replace(link, instances=remaining_instances))
     else:
         txn.delete(txn.tables.mesh_topology, row_key)
         txn.raise_index(MESH_TOPOLOGY)

@@ -96,7 +96,7 @@ def service_nodes(
 
 def service_on_nodes(store: Store, name: str, nodes: Iterable[bytes], *, connect: bool) -> list[CheckServiceNode]:
     """Return the results of `service_nodes` for the nodes with these keys, excluding gateways."""
-    lookup, index = store.tables.services.lookup_under, "connect" if connect else "name"
+    lookup, index = store.tables.services.lookup_with_prefix, "connect" if connect else "name"
     return [with_checks(store, row) for node in nodes for row in lookup(index, fold(name), node + SEPARATOR)]
 
 
@@ -127,11 +127,13 @@ def with_checks(store: Store, row: ServiceRow) -> CheckServiceNode:
 def _all_with_checks(store: Store, rows: Iterable[ServiceRow]) -> Iterator[CheckServiceNode]:
     """Apply `with_checks` to rows sorted by node, looking up each node and its checks only once."""
     lookup = store.tables.checks.lookup
-    for name, on_node in groupby(rows, attrgetter("node")):
-        node, of_node = store.tables.nodes.get(fold(name)), lookup("node_service", service_key(name, ""))
-        for row in on_node:
+    for name, node_rows in groupby(rows, attrgetter("node")):
+        node, node_level_checks = store.tables.nodes.get(fold(name)), lookup("node_service", service_key(name, ""))
+        for row in node_rows:
             instance_checks = lookup("node_service", service_key(name, row.service.id)) if row.service.id else ()
-            yield CheckServiceNode(node=node, service=row.service, checks=(*of_node, *instance_checks) or None)
+            yield CheckServiceNode(
+                node=node, service=row.service, checks=(*node_level_checks, *instance_checks) or None
+            )
 
 
 def node_info(store: Store, watch: WatchSet, name: str) -> tuple[int, list[NodeInfo]]:

@@ -11,7 +11,7 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import node_index, registration, virtual_ip
-from pyconsul_agent.state.keys import kind_index, peer_index, peer_key, service_index
+from pyconsul_agent.state.keys import kind_index_name, peer_index_name, peer_key, service_index
 from pyconsul_agent.state.registration import CHECKS, CRITICAL, LAST_EXTINCTION_INDEX, NODES, SERVICES
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
@@ -76,12 +76,12 @@ class ImportedNode:
         """Insert, update or rename the node. Raises RPCError."""
         if not node.node:
             raise RPCError("node name is required")
-        old = self._nodes.get(self._key())
-        if old is not None and (keep_existing or equal_ignoring_indexes(old, node)):
+        old_node = self._nodes.get(self._key())
+        if old_node is not None and (keep_existing or equal_ignoring_indexes(old_node, node)):
             return
-        if node.id and (old is None or old.id.lower() != node.id.lower()):
-            old = self._claim_node_id(node, old)
-        self._txn.put(self._nodes, self._key(), self._with_indexes(node, old))
+        if node.id and (old_node is None or old_node.id.lower() != node.id.lower()):
+            old_node = self._claim_node_id(node, old_node)
+        self._txn.put(self._nodes, self._key(), self._with_indexes(node, old_node))
         self._raise_indexes(NODES, self._node_index_name)
         self._raise_service_indexes()
 
@@ -91,18 +91,20 @@ class ImportedNode:
             raise RPCError(problem)
         service = virtual_ip.with_addresses(self._txn, registration.stored_form(service), self._peer)
         existing = self._services.get(self._key(service.id))
-        old = existing.service if existing is not None else None
+        old_service = existing.service if existing is not None else None
         # compat: Consul does not write an instance that differs only in these two fields.
-        if old is not None and equal_ignoring_indexes(
-            old, replace(service, socket_path=old.socket_path, locality=old.locality)
+        if old_service is not None and equal_ignoring_indexes(
+            old_service, replace(service, socket_path=old_service.socket_path, locality=old_service.locality)
         ):
             return
-        self._txn.put(self._services, self._key(service.id), ServiceRow(self._name, self._with_indexes(service, old)))
-        self._raise_indexes(
-            SERVICES, NODES, self._node_index_name, service_index(service.service), kind_index(service.kind)
+        self._txn.put(
+            self._services, self._key(service.id), ServiceRow(self._name, self._with_indexes(service, old_service))
         )
-        if old is not None:
-            self._on_instance_removed(old)
+        self._raise_indexes(
+            SERVICES, NODES, self._node_index_name, service_index(service.service), kind_index_name(service.kind)
+        )
+        if old_service is not None:
+            self._on_instance_removed(old_service)
 
     def put_check(self, check: HealthCheck) -> None:
         """Insert or update a check. Raises RPCError."""
@@ -114,14 +116,14 @@ class ImportedNode:
             if row is None:
                 raise RPCError("Missing service registration")
             check = replace(check, service_name=row.service.service, service_tags=row.service.tags)
-        old = self._checks.get(self._key(check.check_id))
-        if old is not None and registration.same_check(old, check):
+        old_check = self._checks.get(self._key(check.check_id))
+        if old_check is not None and registration.same_check(old_check, check):
             return
-        self._txn.put(self._checks, self._key(check.check_id), self._with_indexes(check, old))
+        self._txn.put(self._checks, self._key(check.check_id), self._with_indexes(check, old_check))
         self._raise_indexes(CHECKS)
         self._raise_service_indexes(check.service_id)
-        if old is not None and old.service_id != check.service_id:
-            self._raise_service_indexes(old.service_id)
+        if old_check is not None and old_check.service_id != check.service_id:
+            self._raise_service_indexes(old_check.service_id)
 
     def delete(self) -> None:
         """Delete the node along with its services and checks."""
@@ -132,7 +134,7 @@ class ImportedNode:
         for check in self._checks.scan(self._key("")):
             self.delete_check(check.check_id)
         self._txn.delete(self._nodes, self._key())
-        self._txn.delete_index(peer_index(self._peer, self._node_index_name))
+        self._txn.delete_index(peer_index_name(self._peer, self._node_index_name))
         self._raise_indexes(NODES, node_index.LAST_EXTINCTION_INDEX)
 
     def delete_service(self, service_id: str) -> None:
@@ -158,43 +160,48 @@ class ImportedNode:
         if not check.service_id:
             self._raise_indexes(SERVICES)
 
-    def _claim_node_id(self, node: Node, old: Node | None) -> Node | None:
+    def _claim_node_id(self, node: Node, old_node: Node | None) -> Node | None:
         """Delete the node that had this ID under another name. Return the row that `node` replaces."""
         node_by_id = self._nodes.first("id", peer_key(self._peer, node.id))
-        health = self._checks.get(self._key(registration.SERF_HEALTH))
-        if old is not None and (old.id or node_by_id) and health is not None and health.status != CRITICAL:
-            raise RPCError(f"Node name {node.node} is reserved by node {old.id}")
+        serf_check = self._checks.get(self._key(registration.SERF_HEALTH))
+        if (
+            old_node is not None
+            and (old_node.id or node_by_id)
+            and serf_check is not None
+            and serf_check.status != CRITICAL
+        ):
+            raise RPCError(f"Node name {node.node} is reserved by node {old_node.id}")
         if node_by_id is None:
-            return old
+            return old_node
         ImportedNode(self._txn, self._peer, node_by_id.node).delete()
         return node_by_id
 
-    def _on_instance_removed(self, old: NodeService) -> bool:
+    def _on_instance_removed(self, old_service: NodeService) -> bool:
         """Raise the indexes of queries that returned a replaced or deleted instance.
 
         Return whether any instance with that service name remains.
         """
-        self._raise_indexes(kind_index(old.kind))
-        other = self._services.first("name", peer_key(self._peer, old.service))
-        if other is None:
-            self._txn.delete_index(peer_index(self._peer, service_index(old.service)))
+        self._raise_indexes(kind_index_name(old_service.kind))
+        other_instance = self._services.first("name", peer_key(self._peer, old_service.service))
+        if other_instance is None:
+            self._txn.delete_index(peer_index_name(self._peer, service_index(old_service.service)))
             self._raise_indexes(LAST_EXTINCTION_INDEX)
             return False
-        self._raise_indexes(service_index(old.service), service_index(other.service.service))
+        self._raise_indexes(service_index(old_service.service), service_index(other_instance.service.service))
         return True
 
     def _key(self, *parts: str) -> bytes:
         return peer_key(self._peer, self._name, *parts)
 
-    def _with_indexes(self, row: RowT, old: RowT | None) -> RowT:
-        create_index = old.create_index if old is not None else self._txn.index
+    def _with_indexes(self, row: RowT, old_row: RowT | None) -> RowT:
+        create_index = old_row.create_index if old_row is not None else self._txn.index
         return replace(row, create_index=create_index, modify_index=self._txn.index)
 
     def _raise_indexes(self, *names: str) -> None:
-        self._txn.raise_index(*(peer_index(self._peer, name) for name in names))
+        self._txn.raise_index(*(peer_index_name(self._peer, name) for name in names))
 
     def _raise_service_indexes(self, service_id: str = "") -> None:
         """Raise the indexes of one service instance, or of all instances on the node."""
         service_row = self._services.get(self._key(service_id)) if service_id else None
         for row in self._services.scan(self._key("")) if service_row is None else [service_row]:
-            self._raise_indexes(service_index(row.service.service), kind_index(row.service.kind))
+            self._raise_indexes(service_index(row.service.service), kind_index_name(row.service.kind))

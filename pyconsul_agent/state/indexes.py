@@ -15,7 +15,7 @@ from pyconsul_agent.state import catalog, connect_ca, intention, node_index, reg
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, has_destination
 from pyconsul_agent.state.coordinate import COORDINATES
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES
-from pyconsul_agent.state.keys import kind_index, service_index, service_key
+from pyconsul_agent.state.keys import kind_index_name, service_index, service_key
 from pyconsul_agent.state.schema import ServiceRow, connect_names
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.system import SYSTEM_METADATA
@@ -32,14 +32,14 @@ if TYPE_CHECKING:
 
 def bump_outdated_indexes(txn: Txn) -> None:
     """Apply the index rules to every row that a transaction has written, just before it commits."""
-    for table, key, old in txn.replaced():
+    for table, key, old_row in txn.replaced():
         if (rule := _RULES_BY_TABLE.get(table.name)) is not None:
-            rule(txn, old, table.get(key))
+            rule(txn, old_row, table.get(key))
 
 
 def _on_node_change(txn: Txn, old: Node | None, new: Node | None) -> None:
     if old is not None and new is not None and old.id and old.id != new.id:
-        node_index.node_id_removed(txn)
+        node_index.on_node_id_removed(txn)
 
 
 def _on_instance_change(txn: Txn, old: ServiceRow | None, new: ServiceRow | None) -> None:
@@ -53,9 +53,9 @@ def _on_instance_change(txn: Txn, old: ServiceRow | None, new: ServiceRow | None
         _on_service_lost_instance(txn, old.service.service)
         _raise_gateway_index_for_destination(txn, old.service.service)
     if is_renamed and new is not None:  # to callers who may not read the new name, this is a deletion
-        node_index.service_deleted(txn, new.node)
+        node_index.on_service_deleted(txn, new.node)
     if new is None or new.service.kind != old.service.kind:
-        txn.raise_index(kind_index(old.service.kind))
+        txn.raise_index(kind_index_name(old.service.kind))
     for destination in connect_names(old):
         if is_renamed or new is None or destination not in connect_names(new):
             _on_destination_lost_proxy(txn, destination)
@@ -66,18 +66,18 @@ def _on_service_lost_instance(txn: Txn, name: str) -> None:
 
     These are the indexes of the name's remaining spellings or, if no instance remains, the extinction index.
     """
-    other = txn.tables.services.first("name", fold(name))
-    if other is None:
+    other_instance = txn.tables.services.first("name", fold(name))
+    if other_instance is None:
         txn.delete_index(service_index(name))
         txn.raise_index(catalog.LAST_EXTINCTION_INDEX)
     else:
-        txn.raise_index(service_index(name), service_index(other.service.service))
+        txn.raise_index(service_index(name), service_index(other_instance.service.service))
 
 
 def _on_destination_lost_proxy(txn: Txn, destination: bytes) -> None:
     """Raise the unlink index if needed, since the remaining proxies may have other names with unchanged indexes."""
-    other = txn.tables.services.first("connect", destination)
-    own_indexes = () if other is None else (service_index(other.service.service),)
+    other_instance = txn.tables.services.first("connect", destination)
+    own_indexes = () if other_instance is None else (service_index(other_instance.service.service),)
     if txn.store.index(catalog.LAST_EXTINCTION_INDEX, *own_indexes) < txn.index:
         txn.raise_index(catalog.LAST_UNLINK_INDEX)
 
@@ -120,7 +120,7 @@ def _on_metadata_change(txn: Txn, old: SystemMetadataEntry | None, new: SystemMe
         txn.raise_index(intention.MIGRATION_INDEX)
 
 
-def _on_authority_change(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
+def _on_ca_config_change(txn: Txn, old: CAConfiguration | None, new: CAConfiguration | None) -> None:
     if old is not None and new is not None and old.cluster_id != new.cluster_id:
         txn.raise_index(connect_ca.TRUST_DOMAIN_INDEX)
 
@@ -133,6 +133,6 @@ _RULES_BY_TABLE: dict[str, Callable[[Txn, Any, Any], None]] = {
     GATEWAY_SERVICES: _on_mapping_change,
     CONFIG_ENTRIES: _on_entry_change,
     SYSTEM_METADATA: _on_metadata_change,
-    connect_ca.CONFIG_TABLE: _on_authority_change,
+    connect_ca.CONFIG_TABLE: _on_ca_config_change,
 }
 """The rules by table. Each receives the replaced row and the final row, where None means no row."""

@@ -8,23 +8,23 @@ from pyconsul_agent.patterns import pattern
 from pyconsul_agent.state.table import fold, join
 
 PEERING_INDEX = "peering"
-UUIDS_CACHED = 1024
+UUID_CACHE_SIZE = 1024
 SINGLETON_KEY = b""
 """The key of the row in a single-row table."""
 
 _UUID_PATTERN = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
 
-@lru_cache(maxsize=UUIDS_CACHED)  # one write with a lock needs its session's key up to three times
+@lru_cache(maxsize=UUID_CACHE_SIZE)  # one write with a lock needs its session's key up to three times
 def uuid_key(text: str) -> bytes:
     """Convert a UUID to a key. Raises ValueError with Consul's messages, such as "UUID must be 36 characters"."""
     if _UUID_PATTERN.fullmatch(text):  # fast path: the code below takes four times as long
         return bytes.fromhex(text.replace("-", ""))
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         raise ValueError("UUID must be 36 characters")
-    hyphens = text.count("-")
-    if hyphens > 4:
-        raise ValueError(f'UUID should have maximum of 4 "-"; got {hyphens}')
+    hyphen_count = text.count("-")
+    if hyphen_count > 4:
+        raise ValueError(f'UUID should have maximum of 4 "-"; got {hyphen_count}')
     digits = text.replace("-", "")
     if len(digits) % 2:
         raise ValueError("Input (without hyphens) must be even length")
@@ -62,7 +62,7 @@ def peer_key(peer: str, *names: str) -> bytes:
     return join(fold(peer), *map(fold, names))
 
 
-def peer_index(peer: str, name: str) -> str:
+def peer_index_name(peer: str, name: str) -> str:
     """Return the name of a peer's entry in the index table."""
     return f"peer.{peer.lower()}:{name}"
 
@@ -72,7 +72,7 @@ def service_index(name: str) -> str:
     return f"service.{name}"
 
 
-def kind_index(kind: str) -> str:
+def kind_index_name(kind: str) -> str:
     """Return the name of a service kind's entry in the index table."""
     return f"service_kind.{kind or 'typical'}"
 

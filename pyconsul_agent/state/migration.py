@@ -68,7 +68,7 @@ def unsupported_features(store: Store, definitions: Iterable[ServiceDefinition] 
 def uncertain_features(store: Store) -> list[str]:
     """Return the features that might stop working, where the state does not show whether they will."""
     tables = store.tables
-    is_possible = {
+    may_apply_by_line = {
         Unsupported.OLD_ENVOY.effect: any(row.service.kind for row in tables.services.scan()),
         Unsupported.TEMPLATE.effect: any(map(is_template, tables.prepared_queries.scan())),
         Unsupported.JWT_STRICTER.effect: any(
@@ -77,7 +77,7 @@ def uncertain_features(store: Store) -> list[str]:
         GATEWAY_ROUTING_WARNING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
         PERMISSIONS_WARNING: len(tables.acl_tokens) > 0,
     }
-    return [line for line, may_apply in is_possible.items() if may_apply]
+    return [line for line, may_apply in may_apply_by_line.items() if may_apply]
 
 
 def _entry_label(entry: ConfigEntry) -> str:
@@ -94,14 +94,20 @@ def _synced_from_kubernetes(tables: Tables) -> Iterator[str]:
 def _ambiguous_calls(store: Store) -> Iterator[str]:
     """Yield each call for which only two wildcard intentions exist, and only the source's allows it."""
     rows = intention.list_all(store, WatchSet())[1]
-    by_ends = {(row.source_peer, row.source_name, row.destination_name): row for row in rows}
-    to_all = [row for row in rows if row.destination_name == WILDCARD and row.source_name != WILDCARD]
-    from_all = [row for row in rows if row.source_name == WILDCARD and row.destination_name != WILDCARD]
-    for of_source, of_destination in product(to_all, from_all):
-        peer, source, destination = of_source.source_peer, of_source.source_name, of_destination.destination_name
-        is_decided = (peer, source, destination) in by_ends
-        is_restricted = of_source.action == "allow" and of_destination.action != "allow"
-        if peer == of_destination.source_peer and is_restricted and not is_decided:
+    intentions_by_names = {(row.source_peer, row.source_name, row.destination_name): row for row in rows}
+    wildcard_destination_rows = [
+        row for row in rows if row.destination_name == WILDCARD and row.source_name != WILDCARD
+    ]
+    wildcard_source_rows = [row for row in rows if row.source_name == WILDCARD and row.destination_name != WILDCARD]
+    for source_intention, destination_intention in product(wildcard_destination_rows, wildcard_source_rows):
+        peer, source, destination = (
+            source_intention.source_peer,
+            source_intention.source_name,
+            destination_intention.destination_name,
+        )
+        is_decided = (peer, source, destination) in intentions_by_names
+        is_restricted = source_intention.action == "allow" and destination_intention.action != "allow"
+        if peer == destination_intention.source_peer and is_restricted and not is_decided:
             yield f"{source} => {destination}"
 
 
@@ -167,7 +173,7 @@ def _unsupported_in_instance(kind: str, proxy_config: ConnectProxyConfig | None,
 
 
 def _unsupported_in_config(config: Mapping[str, Any] | None) -> Iterator[Unsupported]:
-    if unsupported.BOOTSTRAP_TEMPLATE.replace("_", "") in folded_keys(config):
+    if unsupported.BOOTSTRAP_TEMPLATE_KEY.replace("_", "") in folded_keys(config):
         yield Unsupported.PROXY_KEY
 
 
@@ -176,9 +182,11 @@ def _unsupported_in_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, s
         yield Unsupported.CA_PROVIDER, config.provider
     elif config.provider == "vault":
         keys = folded_keys(config.config)
-        yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.NOT_FOR_VAULT if key in keys)
-        login = keys.get("authmethod")
-        for block in login if isinstance(login, list | tuple) else [login]:  # HCL wraps each block in a list
+        yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.UNSUPPORTED_VAULT_KEYS if key in keys)
+        auth_method = keys.get("authmethod")
+        for block in (
+            auth_method if isinstance(auth_method, list | tuple) else [auth_method]
+        ):  # HCL wraps each block in a list
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.SUPPORTED_VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)

@@ -21,11 +21,13 @@ from pyconsul_agent.structs.config_kinds import (
 )
 from pyconsul_agent.structs.health import HealthCheck
 
-OVERLOOKED_CAS = "a transaction was aborted because a node or check CAS failed; Consul commits its other operations"
+IGNORED_CAS_FAILURE = (
+    "a transaction was aborted because a node or check CAS failed; Consul commits its other operations"
+)
 AMBIGUOUS_CHECK_DELETION = (
     "a transaction deleted a check without specifying its node or ID; Consul aborts the transaction"
 )
-UNSEEN_CHANGE = "a registration changed only SocketPath or Locality; Consul keeps the previous value"
+CHANGE_IGNORED_BY_CONSUL = "a registration changed only SocketPath or Locality; Consul keeps the previous value"
 NODE_CASE_CHANGED = "a node was re-registered with different capitalization; Consul keeps the old name in some rows"
 NODE_CASE_MISMATCH = (
     "a registration was refused because its check capitalizes the node name differently; Consul 1.16 accepts it"

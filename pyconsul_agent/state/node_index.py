@@ -8,28 +8,28 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyconsul_agent.state.store import Store, Txn
-from pyconsul_agent.state.system import NODE_INDEXES, enabled_at
+from pyconsul_agent.state.system import NODE_INDEXES, feature_enabled_index
 from pyconsul_agent.structs.catalog import Node, NodeService
 
 PREFIX = "node."
 LAST_EXTINCTION_INDEX = "node_last_extinction"
 
 
-def service_deleted(txn: Txn, node: str) -> None:
+def on_service_deleted(txn: Txn, node: str) -> None:
     """Raise a node's index after one of its instances was deleted."""
-    if enabled_at(txn.tables, NODE_INDEXES):
+    if feature_enabled_index(txn.tables, NODE_INDEXES):
         txn.set_index(PREFIX + node.lower())
 
 
-def node_deleted(txn: Txn, node: str) -> None:
+def on_node_deleted(txn: Txn, node: str) -> None:
     """Remove a node's index after the node and its services were deleted."""
     txn.delete_index(PREFIX + node.lower())
-    node_id_removed(txn)
+    on_node_id_removed(txn)
 
 
-def node_id_removed(txn: Txn) -> None:
+def on_node_id_removed(txn: Txn) -> None:
     """Raise the extinction index, because a node ID no longer resolves to a node."""
-    if enabled_at(txn.tables, NODE_INDEXES):
+    if feature_enabled_index(txn.tables, NODE_INDEXES):
         txn.set_index(LAST_EXTINCTION_INDEX)
 
 
@@ -39,7 +39,7 @@ def index_of(store: Store, node: Node | None, services: Iterable[NodeService], s
     Deletions from before the feature was enabled left no trace. So the result is never below the index at which it was
     enabled, unless the node does not exist and the caller has never `seen_index` it.
     """
-    enabled_index = enabled_at(store.tables, NODE_INDEXES)
+    enabled_index = feature_enabled_index(store.tables, NODE_INDEXES)
     if not enabled_index:  # the nodes table's index still wakes watchers of a deleted node
         return store.index("nodes") if node is None and seen_index > 1 else 0
     if node is None:

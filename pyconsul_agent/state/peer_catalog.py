@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Generic, TypeVar, cast
 
-from pyconsul_agent.state.keys import exact_key, peer_index, peer_key
+from pyconsul_agent.state.keys import exact_key, peer_index_name, peer_key
 from pyconsul_agent.state.schema import INDEX_TABLE, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
@@ -73,7 +73,7 @@ class _PeerStore:
         self._peer = peer
 
     def index(self, *names: str) -> int:
-        return self._store.index(*(peer_index(self._peer, name) for name in names))
+        return self._store.index(*(peer_index_name(self._peer, name) for name in names))
 
 
 def peer_catalog(store: Store, peer: str, *, is_hidden: bool = False) -> Store:
@@ -81,12 +81,12 @@ def peer_catalog(store: Store, peer: str, *, is_hidden: bool = False) -> Store:
     return cast(Store, _PeerStore(store, peer, is_hidden=is_hidden))
 
 
-def watch_at_peer(watch: WatchSet, peer: str, looked_at: WatchSet) -> None:
-    """Copy the watches that a `peer_catalog` query recorded in `looked_at` to `watch`, using the real table keys."""
-    for watched_keys, note in ((looked_at.rows, watch.row), (looked_at.prefixes, watch.prefix)):
+def watch_at_peer(watch: WatchSet, peer: str, peer_watch: WatchSet) -> None:
+    """Copy the watches that a `peer_catalog` query recorded in `peer_watch` to `watch`, using the real table keys."""
+    for watched_keys, note in ((peer_watch.rows, watch.row), (peer_watch.prefixes, watch.prefix)):
         for table, key in watched_keys:
             if table == INDEX_TABLE:
-                note(table, exact_key(peer_index(peer, "")) + key)
+                note(table, exact_key(peer_index_name(peer, "")) + key)
             elif table.partition(".")[0] in CATALOG_TABLES:
                 note(IMPORTED_TABLE_PREFIX + table, peer_key(peer, "") + key)
 

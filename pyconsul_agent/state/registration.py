@@ -6,7 +6,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
-from pyconsul_agent.state.keys import check_key, kind_index, node_prefix, service_index, service_key
+from pyconsul_agent.state.keys import check_key, kind_index_name, node_prefix, service_index, service_key
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
@@ -75,10 +75,10 @@ def put_node(txn: Txn, node: Node) -> None:
     if node.id:
         existing = txn.tables.nodes.first("id", fold(node.id))
         if existing is None:
-            _refuse_taken_name(txn, node, f'Error while renaming Node ID: "{node.id}"', anonymous_too=False)
+            _refuse_taken_name(txn, node, f'Error while renaming Node ID: "{node.id}"', even_without_id=False)
         elif fold(existing.node) != fold(node.node):
-            words = f'Error while renaming Node ID: "{node.id}" ({node.address})'
-            _refuse_taken_name(txn, node, words, anonymous_too=True)
+            error_prefix = f'Error while renaming Node ID: "{node.id}" ({node.address})'
+            _refuse_taken_name(txn, node, error_prefix, even_without_id=True)
             delete_node(txn, existing.node)
     if existing is None:
         existing = txn.tables.nodes.get(fold(node.node))
@@ -87,7 +87,7 @@ def put_node(txn: Txn, node: Node) -> None:
     if existing is not None and existing.node != node.node:
         mixed_servers.note_difference(txn, mixed_servers.NODE_CASE_CHANGED)
     elif existing is not None and equal_ignoring_indexes(existing, replace(node, locality=existing.locality)):
-        mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
+        mixed_servers.note_difference(txn, mixed_servers.CHANGE_IGNORED_BY_CONSUL)
     row = replace(node, create_index=existing.create_index if existing else txn.index, modify_index=txn.index)
     _update_node_name_case(txn, row.node)
     txn.put(txn.tables.nodes, fold(row.node), row)
@@ -95,14 +95,15 @@ def put_node(txn: Txn, node: Node) -> None:
     _touch_services_of(txn, row.node)
 
 
-def _refuse_taken_name(txn: Txn, node: Node, words: str, *, anonymous_too: bool) -> None:
-    other = txn.tables.nodes.get(fold(node.node))
-    if other is None or other.id == node.id or (not other.id and not anonymous_too):
+def _refuse_taken_name(txn: Txn, node: Node, error_prefix: str, *, even_without_id: bool) -> None:
+    same_name_node = txn.tables.nodes.get(fold(node.node))
+    if same_name_node is None or same_name_node.id == node.id or (not same_name_node.id and not even_without_id):
         return
-    health = txn.tables.checks.get(check_key(other.node, SERF_HEALTH))
-    if health is not None and health.status != CRITICAL:
+    serf_check = txn.tables.checks.get(check_key(same_name_node.node, SERF_HEALTH))
+    if serf_check is not None and serf_check.status != CRITICAL:
         raise RPCError(
-            f"{words}: Node name {node.node} is reserved by node {other.id} with name {other.node} ({other.address})"
+            f"{error_prefix}: Node name {node.node} is reserved by node {same_name_node.id} "
+            f"with name {same_name_node.node} ({same_name_node.address})"
         )
 
 
@@ -125,7 +126,7 @@ def _update_node_name_case(txn: Txn, node: str) -> None:
 
 def _touch_services_of(txn: Txn, node: str) -> None:
     for row in txn.tables.services.scan(node_prefix(node)):
-        txn.raise_index(service_index(row.service.service), kind_index(row.service.kind))
+        txn.raise_index(service_index(row.service.service), kind_index_name(row.service.kind))
 
 
 def stored_form(service: NodeService) -> NodeService:
@@ -150,20 +151,20 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     row = virtual_ip.with_addresses(txn, stored_form(service))
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
-    old = existing.service if existing is not None else None
-    if old is None or not equal_ignoring_indexes(old, row):
+    old_service = existing.service if existing is not None else None
+    if old_service is None or not equal_ignoring_indexes(old_service, row):
         owner = txn.tables.nodes.get(fold(node))
         if owner is None:
             raise RPCError("Missing node registration")
-        if old is not None and _is_unseen_change(old, row):
-            mixed_servers.note_difference(txn, mixed_servers.UNSEEN_CHANGE)
-        row = replace(row, create_index=old.create_index if old else txn.index, modify_index=txn.index)
+        if old_service is not None and _consul_ignores_change(old_service, row):
+            mixed_servers.note_difference(txn, mixed_servers.CHANGE_IGNORED_BY_CONSUL)
+        row = replace(row, create_index=old_service.create_index if old_service else txn.index, modify_index=txn.index)
         txn.put(txn.tables.services, key, ServiceRow(owner.node, row))
-        txn.raise_index(SERVICES, service_index(row.service), kind_index(row.kind))
-    gateway.service_registered(txn, node, service, old)
+        txn.raise_index(SERVICES, service_index(row.service), kind_index_name(row.kind))
+    gateway.service_registered(txn, node, service, old_service)
 
 
-def _is_unseen_change(old: NodeService, new: NodeService) -> bool:
+def _consul_ignores_change(old: NodeService, new: NodeService) -> bool:
     """Return whether the instances differ only in their socket path or locality.
 
     compat: Consul ignores these two fields when it checks whether an instance has changed.
@@ -220,7 +221,7 @@ def put_check(txn: Txn, check: HealthCheck) -> None:
 def touch_check_services(txn: Txn, check: HealthCheck, service: ServiceRow | None) -> None:
     """Raise the indexes of the services that a check applies to. `service` is the instance that it names."""
     if service is not None:
-        txn.raise_index(service_index(service.service.service), kind_index(service.service.kind))
+        txn.raise_index(service_index(service.service.service), kind_index_name(service.service.kind))
     elif not check.service_id:
         _touch_services_of(txn, check.node)
 
@@ -234,7 +235,7 @@ def _invalidate_sessions(txn: Txn, key: bytes) -> None:
             failed_checks += _set_session_checks(txn, session)
 
 
-def session_changed(txn: Txn, session: Session) -> None:
+def on_session_changed(txn: Txn, session: Session) -> None:
     """Update the checks of type `session` that refer to a session that was created or destroyed."""
     for key in _set_session_checks(txn, session):
         _invalidate_sessions(txn, key)
@@ -299,7 +300,7 @@ def delete_node(txn: Txn, node: str) -> None:
         txn.delete(txn.tables.coordinates, key)
         txn.set_index("coordinates")
     txn.delete(txn.tables.nodes, fold(node))
-    node_index.node_deleted(txn, node)
+    node_index.on_node_deleted(txn, node)
     txn.set_index(NODES)
     for session in txn.tables.sessions.lookup("node", fold(node)):
         sessions.invalidate(txn, session)
@@ -315,11 +316,11 @@ def delete_service(txn: Txn, node: str, service_id: str) -> None:
         delete_check(txn, node, check.check_id)
     txn.delete(txn.tables.services, key)
     txn.set_index(CHECKS)
-    txn.raise_index(SERVICES, kind_index(row.service.kind))
+    txn.raise_index(SERVICES, kind_index_name(row.service.kind))
     has_other_instances = txn.tables.services.first("name", fold(row.service.service)) is not None
-    node_index.service_deleted(txn, node)
+    node_index.on_service_deleted(txn, node)
     virtual_ip.release(txn, row.service.service)
-    gateway.service_removed(txn, row)
+    gateway.on_service_removed(txn, row)
     if has_other_instances:
         txn.raise_index(service_index(row.service.service))
     else:

@@ -9,7 +9,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 
 
-class RightsBasis(NamedTuple):
+class PermissionBasis(NamedTuple):
     """A token, its roles and their policies.
 
     `watch` covers their rows, and is None if the token is not stored on this server.
@@ -20,15 +20,15 @@ class RightsBasis(NamedTuple):
     watch: WatchSet | None = None
 
 
-NO_BASIS = RightsBasis()
+NO_BASIS = PermissionBasis()
 
 
-def empty_basis(secret: str) -> RightsBasis:
-    """Return an empty `RightsBasis`, for use while ACLs are disabled."""
+def empty_basis(secret: str) -> PermissionBasis:
+    """Return an empty `PermissionBasis`, for use while ACLs are disabled."""
     return NO_BASIS
 
 
-def rights_basis(store: Store, secret_id: str) -> RightsBasis:
+def permission_basis(store: Store, secret_id: str) -> PermissionBasis:
     """Return the token, roles and policies that determine a secret's permissions."""
     tables, watch = store.tables, WatchSet()
     token = tables.acl_tokens.get(exact_key(secret_id))
@@ -47,4 +47,4 @@ def rights_basis(store: Store, secret_id: str) -> RightsBasis:
         linked_index(store, watch, tables.acl_roles, role_ids),
         linked_index(store, watch, tables.acl_policies, policy_ids),
     )
-    return RightsBasis(index if index > token.create_index else 0, watch)
+    return PermissionBasis(index if index > token.create_index else 0, watch)

@@ -24,7 +24,7 @@ NODE_INDEXES = "pyconsul-node-indexes"
 """A pyconsul feature switch, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
 
 
-def enabled_at(tables: Tables, feature: str) -> int:
+def feature_enabled_index(tables: Tables, feature: str) -> int:
     """Return the index at which a feature was enabled, or 0 if it is disabled."""
     if feature == NODE_INDEXES:
         return tables.index.get(fold(feature)) or 0
@@ -73,8 +73,8 @@ def federation_states(store: Store, watch: WatchSet) -> tuple[int, list[Federati
 
 def set_federation_state(txn: Txn, state: FederationState) -> None:
     """Store a datacenter's federation state."""
-    in_primary = state.primary_modify_index or txn.index
-    put_indexed(txn, txn.tables.federation_states, fold(state.datacenter), state, primary_modify_index=in_primary)
+    primary_index = state.primary_modify_index or txn.index
+    put_indexed(txn, txn.tables.federation_states, fold(state.datacenter), state, primary_modify_index=primary_index)
     txn.set_index(FEDERATION_STATES)
 
 

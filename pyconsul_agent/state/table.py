@@ -24,7 +24,7 @@ TUPLE_ROWS_MAX = 16
 
 Most keys have one row, and a SortedList takes 600 bytes.
 """
-SCAN_SLICE = 8192
+SCAN_SLICE_ROWS = 8192
 
 
 def fold(text: str) -> bytes:
@@ -127,9 +127,9 @@ class Table(Generic[RowT]):
 
     def lookup(self, index: str, key: bytes) -> list[RowT]:
         """Return the rows under `key` in the secondary `index`, in primary key order."""
-        return [self.rows[primary] for primary in self._indexes[index].get(key, ())]
+        return [self.rows[primary_key] for primary_key in self._indexes[index].get(key, ())]
 
-    def count_under(self, index: str, key: bytes) -> int:
+    def count_by_index(self, index: str, key: bytes) -> int:
         """Count the rows that `lookup` would return."""
         return len(self._indexes[index].get(key, ()))
 
@@ -139,22 +139,23 @@ class Table(Generic[RowT]):
 
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
         """Run `scan` in slices."""
-        return in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE)
+        return in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE_ROWS)
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
         """Run `lookup` in slices."""
-        return in_slices(tuple(self._indexes[index].get(key, ())), self._rows_of, SCAN_SLICE)
+        return in_slices(tuple(self._indexes[index].get(key, ())), self._rows_of, SCAN_SLICE_ROWS)
 
     def _rows_of(self, keys: Iterable[bytes]) -> Iterable[RowT]:
         return map(self.rows.__getitem__, keys)
 
-    def lookup_under(self, index: str, key: bytes, prefix: bytes) -> list[RowT]:
+    def lookup_with_prefix(self, index: str, key: bytes, prefix: bytes) -> list[RowT]:
         """Return the rows of `lookup` whose primary keys have `prefix`."""
         primary_keys = self._indexes[index].get(key, ())
         if isinstance(primary_keys, tuple):
-            return [self.rows[primary] for primary in primary_keys if primary.startswith(prefix)]
+            return [self.rows[primary_key] for primary_key in primary_keys if primary_key.startswith(prefix)]
         return [
-            self.rows[primary] for primary in primary_keys.irange(prefix, prefix_end(prefix), inclusive=(True, False))
+            self.rows[primary_key]
+            for primary_key in primary_keys.irange(prefix, prefix_end(prefix), inclusive=(True, False))
         ]
 
     def first(self, index: str, key: bytes) -> RowT | None:
@@ -175,18 +176,18 @@ class Table(Generic[RowT]):
         if self._frozen_view is not None:
             self._detach()
         self.version += 1
-        old = self.rows.get(key)
-        if old is None:
+        old_row = self.rows.get(key)
+        if old_row is None:
             self._key_order.add(key)
         self.rows[key] = row
         for index, function in self._index_functions.items():
-            before, after = () if old is None else function(old), function(row)
-            if before == after:
+            old_index_keys, new_index_keys = () if old_row is None else function(old_row), function(row)
+            if old_index_keys == new_index_keys:
                 continue
             entries = self._indexes[index]
-            _remove_from_index(entries, key, before)
-            _add_to_index(entries, key, after)
-        return old
+            _remove_from_index(entries, key, old_index_keys)
+            _add_to_index(entries, key, new_index_keys)
+        return old_row
 
     def put_all(self, keys: list[bytes], rows: list[RowT]) -> None:
         """Reinsert in bulk the keys and rows that `remove_prefix` returned."""
@@ -203,13 +204,13 @@ class Table(Generic[RowT]):
         """Delete a row and return it, or None if it did not exist."""
         if self._frozen_view is not None:
             self._detach()
-        old = self.rows.pop(key, None)
-        if old is not None:
+        old_row = self.rows.pop(key, None)
+        if old_row is not None:
             self.version += 1
             self._key_order.remove(key)
             for index, function in self._index_functions.items():
-                _remove_from_index(self._indexes[index], key, function(old))
-        return old
+                _remove_from_index(self._indexes[index], key, function(old_row))
+        return old_row
 
     def remove_prefix(self, prefix: bytes) -> tuple[list[bytes], list[RowT]]:
         """Delete all rows with `prefix`, ten times as fast as one by one. Return their keys and rows, in order."""

@@ -94,8 +94,12 @@ class MeshView:
         return ServiceTopology(
             upstreams=self._instances(filter(shows, upstreams)),
             downstreams=self._instances(filter(shows, downstreams)),
-            upstream_decisions={other: self._intention_decision(name, other) for other in upstreams},
-            downstream_decisions={other: self._intention_decision(other, name) for other in downstreams},
+            upstream_decisions={
+                other_service: self._intention_decision(name, other_service) for other_service in upstreams
+            },
+            downstream_decisions={
+                other_service: self._intention_decision(other_service, name) for other_service in downstreams
+            },
             metrics_protocol=self._protocol(name, kind),
             transparent_proxy=modes == {"transparent"},
             upstream_sources=upstreams,
@@ -118,16 +122,22 @@ class MeshView:
         virtual_ip_services = (row.service for row in self._store.tables.virtual_ips.scan())
         candidates |= {service.service_name.name for service in virtual_ip_services if not service.peer}
         return {
-            other: reason
-            for other in sorted(candidates - {CONSUL_SERVICE, name})
-            if (reason := self._allow_reason(name, other))
+            candidate: reason
+            for candidate in sorted(candidates - {CONSUL_SERVICE, name})
+            if (reason := self._allow_reason(name, candidate))
         }
 
     def allowed_destinations(self, name: str) -> list[str]:
         """Return the external services, defined by a `Destination` in their defaults, that `name` may call."""
         _, defaults = config_entry.by_kind(self._store, self._watch, SERVICE_DEFAULTS)
-        external = [entry.name for entry in defaults if isinstance(entry, ServiceConfigEntry) and entry.destination]
-        return [other for other in external if other != name and self._allow_reason(name, other)]
+        external_names = [
+            entry.name for entry in defaults if isinstance(entry, ServiceConfigEntry) and entry.destination
+        ]
+        return [
+            destination
+            for destination in external_names
+            if destination != name and self._allow_reason(name, destination)
+        ]
 
     def _links_from_intentions(self, name: str) -> tuple[dict[str, str], dict[str, str]]:
         """Return the upstreams and downstreams implied by intentions for transparent proxies, each with its reason."""
@@ -146,8 +156,8 @@ class MeshView:
         return "default-allow" if self._default_allow else "wildcard-intention"
 
     def _intention_decision(self, source: str, destination: str) -> IntentionDecisionSummary:
-        by_precedence = [(a, b) for b in (destination.lower(), WILDCARD) for a in (source.lower(), WILDCARD)]
-        for pair in by_precedence:
+        keys_by_precedence = [(a, b) for b in (destination.lower(), WILDCARD) for a in (source.lower(), WILDCARD)]
+        for pair in keys_by_precedence:
             if (row := self._intentions.get(pair)) is not None:
                 return IntentionDecisionSummary(
                     default_allow=self._default_allow,
@@ -167,7 +177,7 @@ class MeshView:
         entries = self._store.tables.config_entries
         if all(entries.get(config_entry.entry_key(kind, upstream)) is None for kind in ROUTING_KINDS):
             return [upstream]  # the common case, which avoids compiling a chain
-        request = CompileRequest(upstream, self._datacenter, config_entry.TRIAL_TRUST_DOMAIN)
+        request = CompileRequest(upstream, self._datacenter, config_entry.VALIDATION_TRUST_DOMAIN)
         try:
             _, chain = config_entry.discovery_chain(self._store, self._watch, request)
         except RPCError:  # a Consul 1.16.4 leader accepts proxy-defaults that break a chain
@@ -179,8 +189,10 @@ class MeshView:
         instances: list[CheckServiceNode] = []
         for name in sorted(names):
             instances += health.service_nodes(self._store, self._watch, name)[1]
-            _, in_mesh = health.service_nodes(self._store, self._watch, name, connect=True)
-            instances += [row for row in in_mesh if row.service is not None and row.service.kind == CONNECT_PROXY]
+            _, mesh_instances = health.service_nodes(self._store, self._watch, name, connect=True)
+            instances += [
+                row for row in mesh_instances if row.service is not None and row.service.kind == CONNECT_PROXY
+            ]
         return tuple(instances) or None
 
     def _protocol(self, name: str, kind: str) -> str:

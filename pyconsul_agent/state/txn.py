@@ -95,10 +95,10 @@ def _apply_kv_op(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
         return txn.tables.kvs.scan(op.dir_ent.key)
     if op.verb == GET_OR_EMPTY:
         return [txn.tables.kvs.get(op.dir_ent.key) or replace(op.dir_ent, value=None)]
-    verb = _KV_VERBS.get(op.verb)
-    if verb is None:
+    verb_handler = _KV_VERBS.get(op.verb)
+    if verb_handler is None:
         raise RPCError(f'unknown KV verb "{op.verb}"')
-    row = verb(txn, op.dir_ent)
+    row = verb_handler(txn, op.dir_ent)
     if row is None:
         return []
     return [row if op.verb == "get" else replace(row, value=None)]
@@ -224,21 +224,21 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
 
 def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
     key, cas_index = service_key(op.node, op.service.id), op.service.modify_index
-    words = f'service "{op.service.id}" on node "{op.node}"'
+    description = f'service "{op.service.id}" on node "{op.node}"'
     existing = txn.tables.services.get(key)
     stored_index = existing.service.modify_index if existing else None
     if op.verb == "get":
         if existing is None:
-            raise RPCError(f"{words} doesn't exist")
+            raise RPCError(f"{description} doesn't exist")
         return [TxnResult(service=existing.service)]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise RPCError(f"failed to set {words}, index is stale")
+            raise RPCError(f"failed to set {description}, index is stale")
         registration.put_service(txn, op.node, op.service)
         return [TxnResult(service=txn.tables.services.rows[key].service)]
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise RPCError(f"failed to delete {words}, index is stale")
+            raise RPCError(f"failed to delete {description}, index is stale")
         registration.deregister_service(txn, op.node, op.service.id)
         return []
     raise RPCError(f'unknown Service verb "{op.verb}"')
@@ -246,21 +246,21 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
 
 def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
     key, cas_index = check_key(op.check.node, op.check.check_id), op.check.modify_index
-    words = f'check "{op.check.check_id}" on node "{op.check.node}"'
+    description = f'check "{op.check.check_id}" on node "{op.check.node}"'
     existing = txn.tables.checks.get(key)
     stored_index = existing.modify_index if existing else None
     if op.verb == "get":
         if existing is None:
-            raise RPCError(f"{words} doesn't exist")
+            raise RPCError(f"{description} doesn't exist")
         return [TxnResult(check=existing)]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise RPCError(f"failed to set {words}, index is stale")
+            raise RPCError(f"failed to set {description}, index is stale")
         registration.put_check(txn, op.check)
         return [TxnResult(check=txn.tables.checks.rows[key])]
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise RPCError(f"failed to delete {words}, index is stale")
+            raise RPCError(f"failed to delete {description}, index is stale")
         if not (op.check.node and op.check.check_id):
             mixed_servers.note_difference(txn, mixed_servers.AMBIGUOUS_CHECK_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)
@@ -275,7 +275,7 @@ def _apply_session_op(txn: Txn, op: TxnSessionOp) -> list[TxnResult]:
     if row is None:
         raise RPCError("failed to delete session: not found")
     sessions.remove_row(txn, row)
-    registration.session_changed(txn, row)
+    registration.on_session_changed(txn, row)
     return []
 
 

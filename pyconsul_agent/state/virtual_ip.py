@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.keys import kind_index, service_index, service_key
+from pyconsul_agent.state.keys import kind_index_name, service_index, service_key
 from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store, Txn
-from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import config_kinds as kinds
@@ -30,7 +30,7 @@ from pyconsul_agent.structs.virtual_ip import (
 TABLE = "service-virtual-ips"
 NETWORK_ADDRESS = 0xF000_0000
 OFFSET_END = 0x0FFF_FFFE
-IPV4_IN_IPV6 = bytes(10) + b"\xff\xff"
+IPV4_MAPPED_PREFIX = bytes(10) + b"\xff\xff"
 COUNTER, RELEASED = b"counter", b"released"
 """The two rows of the free table. compat: Consul's key ignores the address, so only the last released one is reused."""
 ENTRY_KINDS = (
@@ -88,7 +88,7 @@ def _allocate_ip(txn: Txn) -> bytes:
     offset = _ip_offset((free_ips.get(COUNTER) or FreeVirtualIP()).ip) + 1
     if offset >= OFFSET_END:
         raise RPCError("cannot allocate any more unique service virtual IPs")
-    ip = IPV4_IN_IPV6 + offset.to_bytes(4)
+    ip = IPV4_MAPPED_PREFIX + offset.to_bytes(4)
     txn.put(free_ips, COUNTER, FreeVirtualIP(ip=ip, is_counter=True))
     return ip
 
@@ -101,11 +101,15 @@ def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
     """
     tables, key = txn.tables, fold(name)
     row = tables.virtual_ips.get(row_key(name, peer))
-    if row is None or not enabled_at(tables, VIRTUAL_IPS) or (not peer and tables.services.first("name", key)):
+    if (
+        row is None
+        or not feature_enabled_index(tables, VIRTUAL_IPS)
+        or (not peer and tables.services.first("name", key))
+    ):
         return
     if any(tables.config_entries.get(join(fold(kind), key)) for kind in ENTRY_KINDS):
         return
-    if enabled_at(tables, GATEWAY_VIRTUAL_IPS) and any(
+    if feature_enabled_index(tables, GATEWAY_VIRTUAL_IPS) and any(
         link.gateway_kind == kinds.TERMINATING_GATEWAY and link.gateway.name != gateway
         for link in tables.gateway_services.lookup("service", key)
     ):
@@ -120,9 +124,13 @@ def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeServic
     new_addresses: dict[str, ServiceAddress] = {}
     is_proxy = service.kind == CONNECT_PROXY
     name = service.proxy.destination_service_name if is_proxy else service.service
-    if (is_proxy or service.connect.native) and name and enabled_at(txn.tables, VIRTUAL_IPS):
+    if (is_proxy or service.connect.native) and name and feature_enabled_index(txn.tables, VIRTUAL_IPS):
         new_addresses[VIRTUAL_TAG] = ServiceAddress(address=_assign_ip(txn, name, peer), port=service.port)
-    if service.kind == kinds.TERMINATING_GATEWAY and not peer and enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
+    if (
+        service.kind == kinds.TERMINATING_GATEWAY
+        and not peer
+        and feature_enabled_index(txn.tables, GATEWAY_VIRTUAL_IPS)
+    ):
         new_addresses |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
     return (
         replace(service, tagged_addresses={**(service.tagged_addresses or {}), **new_addresses})
@@ -146,12 +154,14 @@ def entry_has_address(kind: str, name: str) -> bool:
     return kind in ENTRY_KINDS and bool(name) and not (kind == kinds.SERVICE_INTENTIONS and kinds.WILDCARD in name)
 
 
-def entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
+def on_entry_written(txn: Txn, entry: kinds.ConfigEntry, existing: kinds.ConfigEntry | None) -> None:
     """Assign and release virtual IPs for a config entry that is about to replace `existing`. Raises RPCError."""
     name = kinds.entry_name(entry)
-    if entry_has_address(kinds.entry_kind(entry), name) and enabled_at(txn.tables, VIRTUAL_IPS):
+    if entry_has_address(kinds.entry_kind(entry), name) and feature_enabled_index(txn.tables, VIRTUAL_IPS):
         _assign_ip(txn, name)
-    if not isinstance(entry, TerminatingGatewayConfigEntry) or not enabled_at(txn.tables, GATEWAY_VIRTUAL_IPS):
+    if not isinstance(entry, TerminatingGatewayConfigEntry) or not feature_enabled_index(
+        txn.tables, GATEWAY_VIRTUAL_IPS
+    ):
         return
     if isinstance(existing, TerminatingGatewayConfigEntry) and existing.services == entry.services:
         return
@@ -176,16 +186,16 @@ def _has_mesh_instance(tables: Tables, name: str) -> bool:
 
 
 def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, ServiceAddress]) -> None:
-    old = row.service.tagged_addresses
+    old_addresses = row.service.tagged_addresses
     new_addresses = {
-        tag: address for tag, address in (old or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")
+        tag: address for tag, address in (old_addresses or {}).items() if not tag.startswith(f"{VIRTUAL_TAG}:")
     } | addresses
-    if new_addresses != old:
+    if new_addresses != old_addresses:
         # compat: Consul's copy of the instance has empty tags and metadata where it had none.
         tags, meta = row.service.tags or (), row.service.meta or {}
         service = replace(row.service, tags=tags, meta=meta, tagged_addresses=new_addresses, modify_index=txn.index)
         txn.put(txn.tables.services, service_key(row.node, service.id), replace(row, service=service))
-        txn.raise_index("services", service_index(service.service), kind_index(service.kind))
+        txn.raise_index("services", service_index(service.service), kind_index_name(service.kind))
 
 
 def set_manual_ips(txn: Txn, request: ServiceVirtualIP) -> ManualIPsResponse:
@@ -193,15 +203,15 @@ def set_manual_ips(txn: Txn, request: ServiceVirtualIP) -> ManualIPsResponse:
     table, key = txn.tables.virtual_ips, row_key(request.service.service_name.name, request.service.peer)
     if key not in table.rows:
         return ManualIPsResponse()
-    claimed_ips, losers = frozenset(request.manual_ips or ()), []
-    for other, row in list(table.rows.items()):
+    claimed_ips, unassigned_from = frozenset(request.manual_ips or ()), []
+    for other_key, row in list(table.rows.items()):
         if row.service.service_name != request.service.service_name and claimed_ips.intersection(row.manual_ips or ()):
             remaining_ips = tuple(ip for ip in row.manual_ips or () if ip not in claimed_ips)
-            txn.put(table, other, replace(row, manual_ips=remaining_ips or None, modify_index=txn.index))
-            losers.append(row.service)
+            txn.put(table, other_key, replace(row, manual_ips=remaining_ips or None, modify_index=txn.index))
+            unassigned_from.append(row.service)
     txn.put(table, key, replace(table.rows[key], manual_ips=request.manual_ips, modify_index=txn.index))
     _raise_indexes(txn, request.service.peer)
-    return ManualIPsResponse(found=True, unassigned_from=tuple(losers) or None)
+    return ManualIPsResponse(found=True, unassigned_from=tuple(unassigned_from) or None)
 
 
 # --- enabling them in a cluster that already has a mesh ---------------------------------------------------------
@@ -209,7 +219,7 @@ def set_manual_ips(txn: Txn, request: ServiceVirtualIP) -> ManualIPsResponse:
 
 def is_enabled(tables: Tables) -> bool:
     """Return whether services get virtual IPs, including services behind terminating gateways."""
-    return bool(enabled_at(tables, VIRTUAL_IPS) and enabled_at(tables, GATEWAY_VIRTUAL_IPS))
+    return bool(feature_enabled_index(tables, VIRTUAL_IPS) and feature_enabled_index(tables, GATEWAY_VIRTUAL_IPS))
 
 
 def is_transparent_mode_used(tables: Tables) -> bool:

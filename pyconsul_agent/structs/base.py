@@ -112,32 +112,32 @@ class GoStruct(Record, kw_only=True, forbid_unknown_fields=True):
     """
 
 
-def write_condition(field_: Field, hint: Any, mark: str) -> str:
+def write_condition(field_: Field, hint: Any, metadata_key: str) -> str:
     """Return the condition on `value` under which a generated codec writes a field, or "" if it always does."""
     if field_.metadata.get("omit_true"):
         return f"value.{field_.name} is not True"
-    if not field_.metadata.get(mark):
+    if not field_.metadata.get(metadata_key):
         return ""
-    empty_counts = hint in OPTIONAL_NUMBER_TYPES or field_.metadata.get("keep_empty")
-    return f"value.{field_.name} is not None" if empty_counts else f"value.{field_.name}"
+    keeps_empty = hint in OPTIONAL_NUMBER_TYPES or field_.metadata.get("keep_empty")
+    return f"value.{field_.name} is not None" if keeps_empty else f"value.{field_.name}"
 
 
-def convert_struct(source: Any, form: type[ClassT], **fields_: Any) -> ClassT:
-    """Return a `form` struct built from `fields_`, taking the other fields from those of the same name in `source`."""
+def convert_struct(source: Any, target_type: type[ClassT], **fields_: Any) -> ClassT:
+    """Return a `target_type` struct built from `fields_`, copying the other fields by name from `source`."""
     kind: Any = type(source)
-    shared_fields = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, form))}
-    return form(**(shared_fields | fields_))
+    shared_fields = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, target_type))}
+    return target_type(**(shared_fields | fields_))
 
 
 @cache
-def _shared_field_names(kind: type, form: type) -> tuple[str, ...]:
-    return tuple({spec.name for spec in fields(kind)} & {spec.name for spec in fields(form)})
+def _shared_field_names(kind: type, target_type: type) -> tuple[str, ...]:
+    return tuple({spec.name for spec in fields(kind)} & {spec.name for spec in fields(target_type)})
 
 
 @cache
-def _field_values_getter(kind: type, *left_out: str) -> Callable[[Any], Any]:
+def _field_values_getter(kind: type, *excluded_names: str) -> Callable[[Any], Any]:
     """Return a function that extracts a struct's field values for comparison and hashing."""
-    names = [spec.name for spec in fields(kind) if spec.name not in left_out]
+    names = [spec.name for spec in fields(kind) if spec.name not in excluded_names]
     return attrgetter(*names) if names else lambda value: ()
 
 
@@ -150,7 +150,7 @@ def equal_ignoring_indexes(record: ClassT, other: ClassT) -> bool:
 
 CUSTOM_ENCODED_STRUCTS: set[type] = set()
 """Structs that are encoded as a raw string containing nested msgpack. `wire.config_entry` has their codecs."""
-OWN_FORMS_PLUGIN = "pyconsul_agent.wire.config_entry"
+CUSTOM_CODEC_MODULE = "pyconsul_agent.wire.config_entry"
 """The codec module for `CUSTOM_ENCODED_STRUCTS`.
 
 It depends on the general codec, which therefore imports it lazily by name.

@@ -14,10 +14,10 @@ from pyconsul_agent.record import Record, fields
 from pyconsul_agent.structs.base import Duration, GoStruct, newer_field, wire
 
 STATUSES = ("passing", "warning", "critical")
-REMOTE_SCRIPTS_OFF = (
+REMOTE_SCRIPTS_OFF_ERROR = (
     "Scripts are disabled on this agent from remote calls; to enable, configure 'enable_script_checks' to true"
 )
-LOCAL_SCRIPTS_OFF = (
+LOCAL_SCRIPTS_OFF_ERROR = (
     "Scripts are disabled on this agent; to enable, configure 'enable_script_checks' or "
     "'enable_local_script_checks' to true"
 )
@@ -101,7 +101,7 @@ class CheckDefinition(CheckType):
 
 IGNORED_CHECK_KEYS = ("service_id", "serviceid")
 """Keys that are accepted but ignored in a service's check, since it always belongs to that service."""
-WITHOUT_MEANING_IN_FILES = (*IGNORED_CHECK_KEYS, "token")
+IGNORED_FILE_CHECK_KEYS = (*IGNORED_CHECK_KEYS, "token")
 
 
 def _no_problem(check: CheckType) -> str | None:
@@ -187,17 +187,17 @@ def runs_code(check: CheckType) -> bool:
 def check_problem(check: CheckType, *, newer_wording: bool = False) -> str | None:
     """Return why a definition cannot run, or None if it can."""
     kinds = check_kinds(check)
-    repeats = any(kind.repeats for kind in kinds)
+    is_periodic = any(kind.repeats for kind in kinds)
     if check.interval > 0 and check.ttl > 0:
         return "Interval and TTL cannot both be specified"
-    if repeats and check.interval <= 0:
+    if is_periodic and check.interval <= 0:
         other_kinds = "TCP, UDP or OSService" if newer_wording else "or TCP"
         return f"Interval must be > 0 for Script, HTTP, H2PING, {other_kinds} checks"
-    if ALIAS in kinds and repeats:
+    if ALIAS in kinds and is_periodic:
         return "Interval cannot be set for Alias checks"
     if ALIAS in kinds and check.ttl > 0:
         return "TTL must be not be set for Alias checks"
-    if ALIAS not in kinds and not repeats and check.ttl <= 0:
+    if ALIAS not in kinds and not is_periodic and check.ttl <= 0:
         return "TTL must be > 0 for TTL checks"
     if check.failures_before_warning > max(check.failures_before_critical, 0):
         return "FailuresBeforeWarning can't be higher than FailuresBeforeCritical"

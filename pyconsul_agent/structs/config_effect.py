@@ -12,7 +12,7 @@ from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind
 from pyconsul_agent.version import introduced_in
 
-NAME_MAX = 64
+NAME_LENGTH_MAX = 64
 SAMENESS_GROUPS_NOTE = "sameness groups: they require Consul Enterprise"
 UNSUPPORTED_BY_KIND = {kinds.SAMENESS_GROUP: SAMENESS_GROUPS_NOTE}
 REQUIRED_EXTENSIONS_NOTE = "required Envoy extensions: their sidecars serve no traffic, except on Consul agents"
@@ -39,11 +39,11 @@ def unserved_features(entry: ConfigEntry) -> list[str]:
     """Return a line for each feature of an entry that pyconsul stores but does not act on."""
     kind = entry_kind(entry)
     if kind not in kinds.KINDS:
-        return [f"config entries of kind {ascii(kind)[1:-1][:NAME_MAX]}"]
+        return [f"config entries of kind {ascii(kind)[1:-1][:NAME_LENGTH_MAX]}"]
     features = {UNSUPPORTED_BY_KIND[kind]} if kind in UNSUPPORTED_BY_KIND else set()
     for owner, name, value in _newer_field_values(entry):
         if not name:
-            features.update(f"field {owner}.{ascii(key)[1:-1][:NAME_MAX]}" for key in value if value[key])
+            features.update(f"field {owner}.{ascii(key)[1:-1][:NAME_LENGTH_MAX]}" for key in value if value[key])
         elif name == "EnvoyExtensions":
             features.update(
                 REQUIRED_EXTENSIONS_NOTE if extension.required else OPTIONAL_EXTENSIONS_NOTE for extension in value
@@ -53,8 +53,8 @@ def unserved_features(entry: ConfigEntry) -> list[str]:
 
 def first_newer_part(entry: ConfigEntry) -> str:
     """Return the first part of an entry that a Consul 1.10 server would lose, or "" if there is none."""
-    if (kind := entry_kind(entry)) not in kinds.REFERENCE_KINDS:
-        return f"config entry kind {ascii(kind)[1:-1][:NAME_MAX]}"
+    if (kind := entry_kind(entry)) not in kinds.CONSUL_1_10_KINDS:
+        return f"config entry kind {ascii(kind)[1:-1][:NAME_LENGTH_MAX]}"
     for owner, name, value in _newer_field_values(entry):
         if name != "Hash" and not (name.endswith("Partition") and value == "default") and _is_nonempty(value):
             return f"{owner}.{name or min(value)}"
@@ -94,17 +94,19 @@ def _newer_field_values(item: Any, in_newer_field: bool = False) -> Iterator[tup
         for element in item.values() if isinstance(item, Mapping) else item:
             yield from _newer_field_values(element, in_newer_field)
     elif is_record(item) and type(item) is not GoTime:
-        form: Any = type(item)
-        for attribute, name, is_later, default in _fields(form):
+        struct_type: Any = type(item)
+        for attribute, name, is_newer, default in _fields(struct_type):
             value = getattr(item, attribute)
             if value == default or value in ((), {}) or (is_record(value) and not value):
                 continue
-            if is_later or in_newer_field:
-                yield form.__name__, name, value
+            if is_newer or in_newer_field:
+                yield struct_type.__name__, name, value
             if name:
-                yield from _newer_field_values(value, is_later or in_newer_field)
+                yield from _newer_field_values(value, is_newer or in_newer_field)
 
 
 @cache
-def _fields(form: Any) -> list[tuple[str, str, bool, Any]]:
-    return [(field.name, field.metadata["wire"], "own" in field.metadata, field.default) for field in fields(form)]
+def _fields(struct_type: Any) -> list[tuple[str, str, bool, Any]]:
+    return [
+        (field.name, field.metadata["wire"], "own" in field.metadata, field.default) for field in fields(struct_type)
+    ]

@@ -270,7 +270,7 @@ _ENTRY_KINDS = (
 )
 KINDS = {row.name: row for row in _ENTRY_KINDS}
 
-REFERENCE_KINDS = tuple(row.name for row in _ENTRY_KINDS if not row.needs)
+CONSUL_1_10_KINDS = tuple(row.name for row in _ENTRY_KINDS if not row.needs)
 """The config entry kinds that exist in Consul 1.10, which every server can store."""
 
 _KIND_BY_CLASS = {row.form: row.name for row in _ENTRY_KINDS if isinstance(row.form, type)}
@@ -280,15 +280,15 @@ def struct_for_kind(kind: str) -> type[ConfigEntry] | None:
     """Return the struct of a kind, or None for an unknown kind."""
     if kind not in KINDS:
         return None
-    form_or_name = KINDS[kind].form
-    if not isinstance(form_or_name, str):
-        return form_or_name
-    module, _, name = form_or_name.partition(".")
-    form: type[ConfigEntry] = getattr(import_module(f"{__package__}.{module}"), name)
-    return form
+    type_or_name = KINDS[kind].form
+    if not isinstance(type_or_name, str):
+        return type_or_name
+    module, _, name = type_or_name.partition(".")
+    entry_type: type[ConfigEntry] = getattr(import_module(f"{__package__}.{module}"), name)
+    return entry_type
 
 
-def rights_for_kind(kind: str) -> Rights:
+def permissions_for_kind(kind: str) -> Rights:
     """Return the ACL permissions that a kind requires.
 
     Unknown kinds from later Consul versions require mesh permissions.

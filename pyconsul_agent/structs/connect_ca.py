@@ -8,7 +8,7 @@ from typing import Any
 from pyconsul_agent.structs.base import GoStruct, GoTime, newer_field, wire
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest
 
-NOT_INITIALIZED = "CA has not finished initializing"
+NOT_INITIALIZED_ERROR = "CA has not finished initializing"
 RATE_LIMITED = "Rate limit reached, try again later"
 SEALED_CA_STATE_ID = "pyconsul-sealed-v1"
 """The ID of the provider state record that contains the encrypted CA in a `snapshot save` archive."""

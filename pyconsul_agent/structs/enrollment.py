@@ -41,13 +41,13 @@ UNDECIDED_ERROR = "it is not certain yet that the machine is gone"
 FORMAT_VERSION = 1
 """The newest format of `enrollment.json` and the trust record that this release can read. See `wire.enrollment`."""
 
-GENERATIONS_SKIPPED = 1_000_000
+RESTORE_GENERATION_GAP = 1_000_000
 """How far a restore advances the generation: more than the earlier cluster can have published since the backup."""
 
 
 def is_after_restore(generation: int, earlier_generation: int) -> bool:
     """Return whether a restore or recovery lies between two generations of the trust record."""
-    return generation > earlier_generation + GENERATIONS_SKIPPED // 2
+    return generation > earlier_generation + RESTORE_GENERATION_GAP // 2
 
 
 class Authority(GoStruct):

@@ -34,7 +34,7 @@ If Envoy rejected the listener, it would keep using the old rules.
 Source = TypeVar("Source", Intention, SourceIntention)
 
 
-def for_earlier_agents(source: Source) -> Source:
+def source_for_older_agents(source: Source) -> Source:
     """Return an equivalent intention without `Contains` and `IgnoreCase`, or a deny intention if none exists."""
     if not newer_header_field(source.permissions or ()):
         return source
@@ -44,11 +44,11 @@ def for_earlier_agents(source: Source) -> Source:
         return replace(source, action="deny", permissions=None)
 
 
-def entry_for_earlier_agents(entry: ConfigEntry) -> ConfigEntry:
+def entry_for_older_agents(entry: ConfigEntry) -> ConfigEntry:
     """Rewrite the sources of a `service-intentions` entry. Any other entry is returned as it is."""
     if not isinstance(entry, ServiceIntentionsConfigEntry) or not entry.sources:
         return entry
-    return replace(entry, sources=tuple(map(for_earlier_agents, entry.sources)))
+    return replace(entry, sources=tuple(map(source_for_older_agents, entry.sources)))
 
 
 def _rewrite_permissions(permissions: Iterable[IntentionPermission]) -> Iterable[IntentionPermission]:
@@ -68,11 +68,17 @@ def _as_regex(header: IntentionHTTPHeaderPermission) -> IntentionHTTPHeaderPermi
         return replace(header, ignore_case=False)
     if not text.isascii() or len(text) > TEXT_CHARACTERS_MAX:
         raise ValueError(text)
-    before = ANY_BYTES if header.suffix or header.contains else ""
-    after = ANY_BYTES if header.prefix or header.contains else ""
+    leading_pattern = ANY_BYTES if header.suffix or header.contains else ""
+    trailing_pattern = ANY_BYTES if header.prefix or header.contains else ""
     literal = "".join(_character_regex(character, ignore_case=header.ignore_case) for character in text)
     return replace(
-        header, exact="", prefix="", suffix="", contains="", ignore_case=False, regex=before + literal + after
+        header,
+        exact="",
+        prefix="",
+        suffix="",
+        contains="",
+        ignore_case=False,
+        regex=leading_pattern + literal + trailing_pattern,
     )
 
 

@@ -10,7 +10,7 @@ EXPIRE_AFTER_MIN = duration(1.0)
 EXPIRE_AFTER_MAX = duration(10 * 365 * 24 * 3600.0)
 OUT_OF_RANGE = "expire-after must be between 1s and 87600h"
 EXPIRY_UNSUPPORTED = "keys cannot expire in this cluster"
-KEYS_AGED = "pyconsul-keys-aged"
+KEYS_AGED_OP = "pyconsul-keys-aged"
 """The operation of a system metadata command with which the leader records how much time has passed."""
 
 

@@ -6,7 +6,7 @@ from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KeyListRequest, QueryMeta
 
-PAGE_MAX = 1_000_000
+PAGE_SIZE_MAX = 1_000_000
 
 
 class KeyPageRequest(KeyListRequest):

@@ -9,8 +9,8 @@ from pyconsul_agent.structs.requests import WriteRequest
 ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER = "enable-maintenance", "disable-maintenance", "deregister"
 BY_AGENT, BY_CATALOG = "agent", "catalog"
 
-NODE_MAINTENANCE = "_node_maintenance"
-SERVICE_MAINTENANCE = "_service_maintenance:"
+NODE_MAINTENANCE_CHECK_ID = "_node_maintenance"
+SERVICE_MAINTENANCE_PREFIX = "_service_maintenance:"
 MAINTENANCE_TYPE = "maintenance"
 DEFAULT_NODE_REASON = (
     "Maintenance mode is enabled for this node, but no reason was provided. This is a default message."
@@ -22,7 +22,7 @@ def maintenance_check(node: str, service_id: str, reason: str) -> HealthCheck:
     """Build the maintenance check for a service, or for the whole node if `service_id` is empty."""
     return HealthCheck(
         node=node,
-        check_id=SERVICE_MAINTENANCE + service_id if service_id else NODE_MAINTENANCE,
+        check_id=SERVICE_MAINTENANCE_PREFIX + service_id if service_id else NODE_MAINTENANCE_CHECK_ID,
         name="Service Maintenance Mode" if service_id else "Node Maintenance Mode",
         notes=reason or (DEFAULT_SERVICE_REASON if service_id else DEFAULT_NODE_REASON),
         service_id=service_id,

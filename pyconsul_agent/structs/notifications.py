@@ -14,7 +14,7 @@ RECEIVERS_MAX = 16
 FORMATS = ("json", "slack", "ntfy")
 SERVICE, NODE, FINDING, CLUSTER = "service", "node", "finding", "cluster"
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
-WHILE_FAILING, WITH_MACHINE, CRASH_LOOP = "failing", "machine", "crash-loop"
+LOST_WHILE_FAILING, LOST_WITH_MACHINE, CRASH_LOOP = "failing", "machine", "crash-loop"
 SERVICES_LISTED_MAX = 100
 MACHINE_FINDINGS = (
     "agent-failed",
@@ -129,7 +129,7 @@ class LocalIncidents(GoStruct):
 
 
 class MissingService(GoStruct):
-    """A service that lost its last instance in the commit `index`. `cause` is how: see `WHILE_FAILING`."""
+    """A service that lost its last instance in the commit `index`. `cause` is how: see `LOST_WHILE_FAILING`."""
 
     name: str = wire("Name", default="")
     index: int = wire("Index", default=0)

@@ -9,7 +9,7 @@ from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.peering import Peering
 
-OWN_NODE = "its node"
+OWN_NODE_KEY = "its node"
 """The key in `Observations.refusals` for the agent's own node."""
 ACLS_OFF = "off"
 """The value used instead of a default policy when ACLs are disabled."""

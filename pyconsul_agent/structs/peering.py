@@ -18,7 +18,7 @@ MESH_GATEWAY_KIND = "mesh-gateway"
 SIDECAR_SUFFIX = "-sidecar-proxy"
 """The suffix of the additional name under which a mesh service is exported."""
 PEERING_DISABLED = "peering must be enabled to use this endpoint"
-TOKEN_REFUSED = "a new peering token must be generated"  # noqa: S105  (an error message)
+TOKEN_REFUSED_ERROR = "a new peering token must be generated"  # noqa: S105  (an error message)
 """The error prefix for a peering token that the issuing cluster rejected. The HTTP API maps it to status 403."""
 
 

@@ -11,7 +11,7 @@ CONNECT_PROXY = "connect-proxy"
 GATEWAY_KINDS = ("mesh-gateway", "terminating-gateway", "ingress-gateway", "api-gateway")
 DESTINATION_TYPES = ("", "service", "prepared_query")
 LOOPBACK = "127.0.0.1"
-NATIVE_WITHOUT_PORT = "Port or SocketPath must be set for a Connect native service."
+NATIVE_WITHOUT_PORT_ERROR = "Port or SocketPath must be set for a Connect native service."
 
 
 def service_problems(service: NodeService, *, newer_wording: bool = False) -> str | None:
@@ -31,7 +31,7 @@ def service_problems(service: NodeService, *, newer_wording: bool = False) -> st
 def connect_native_problem(service: NodeService) -> str | None:
     """Return why later versions refuse a Connect native service, or None if they do not."""
     if service.connect.native and not (service.port or service.socket_path):
-        return multi_error([NATIVE_WITHOUT_PORT])
+        return multi_error([NATIVE_WITHOUT_PORT_ERROR])
     return None
 
 

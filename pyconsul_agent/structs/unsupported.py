@@ -15,13 +15,13 @@ from pyconsul_agent.version import ENVOY_VERSION_MIN
 
 SUPPORTED_PROXY_KINDS = ("connect-proxy", "api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
 SUPPORTED_CA_PROVIDERS = ("consul", "vault")
-NOT_FOR_VAULT = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
+UNSUPPORTED_VAULT_KEYS = ("rootpkinamespace", "intermediatepkinamespace", "privatekey")
 SUPPORTED_VAULT_LOGINS = ("approle", "cert", "github", "jwt", "kubernetes", "ldap", "okta", "radius", "userpass")
 JWKS_DISCOVERY_TYPES = ("STRICT_DNS", "LOGICAL_DNS", "STATIC")
 SUPPORTED_AUTH_METHODS = ("jwt", "kubernetes")
 WAN_FEDERATION_KEY = "consul-wan-federation"
-BOOTSTRAP_TEMPLATE = "envoy_bootstrap_json_tpl"
-_ENVOY_MIN = "{}.{}".format(*ENVOY_VERSION_MIN)
+BOOTSTRAP_TEMPLATE_KEY = "envoy_bootstrap_json_tpl"
+_ENVOY_VERSION_MIN_TEXT = "{}.{}".format(*ENVOY_VERSION_MIN)
 
 
 class Unsupported(enum.Enum):
@@ -38,7 +38,7 @@ class Unsupported(enum.Enum):
         "Envoy extension {} is not supported by this agent",
         "Envoy extensions in registrations: they are ignored, and a sidecar that requires one serves no traffic",
     )
-    PROXY_KEY = "{} is not supported by this agent", f"{BOOTSTRAP_TEMPLATE}: `connect envoy` refuses it"
+    PROXY_KEY = "{} is not supported by this agent", f"{BOOTSTRAP_TEMPLATE_KEY}: `connect envoy` refuses it"
     HOST_NAME = "{} is not an IP address and port", "sidecars whose address is a host name: they receive no traffic"
     JWT_WITHOUT_HTTP = (
         "intentions that require a JWT deny all traffic, because the protocol is not http, http2 or grpc",
@@ -71,8 +71,8 @@ class Unsupported(enum.Enum):
         "Envoy JSON and extensions: registering them again fails unless the token has mesh:write",
     )
     OLD_ENVOY = (
-        f"Envoy {{}} is too old: this agent needs {_ENVOY_MIN} or later",
-        f"Envoy before {_ENVOY_MIN} and Consul Dataplane get no configuration.",
+        f"Envoy {{}} is too old: this agent needs {_ENVOY_VERSION_MIN_TEXT} or later",
+        f"Envoy before {_ENVOY_VERSION_MIN_TEXT} and Consul Dataplane get no configuration.",
     )
     TEMPLATE = (
         "the expression is malformed or not supported",
@@ -81,14 +81,14 @@ class Unsupported(enum.Enum):
 
     def refusal(self, what: str = "") -> str:
         """Return the error message for the caller or the log."""
-        words: str = self.value[0]
-        return words.format(what)
+        template: str = self.value[0]
+        return template.format(what)
 
     @property
     def effect(self) -> str:
         """The effect that `migrate check` prints."""
-        words: str = self.value[1]
-        return words
+        effect_text: str = self.value[1]
+        return effect_text
 
 
 def _is_json_key(key: str) -> bool:

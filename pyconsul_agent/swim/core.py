@@ -33,7 +33,7 @@ from pyconsul_agent.swim.members import Membership, alive_message
 from pyconsul_agent.swim.probe import Prober, ack_address
 from pyconsul_agent.swim.send import USER_MESSAGE_TYPE, Sender
 from pyconsul_agent.swim.streams import OpenedStream, Streams
-from pyconsul_agent.swim.timing import NANOSECONDS, push_pull_interval_ns
+from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, push_pull_interval_ns
 from pyconsul_agent.wire.gossip import (
     Ack,
     Address,
@@ -54,14 +54,14 @@ from pyconsul_agent.wire.gossip import (
 from pyconsul_agent.wire.gossip_packet import open_packet_body
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
-LAG_TOLERATED = 0.5
+LAG_TOLERANCE_FRACTION = 0.5
 """The fraction of the probe timeout that this node may lag before it counts against its own health."""
-LAG_FORGIVEN_MAX_S = 30.0
-LOOK_AFTER_INTERVAL_S = 1.0
+LAG_COMPENSATION_S_MAX = 30.0
+DEAD_SYNC_INTERVAL_S = 1.0
 """The minimum interval between push/pulls with supposedly dead members that send packets. Longer in large pools."""
-ASK_FOR_NEWS_INTERVAL_S = 5.0
+MEMBER_SYNC_INTERVAL_S = 5.0
 """The minimum interval between push/pulls triggered by pings from unknown nodes. Longer in large pools."""
-REMIND_INTERVAL_S = 0.05
+REFUTATION_INTERVAL_S = 0.05
 """The minimum interval between responses to outdated accusations, across all senders."""
 BAD_INPUT_LOGS_PER_S = 20
 """The maximum number of log lines per second about bad input. Further ones are only counted."""
@@ -103,8 +103,8 @@ class Swim:
         )
         self._inbox = Inbox()
         self._next_gossip_at: float | None = None
-        """When the next gossip round is due; None before `start`, as is `_push_pull_at`."""
-        self._push_pull_at: float | None = None
+        """When the next gossip round is due; None before `start`, as is `_next_push_pull_at`."""
+        self._next_push_pull_at: float | None = None
         self._broadcast_deadlines: dict[int, float] = {}
         """The deadline of each awaited broadcast, by ticket. Each ticket produces exactly one `BroadcastFinished`."""
         self._last_ticket = 0
@@ -127,10 +127,10 @@ class Swim:
         Raises ValueError if the node metadata is too long.
         """
         self._members.announce(self._local_meta(), now)
-        config, spread = self._config, self._rng.random
-        self._prober.start(now + spread() * config.probe_interval_s)
-        self._next_gossip_at = now + spread() * config.gossip_interval_s
-        self._push_pull_at = now + spread() * config.push_pull_interval_s + self._push_pull_interval()
+        config, jitter = self._config, self._rng.random
+        self._prober.start(now + jitter() * config.probe_interval_s)
+        self._next_gossip_at = now + jitter() * config.gossip_interval_s
+        self._next_push_pull_at = now + jitter() * config.push_pull_interval_s + self._push_pull_interval()
 
     def take(self) -> list[Effect]:
         """Return the effects since the last call, in the order in which they must be performed."""
@@ -144,7 +144,7 @@ class Swim:
         """Return the time by which `tick` must be called, or None before `start`."""
         deadline = self._next_gossip_at
         for time in (
-            self._push_pull_at,
+            self._next_push_pull_at,
             self._prober.next_deadline(),
             self._members.next_deadline(),
             self._streams.next_deadline(),
@@ -164,8 +164,8 @@ class Swim:
             self._next_gossip_at = now + self._config.gossip_interval_s
             self._gossip(now)
             self._introductions.step()
-        if self._push_pull_at is not None and self._push_pull_at <= now:
-            self._push_pull_at = now + self._push_pull_interval()
+        if self._next_push_pull_at is not None and self._next_push_pull_at <= now:
+            self._next_push_pull_at = now + self._push_pull_interval()
             self._push_pull(now)
         self._finish_broadcast_waits(now)
 
@@ -177,9 +177,9 @@ class Swim:
         a stall.
         """
         config = self._config
-        if seconds <= LAG_TOLERATED * config.probe_timeout_s:
+        if seconds <= LAG_TOLERANCE_FRACTION * config.probe_timeout_s:
             return False
-        delay_s = min(seconds, LAG_FORGIVEN_MAX_S)
+        delay_s = min(seconds, LAG_COMPENSATION_S_MAX)
         self._prober.postpone(delay_s)
         self._members.postpone(delay_s)
         if self._lag_counted_at is None or now - self._lag_counted_at >= config.probe_interval_s:
@@ -207,7 +207,7 @@ class Swim:
         name = self._members.gone.get(source)
         if name is None or now < self._next_dead_sync_at:
             return
-        self._next_dead_sync_at = now + self._scale_by_pool_size(LOOK_AFTER_INTERVAL_S)
+        self._next_dead_sync_at = now + self._scale_by_pool_size(DEAD_SYNC_INTERVAL_S)
         self._streams.push_pull_with(source, name, join=False, now=now)
 
     def _sync_with_member(self, now: float) -> None:
@@ -216,7 +216,7 @@ class Swim:
         A ping from an unknown node means that we missed an update.
         """
         if now >= self._next_member_sync_at:
-            self._next_member_sync_at = now + self._scale_by_pool_size(ASK_FOR_NEWS_INTERVAL_S)
+            self._next_member_sync_at = now + self._scale_by_pool_size(MEMBER_SYNC_INTERVAL_S)
             self._push_pull(now)
 
     def _resend_refutation(self, accusation: Suspect | Dead, source: Address, now: float) -> None:
@@ -224,16 +224,16 @@ class Swim:
         concerns.
 
         Memberlist ignores such accusations, so a node that missed the refutation (or has moved, so that no gossip
-        reaches it) declares a live member dead. Limited to one per `REMIND_INTERVAL_S`.
+        reaches it) declares a live member dead. Limited to one per `REFUTATION_INTERVAL_S`.
         """
         accused_node = self._members.nodes.get(accusation.node)
         if accused_node is None or accused_node.state != NodeState.ALIVE or now < self._next_refutation_at:
             return
         if accusation.incarnation < accused_node.incarnation:
-            self._next_refutation_at = now + REMIND_INTERVAL_S
+            self._next_refutation_at = now + REFUTATION_INTERVAL_S
             self._sender.send_bare(encode_message(alive_message(accused_node)), source)
 
-    def send_user(self, destination: Address, data: bytes) -> None:
+    def send_user_message(self, destination: Address, data: bytes) -> None:
         """Send one upper-layer message to an address on a best-effort basis (serf's query responses and relays)."""
         self._sender.send_bare(USER_MESSAGE_TYPE + data, destination)
 
@@ -298,7 +298,7 @@ class Swim:
 
     # --- streams ------------------------------------------------------------------------------------------------
 
-    def stream_requested(self, message: StreamMessage, source: Address, now: float) -> bytes | None:
+    def handle_stream_request(self, message: StreamMessage, source: Address, now: float) -> bytes | None:
         """Handle a message on an incoming stream.
 
         Return the response to write before closing, or None to just close.
@@ -306,12 +306,12 @@ class Swim:
         match message:
             case PushPull():
                 # compat: the response is sent before the peer's state is validated, so a refused join looks successful.
-                answer = encode_stream(self._streams.local_state(message.join))
+                response = encode_stream(self._streams.local_state(message.join))
                 error = self._streams.merge(message, message.join, now)
                 if error is not None:
                     self._log_throttled(now, "Failed push/pull merge", error=error, source=source[0])
                 self._finish_broadcast_waits(now)
-                return answer
+                return response
             case Ping():
                 if message.node and message.node != self._members.name:
                     self._log_throttled(now, "Got ping for unexpected node", node=message.node, source=source[0])
@@ -325,7 +325,7 @@ class Swim:
                 )
         return None
 
-    def stream_answered(self, id: int, message: StreamMessage, now: float) -> None:
+    def handle_stream_response(self, id: int, message: StreamMessage, now: float) -> None:
         """Handle the response to an `OpenStream`."""
         stream = self._streams.close(id)
         if stream is None:
@@ -337,19 +337,19 @@ class Swim:
             self._prober.handle_tcp_ack(stream.sequence, message.sequence_number)
         else:
             reason = getattr(message, "error", f"unexpected {type(message).__name__}")
-            self._stream_lost(id, stream, f"remote error: {reason}")
+            self._on_stream_lost(id, stream, f"remote error: {reason}")
 
     def stream_failed(self, id: int, error: str, now: float, *, refused: bool = False) -> None:
         """Handle the failure of an `OpenStream`. `refused` means that the connection was refused."""
         stream = self._streams.close(id)
         if stream is None:
             return
-        self._stream_lost(id, stream, error)
+        self._on_stream_lost(id, stream, error)
         if refused:
             self._members.note_refused(stream.to, now)
-            self._prober.host_refused(stream.sequence, now)
+            self._prober.handle_connection_refused(stream.sequence, now)
 
-    def _stream_lost(self, id: int, stream: OpenedStream, error: str) -> None:
+    def _on_stream_lost(self, id: int, stream: OpenedStream, error: str) -> None:
         if stream.purpose is StreamPurpose.PING:
             self._log(LogLevel.DEBUG, "Failed fallback TCP ping", node=stream.node, error=error)
         elif stream.join:
@@ -370,7 +370,7 @@ class Swim:
 
     def ping_request(self, name: str) -> bytes:
         """Return a stream message that asks whether `name` is there. The response is an `Ack`, or nothing."""
-        return self._prober.stream_ping(name)
+        return self._prober.encode_stream_ping(name)
 
     def leave(self, now: float, timeout_s: float) -> int:
         """Announce that this node is leaving, and return a ticket for `BroadcastFinished`. Pings are still acked."""
@@ -427,7 +427,7 @@ class Swim:
         """Return the number of messages in the broadcast queue."""
         return len(self._queue)
 
-    def suspicion_ends_at(self, name: str) -> float | None:
+    def suspicion_deadline(self, name: str) -> float | None:
         """Return when `name` will be declared dead unless it refutes, or None if this node does not suspect it."""
         suspicion = self._members.suspicions.get(name)
         return None if suspicion is None else suspicion.deadline
@@ -447,10 +447,12 @@ class Swim:
     def _gossip(self, now: float) -> None:
         if not self._sender.may_have_broadcasts():
             return
-        recently = now - self._config.gossip_to_the_dead_s
+        dead_cutoff_at = now - self._config.gossip_to_the_dead_s
 
         def listens(node: Node) -> bool:
-            return node.state <= NodeState.SUSPECT or (node.state == NodeState.DEAD and node.changed_at >= recently)
+            return node.state <= NodeState.SUSPECT or (
+                node.state == NodeState.DEAD and node.changed_at >= dead_cutoff_at
+            )
 
         for node in self._members.choose(self._config.gossip_nodes, listens):
             if not self._sender.gossip(node):
@@ -461,8 +463,8 @@ class Swim:
             self._streams.push_pull_with(node.endpoint, node.name, join=False, now=now)
 
     def _push_pull_interval(self) -> float:
-        interval_ns = round(self._config.push_pull_interval_s * NANOSECONDS)
-        return push_pull_interval_ns(interval_ns, len(self._members)) / NANOSECONDS
+        interval_ns = round(self._config.push_pull_interval_s * NANOSECONDS_PER_SECOND)
+        return push_pull_interval_ns(interval_ns, len(self._members)) / NANOSECONDS_PER_SECOND
 
     def _scale_by_pool_size(self, span_s: float) -> float:
         """Scale `span_s` with the pool size like the push/pull interval, since larger pools exchange more data."""
@@ -474,9 +476,9 @@ class Swim:
         self._last_ticket += 1
         return self._last_ticket
 
-    def _await_broadcast(self, ticket: int, until: float) -> None:
-        if self._members.others_alive():
-            self._broadcast_deadlines[ticket] = until
+    def _await_broadcast(self, ticket: int, deadline: float) -> None:
+        if self._members.has_alive_peers():
+            self._broadcast_deadlines[ticket] = deadline
         else:
             self._effects.append(BroadcastFinished(ticket, timed_out=False))
 
@@ -487,7 +489,9 @@ class Swim:
         for ticket in finished_tickets:
             if self._broadcast_deadlines.pop(ticket, None) is not None:
                 self._effects.append(BroadcastFinished(ticket, timed_out=False))
-        if self._broadcast_deadlines and not self._members.others_alive():  # no member is left to receive the broadcast
+        if (
+            self._broadcast_deadlines and not self._members.has_alive_peers()
+        ):  # no member is left to receive the broadcast
             self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._broadcast_deadlines]
             self._broadcast_deadlines.clear()
         for ticket in [ticket for ticket, deadline in self._broadcast_deadlines.items() if deadline <= now]:

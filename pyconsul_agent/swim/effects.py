@@ -69,7 +69,7 @@ class SendPacket(Record):
 class OpenStream(Record):
     """Dial `to`, write `request` (compressed and encrypted by the driver), read one message, all by `deadline` (s).
 
-    The outcome comes back as `Swim.stream_answered(id, ...)` or `Swim.stream_failed(id, ...)`, exactly once.
+    The outcome comes back as `Swim.handle_stream_response(id, ...)` or `Swim.stream_failed(id, ...)`, exactly once.
     """
 
     id: int

@@ -19,9 +19,9 @@ from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node
 from pyconsul_agent.swim.members import Membership
-from pyconsul_agent.swim.timing import LOOKED_AT_INTERVALS, extra_pings
+from pyconsul_agent.swim.timing import DETECTION_INTERVALS, extra_pings
 
-LARGE_POOL = 16
+LARGE_POOL_SIZE = 16
 
 
 class _PendingPing(Record):
@@ -62,23 +62,23 @@ class ExtraPings:
         if not count:
             return
         ends_at = now + self._awareness.scaled(self._config.probe_timeout_s)
-        if len(self._members) >= LARGE_POOL and not self._members.suspicions:
+        if len(self._members) >= LARGE_POOL_SIZE and not self._members.suspicions:
             targets = self._next_watched(but)
         else:
             targets = self._members.choose(count, lambda node: not node.is_gone and node.name != but)
         for node in targets:
             self._pending_pings[self._ping(node)] = _PendingPing(node, now, ends_at)
 
-    def _next_watched(self, but: str) -> list[Node]:
-        """Return the watched member whose turn it is, unless it is `but` or has gone."""
+    def _next_watched(self, excluded_name: str) -> list[Node]:
+        """Return the watched member whose turn it is, unless it is `excluded_name` or has gone."""
         local_name, nodes = self._members.name, self._members.nodes
         if not self._watched_to_ping:
             candidates = [
                 (name < local_name, name) for name, node in nodes.items() if name != local_name and not node.is_gone
             ]
-            self._watched_to_ping = [name for _, name in heapq.nsmallest(LOOKED_AT_INTERVALS, candidates)]
+            self._watched_to_ping = [name for _, name in heapq.nsmallest(DETECTION_INTERVALS, candidates)]
         node = nodes.get(self._watched_to_ping.pop()) if self._watched_to_ping else None
-        return [] if node is None or node.is_gone or node.name == but else [node]
+        return [] if node is None or node.is_gone or node.name == excluded_name else [node]
 
     def handle_ack(self, sequence_number: int, now: float) -> bool:
         """Handle an ack, and return whether it belonged to an extra ping."""

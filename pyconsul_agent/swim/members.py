@@ -27,7 +27,7 @@ from pyconsul_agent.swim.effects import (
     log_line,
 )
 from pyconsul_agent.swim.suspicion import Suspicion
-from pyconsul_agent.swim.timing import NANOSECONDS, suspicion_timeout_ns
+from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, suspicion_timeout_ns
 from pyconsul_agent.wire.gossip import (
     VERSIONS_LENGTH,
     Address,
@@ -45,11 +45,11 @@ SCAN_NODES_MAX = 32
 DRAWS_PER_NODE = 4
 """The random draws per wanted member in a large pool. All members are scanned only if the draws find too few."""
 INCARNATION_MAX = (1 << 32) - 1
-REFUSAL_MEMORY_S = 5.0
+REFUSAL_RETENTION_S = 5.0
 """How long a refused connection counts as evidence for a suspicion that starts later."""
-BACKDATED_PART_MAX = 0.5
+BACKDATE_FRACTION_MAX = 0.5
 """The largest fraction of the timeout by which a suspicion is backdated after a refused connection."""
-MOVE_MEMORY_S = 30.0
+MOVE_RETENTION_S = 30.0
 """How long a rejected address change, or a refused connection to the old address, is remembered."""
 
 
@@ -94,7 +94,7 @@ class Membership:
         self._rejected_moves: dict[str, tuple[Alive, float]] = {}
         """The last alive message that was rejected because of a new address, and its time, by node name.
 
-        The message is retried if the old address stops responding within `MOVE_MEMORY_S`.
+        The message is retried if the old address stops responding within `MOVE_RETENTION_S`.
         """
         self._port_closed_at: dict[str, float] = {}
         """When each node's host last reported a closed port, by node name.
@@ -119,7 +119,7 @@ class Membership:
     def __len__(self) -> int:
         return len(self.nodes)
 
-    def others_alive(self) -> bool:
+    def has_alive_peers(self) -> bool:
         """Return whether any other member could receive a broadcast."""
         return any(not node.is_gone for node in self.nodes.values() if node.name != self.name)
 
@@ -185,7 +185,7 @@ class Membership:
     def handle_alive(self, message: Alive, now: float, *, is_local: bool = False, ticket: int | None = None) -> None:
         """Handle an alive message. `is_local` means that this node is announcing itself."""
         local = message.node == self.name
-        if (local and self.leaving) or self._is_old_news(message):
+        if (local and self.leaving) or self._is_stale_alive(message):
             return
         claim = self._claimed_record(message, now, is_local)
         if claim is None:
@@ -210,12 +210,12 @@ class Membership:
             return
         self.suspicions.pop(message.node, None)
         if local and not is_local:
-            self._alive_about_us(message, existing_node)
+            self._handle_alive_about_self(message, existing_node)
             return
         self._queue.queue(encode_message(replace(message, port=claim.port)), name=message.node, ticket=ticket)
         self._store_alive(existing_node, claim, now)
 
-    def _is_old_news(self, message: Alive) -> bool:
+    def _is_stale_alive(self, message: Alive) -> bool:
         """Return whether the message has a known address and no newer incarnation.
 
         Most messages are like this. They change nothing whatever else they contain, so the delegate is not consulted.
@@ -229,7 +229,7 @@ class Membership:
             and message.address == address_bytes(existing_node.address)
         )
 
-    def _alive_about_us(self, message: Alive, local_node: Node) -> None:
+    def _handle_alive_about_self(self, message: Alive, local_node: Node) -> None:
         is_same = (message.incarnation, message.meta or b"", message.versions) == (
             local_node.incarnation,
             local_node.meta or b"",
@@ -305,13 +305,13 @@ class Membership:
 
     def _may_change_address(self, existing: Node, claim: Node, message: Alive, now: float) -> bool:
         """Return whether the name may move to the new address. If not, report a conflict."""
-        reclaim = self._config.dead_node_reclaim_s
+        reclaim_s = self._config.dead_node_reclaim_s
         if existing.state == NodeState.LEFT:
             return True
-        if existing.state == NodeState.DEAD and 0 < reclaim < now - existing.changed_at:
+        if existing.state == NodeState.DEAD and 0 < reclaim_s < now - existing.changed_at:
             return True
         if self._config.names_follow_the_living and existing.name != self.name:
-            if self._old_address_is_silent(existing, claim, now):
+            if self._old_address_seems_dead(existing, claim, now):
                 return True
             self._rejected_moves[existing.name] = (message, now)
             self.contested.add(existing.name)
@@ -328,7 +328,7 @@ class Membership:
         self._emit(NotifyConflict(existing, claim))
         return False
 
-    def _old_address_is_silent(self, existing: Node, claim: Node, now: float) -> bool:
+    def _old_address_seems_dead(self, existing: Node, claim: Node, now: float) -> bool:
         """Return whether the old address seems dead, so that a moved or replacement node can skip the reclaim time.
 
         This is an extension of memberlist. A node with a different ID may be a stranger, so a suspicion is not enough
@@ -339,7 +339,7 @@ class Membership:
         if existing.state == NodeState.SUSPECT and self._delegate.same_identity(existing.meta, claim.meta):
             return True
         refused_at = self._port_closed_at.get(existing.name)
-        return refused_at is not None and now - refused_at <= MOVE_MEMORY_S
+        return refused_at is not None and now - refused_at <= MOVE_RETENTION_S
 
     # --- evidence about moved members ---------------------------------------------------------------------------
 
@@ -359,7 +359,9 @@ class Membership:
         """
         suspicion = self.suspicions.get(name)
         if suspicion is not None and suspicion.is_shortened:
-            suspicion.backdate(max(since, now - self._min_suspicion_ns(1) * BACKDATED_PART_MAX / NANOSECONDS))
+            suspicion.backdate(
+                max(since, now - self._min_suspicion_ns(1) * BACKDATE_FRACTION_MAX / NANOSECONDS_PER_SECOND)
+            )
 
     def record_response(self, node: Node, now: float) -> None:
         """Record a response from `node`, provided that it still has the address that was pinged."""
@@ -379,8 +381,8 @@ class Membership:
         self._rejected_moves.pop(name, None)
 
     def _accept_remembered_move(self, name: str, now: float) -> None:
-        message, heard_at = self._rejected_moves.pop(name, (None, 0.0))
-        if message is not None and now - heard_at <= MOVE_MEMORY_S:
+        message, received_at = self._rejected_moves.pop(name, (None, 0.0))
+        if message is not None and now - received_at <= MOVE_RETENTION_S:
             self.handle_alive(message, now)
 
     # --- suspect ------------------------------------------------------------------------------------------------
@@ -406,7 +408,7 @@ class Membership:
             existing_node, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
         )
         suspicion = self.suspicions[existing_node.name] = self._new_suspicion(message.sender, now)
-        if now - self._port_closed_at.get(existing_node.name, -REFUSAL_MEMORY_S) < REFUSAL_MEMORY_S:
+        if now - self._port_closed_at.get(existing_node.name, -REFUSAL_RETENTION_S) < REFUSAL_RETENTION_S:
             self._shorten_suspicion(suspicion)
         self._accept_remembered_move(existing_node.name, now)
 
@@ -428,7 +430,9 @@ class Membership:
     def _min_suspicion_ns(self, node_count: int) -> int:
         """Return the minimum suspicion timeout for a pool of this size."""
         config = self._config
-        return suspicion_timeout_ns(config.suspicion_mult, node_count, round(config.probe_interval_s * NANOSECONDS))
+        return suspicion_timeout_ns(
+            config.suspicion_mult, node_count, round(config.probe_interval_s * NANOSECONDS_PER_SECOND)
+        )
 
     def expire_suspicions(self, now: float) -> None:
         """Declare dead all members whose suspicion has expired."""
@@ -512,8 +516,8 @@ class Membership:
         Called whenever the ring wraps around.
         """
         limit = self._config.gossip_to_the_dead_s
-        old = [node for node in self.nodes.values() if node.is_gone and now - node.changed_at > limit]
-        for node in old:
+        expired_nodes = [node for node in self.nodes.values() if node.is_gone and now - node.changed_at > limit]
+        for node in expired_nodes:
             if node.name == self.name:
                 continue  # an agent that has left still reports its own state
             del self.nodes[node.name]

@@ -109,7 +109,7 @@ class Prober:
         """
         self._probe_index = 0
         """The next position in `members.ring`. At the end it returns to 0, and the ring is pruned and shuffled."""
-        self._periodic_probe: int | None = None
+        self._periodic_probe_key: int | None = None
         """The key in `_probes` of the running periodic probe, or None.
 
         The next periodic probe waits until it has finished.
@@ -129,13 +129,13 @@ class Prober:
 
     def next_deadline(self) -> float | None:
         """Return when `tick` next has work to do."""
-        deadline = self._next_probe_at if self._periodic_probe is None else None
+        deadline = self._next_probe_at if self._periodic_probe_key is None else None
         for probe in self._probes.values():
             ends_at = probe.ends_at if probe.sent_indirect_pings else probe.ack_by
             deadline = ends_at if deadline is None else min(deadline, ends_at)
-        extra_end_at = self._extra_pings.next_deadline()
-        if extra_end_at is not None:
-            deadline = extra_end_at if deadline is None else min(deadline, extra_end_at)
+        extra_ping_deadline = self._extra_pings.next_deadline()
+        if extra_ping_deadline is not None:
+            deadline = extra_ping_deadline if deadline is None else min(deadline, extra_ping_deadline)
         if self._relays:
             relay_deadline = min(relay.ends_at for relay in self._relays.values())
             deadline = relay_deadline if deadline is None else min(deadline, relay_deadline)
@@ -151,7 +151,7 @@ class Prober:
                 self._on_probe_timeout(probe, now)
         for node, pinged_at in self._extra_pings.unanswered(now):
             self._probe_after_missed_ping(node, pinged_at, now)
-        if self._periodic_probe is None and self._next_probe_at is not None and self._next_probe_at <= now:
+        if self._periodic_probe_key is None and self._next_probe_at is not None and self._next_probe_at <= now:
             self._next_probe_at = max(self._next_probe_at + self._config.probe_interval_s, now)
             self._probe_next(now)
 
@@ -171,7 +171,7 @@ class Prober:
         node = node or self._next_in_ring(now)
         if node is None:
             return
-        self._periodic_probe = self._start_probe(node, now, silent_since=now)
+        self._periodic_probe_key = self._start_probe(node, now, silent_since=now)
         self._extra_pings.start(now, but=node.name)
 
     def _probe_after_missed_ping(self, node: Node, pinged_at: float, now: float) -> None:
@@ -186,9 +186,9 @@ class Prober:
     def _start_probe(self, node: Node, now: float, *, silent_since: float) -> int:
         config = self._config
         ends_at = now + self._awareness.scaled(config.probe_interval_s)
-        ack_by = min(now + config.probe_timeout_s, ends_at)
+        ack_deadline = min(now + config.probe_timeout_s, ends_at)
         number = self._send_ping(node)
-        self._probes[number] = _Probe(node, number, now, ack_by, ends_at, silent_since)
+        self._probes[number] = _Probe(node, number, now, ack_deadline, ends_at, silent_since)
         return number
 
     def _send_ping(self, node: Node) -> int:
@@ -231,15 +231,15 @@ class Prober:
             config.indirect_checks, lambda peer: peer.name != node.name and peer.state == NodeState.ALIVE
         )
         for peer in peers:
-            nack = peer.protocol_max >= PROTOCOL_NACK
-            probe.nacks_expected += nack
+            wants_nack = peer.protocol_max >= PROTOCOL_NACK
+            probe.nacks_expected += wants_nack
             address, port = self._members.advertise
             request = IndirectPing(
                 probe.sequence_number,
                 address_bytes(node.address),
                 node.port,
                 node.name,
-                nack,
+                wants_nack,
                 address_bytes(address),
                 port,
                 self._members.name,
@@ -249,7 +249,7 @@ class Prober:
             else:  # include the suspicion, so that a peer with newer information can correct it
                 self._sender.send_to_node([encode_message(request), self._encode_suspect(node)], peer)
         if config.tcp_pings and node.protocol_max >= PROTOCOL_TCP_PING:
-            request_bytes = self.stream_ping(node.name, probe.sequence_number)
+            request_bytes = self.encode_stream_ping(node.name, probe.sequence_number)
             self._streams.open(
                 StreamPurpose.PING,
                 node.endpoint,
@@ -280,8 +280,8 @@ class Prober:
             )
             self._members.contested.add(node.name)
             return
-        missing = probe.nacks_expected - len(probe.nacks)
-        self._awareness.apply_delta(max(0, missing) if probe.nacks_expected else 1)
+        missing_nacks = probe.nacks_expected - len(probe.nacks)
+        self._awareness.apply_delta(max(0, missing_nacks) if probe.nacks_expected else 1)
         self._emit(log_event("suspect", name=node.name))
         self._members.handle_suspect(Suspect(node.incarnation, node.name, self._members.name), now)
         self._members.backdate_suspicion(node.name, probe.silent_since, now)
@@ -293,8 +293,8 @@ class Prober:
 
     def _remove_probe(self, probe: _Probe) -> None:
         del self._probes[probe.sequence_number]
-        if self._periodic_probe == probe.sequence_number:
-            self._periodic_probe = None
+        if self._periodic_probe_key == probe.sequence_number:
+            self._periodic_probe_key = None
 
     # --- answers ------------------------------------------------------------------------------------------------
 
@@ -324,7 +324,7 @@ class Prober:
         if probe is not None and sequence_number == ack_number:
             probe.tcp_answered = True
 
-    def host_refused(self, sequence_number: int, now: float) -> None:
+    def handle_connection_refused(self, sequence_number: int, now: float) -> None:
         """Shorten a probe whose target's host refused the connection.
 
         Indirect pings still get their timeout, but it is no longer extended for poor local health.
@@ -373,7 +373,7 @@ class Prober:
         address, port = self._members.advertise
         return Ping(number, node, address_bytes(address), port, self._members.name)
 
-    def stream_ping(self, node: str, number: int | None = None) -> bytes:
+    def encode_stream_ping(self, node: str, number: int | None = None) -> bytes:
         """Encode a ping for a stream."""
         return encode_stream(self._ping_message(self._next_sequence_number() if number is None else number, node))
 

@@ -7,11 +7,11 @@ from functools import lru_cache
 
 from pyconsul_agent.swim.config import PUSH_PULL_SCALE_THRESHOLD
 
-NANOSECONDS = 1_000_000_000
-MILLISECOND = 1_000_000
+NANOSECONDS_PER_SECOND = 1_000_000_000
+MILLISECOND_NS = 1_000_000
 CACHED_POOL_SIZES_MAX = 256
 """The number of pool sizes for which `extra_pings` is cached."""
-LOOKED_AT_INTERVALS, OVERLOOKED_CHANCE_MAX = 3, 1e-6
+DETECTION_INTERVALS, UNPROBED_PROBABILITY_MAX = 3, 1e-6
 """The detection target: a number of intervals, and the maximum probability that a dead member goes unpinged so long."""
 
 
@@ -26,13 +26,13 @@ def suspicion_timeout_ns(mult: int, node_count: int, interval_ns: int) -> int:
     return mult * int(scale * 1000) * interval_ns // 1000
 
 
-def suspicion_span_ns(confirmations: int, confirmations_needed: int, least_ns: int, most_ns: int) -> int:
+def suspicion_span_ns(confirmations: int, confirmations_needed: int, min_ns: int, max_ns: int) -> int:
     """Return the total duration of a suspicion that has `confirmations` out of `confirmations_needed`."""
     if confirmations_needed < 1:
-        return least_ns
+        return min_ns
     fraction = math.log(confirmations + 1.0) / math.log(confirmations_needed + 1.0)
-    max_s, min_s = most_ns / NANOSECONDS, least_ns / NANOSECONDS
-    return max(least_ns, math.floor(1000.0 * (max_s - fraction * (max_s - min_s))) * MILLISECOND)
+    max_s, min_s = max_ns / NANOSECONDS_PER_SECOND, min_ns / NANOSECONDS_PER_SECOND
+    return max(min_ns, math.floor(1000.0 * (max_s - fraction * (max_s - min_s))) * MILLISECOND_NS)
 
 
 def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
@@ -43,15 +43,15 @@ def push_pull_interval_ns(interval_ns: int, node_count: int) -> int:
     return steps * interval_ns
 
 
-def unprobed_probability(node_count: int, extra: int) -> float:
-    """Return the probability that no node pings a given member within `LOOKED_AT_INTERVALS`.
+def unprobed_probability(node_count: int, extra_ping_count: int) -> float:
+    """Return the probability that no node pings a given member within `DETECTION_INTERVALS`.
 
-    Each other node probes in its own order, and pings `extra` random members with each probe.
+    Each other node probes in its own order, and pings `extra_ping_count` random members with each probe.
     """
     peer_count = node_count - 1
-    in_turn = max(0.0, 1.0 - LOOKED_AT_INTERVALS / peer_count)
-    by_chance = max(0.0, 1.0 - extra / peer_count) ** LOOKED_AT_INTERVALS
-    return float((in_turn * by_chance) ** (peer_count - 1))
+    round_robin_miss_chance = max(0.0, 1.0 - DETECTION_INTERVALS / peer_count)
+    random_miss_chance = max(0.0, 1.0 - extra_ping_count / peer_count) ** DETECTION_INTERVALS
+    return float((round_robin_miss_chance * random_miss_chance) ** (peer_count - 1))
 
 
 @lru_cache(maxsize=CACHED_POOL_SIZES_MAX)
@@ -63,5 +63,10 @@ def extra_pings(node_count: int, limit: int) -> int:
     if node_count < 3 or limit < 1:
         return 0
     return next(
-        (extra for extra in range(limit) if unprobed_probability(node_count, extra) < OVERLOOKED_CHANCE_MAX), limit
+        (
+            extra_ping_count
+            for extra_ping_count in range(limit)
+            if unprobed_probability(node_count, extra_ping_count) < UNPROBED_PROBABILITY_MAX
+        ),
+        limit,
     )

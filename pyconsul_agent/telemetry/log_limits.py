@@ -9,7 +9,7 @@ from pyconsul_agent.bounded import BoundedCache
 
 WINDOW_S = 60.0
 UNTHROTTLED_LINES_MAX = 10
-FORGET_S = 600.0
+FORGET_AFTER_S = 600.0
 SUBJECTS_MAX = 1024
 
 
@@ -50,8 +50,8 @@ class OnceLog:
 
     def emit(self, subject: tuple[str, ...], **pairs: object) -> None:
         """Log the message if the subject is new. A subject whose line was throttled still counts as new."""
-        before, now = self._seen_at.pop(subject, None), self._now()
-        is_known = before is not None and now - before < FORGET_S
+        last_seen_at, now = self._seen_at.pop(subject, None), self._now()
+        is_known = last_seen_at is not None and now - last_seen_at < FORGET_AFTER_S
         if is_known or self._throttled_log.emit(self._write, self._message, **pairs):
             self._seen_at.put(subject, now)
 

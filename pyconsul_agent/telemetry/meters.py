@@ -53,10 +53,10 @@ def route_metric_names(pattern: str) -> tuple[str, str]:
 class HTTPMeter:
     """Measures requests by route and method."""
 
-    def __init__(self, registry: Registry, *, node: str, names_of_1_9: bool = True) -> None:
+    def __init__(self, registry: Registry, *, node: str, uses_legacy_names: bool = True) -> None:
         self._registry = registry
         self._node = node
-        self._old_names = names_of_1_9
+        self._uses_legacy_names = uses_legacy_names
         self._rows: dict[tuple[str, str], tuple[Series, ...]] = {}
         self._catalog_call_series: dict[str, tuple[Series, Series]] = {}
         self.cache_hits: dict[str, int] = {}
@@ -92,7 +92,7 @@ class HTTPMeter:
         method = method if method in HTTP_METHODS else "other"
         label, name = route_metric_names(pattern)
         rows = [self._registry.samples("api.http", method=method, path=label)]
-        if self._old_names:
+        if self._uses_legacy_names:
             rows.append(self._registry.samples(f"http.{method}.{name}"))
         self._rows[pattern, method] = tuple(rows)
         return self._rows[pattern, method]
@@ -122,7 +122,7 @@ class RPCMeter:
         self.accepted = registry.counter("rpc.accept_conn")
         self.raft_handoff = registry.counter("rpc.raft_handoff")
 
-    def own_call(self, *, failed: bool = False, rate_limited: bool = False) -> None:
+    def record_own_call(self, *, failed: bool = False, rate_limited: bool = False) -> None:
         """Record a call from this agent to a server, which may be itself."""
         self._own_call_counter.add()
         if failed:
@@ -130,21 +130,21 @@ class RPCMeter:
         if rate_limited:
             self._rate_limited_counter.add()
 
-    def own_calls(self, count: int, failed: bool) -> None:
+    def record_own_calls(self, count: int, failed: bool) -> None:
         """Record a call to a server that was shared by `count` callers."""
         self._own_call_counter.add_ones(count)
         if failed:
             self._own_failure_counter.add_ones(count)
 
-    def own_reads(self, count: int, failed: bool) -> None:
-        """Record `count` local fast-path reads on a server. Equivalent to `own_call` plus `record_request`."""
-        self.own_calls(count, failed)
+    def record_own_reads(self, count: int, failed: bool) -> None:
+        """Record `count` local fast-path reads on a server. Equivalent to `record_own_call` plus `record_request`."""
+        self.record_own_calls(count, failed)
         self._reads(count, failed)
 
-    def network_reads(self, count: int, failed: bool) -> None:
+    def record_network_reads(self, count: int, failed: bool) -> None:
         """Record `count` fast-path reads received over the network.
 
-        Equivalent to `network_call` plus `record_request`.
+        Equivalent to `record_network_call` plus `record_request`.
         """
         self._request_counter.add_ones(count)
         self._reads(count, failed)
@@ -154,7 +154,7 @@ class RPCMeter:
         if failed:
             self._error.add_ones(count)
 
-    def network_call(self) -> None:
+    def record_network_call(self) -> None:
         """Record a call received over the network."""
         self._request_counter.add()
 
@@ -185,13 +185,17 @@ class RPCMeter:
         """Return the series of execution times, in ms, for the method with this metric name."""
         return self._registry.samples(metric)
 
-    def record_lookup(self, area: str, service: str, tags: Sequence[str], *, old_tag: bool, found: bool) -> None:
-        """Record a lookup of a service's instances. `area` is `catalog.service`, `health.connect` or similar."""
-        self._count_lookup(f"{area}.query", service, "")
+    def record_lookup(
+        self, metric_prefix: str, service: str, tags: Sequence[str], *, uses_legacy_tag: bool, found: bool
+    ) -> None:
+        """Record an instance lookup. `metric_prefix` is `catalog.service`, `health.connect` or similar."""
+        self._count_lookup(f"{metric_prefix}.query", service, "")
         if tags:
-            self._count_lookup(f"{area}.query-tag{'' if old_tag else 's'}", service, ",".join(sorted(tags)))
+            self._count_lookup(
+                f"{metric_prefix}.query-tag{'' if uses_legacy_tag else 's'}", service, ",".join(sorted(tags))
+            )
         if not found:
-            self._count_lookup(f"{area}.not-found", service, "")
+            self._count_lookup(f"{metric_prefix}.not-found", service, "")
 
     def _count_lookup(self, name: str, service: str, tags: str) -> None:
         """Increment a lookup counter. Beyond `LOOKUPS_MAX` counters, services and tags are labeled `other`."""

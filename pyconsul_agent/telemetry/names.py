@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from pyconsul_agent.telemetry.registry import DeclaredMetric
 
-WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
+METRICS_WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
 
 
 def _declare_all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
     return tuple(
-        DeclaredMetric(name, kind, help_text, has_default=name not in WITHOUT_DEFAULT) for name, help_text in rows
+        DeclaredMetric(name, kind, help_text, has_default=name not in METRICS_WITHOUT_DEFAULT)
+        for name, help_text in rows
     )
 
 
@@ -266,4 +267,4 @@ VARIABLE_NAME_METRICS = (
         ),
     )
 )
-DECLARED = tuple(entry for entry in (*GAUGES, *COUNTERS, *SAMPLES))
+DECLARED_METRICS = tuple(entry for entry in (*GAUGES, *COUNTERS, *SAMPLES))

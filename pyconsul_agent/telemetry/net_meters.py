@@ -8,7 +8,7 @@ from pyconsul_agent.telemetry.registry import Registry, Series
 
 EVENT_NAMES_MAX = 64
 """The maximum number of distinct user event and query names, which clients choose. Further ones count as `other`."""
-STALE_S = 5.0
+STALE_THRESHOLD_S = 5.0
 """The age of catalog data above which a DNS response is counted as stale."""
 QUEUE_METRICS = {
     "event_queue": "serf.queue.Event",

@@ -29,7 +29,7 @@ def sanitize_name(name: str) -> str:
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
     """Return a sample line such as `name{label="text"} 1`."""
-    return f"{name}{suffix}{_label_block(_render_labels(labels))} {go_number(value)}"
+    return f"{name}{suffix}{_label_block(_render_labels(labels))} {format_go_number(value)}"
 
 
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
@@ -37,7 +37,7 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
     lines = []
     for quantile, value in zip(QUANTILES, quantiles, strict=True):
         label_block = _label_block([*_render_labels(labels), f'quantile="{quantile:g}"'])
-        lines.append(f"{name}{label_block} {go_number(value)}")
+        lines.append(f"{name}{label_block} {format_go_number(value)}")
     lines.append(value_line(name, labels, total, "_sum"))
     lines.append(value_line(name, labels, count, "_count"))
     return lines
@@ -69,7 +69,7 @@ def _escape_label_value(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
-def go_number(value: float) -> str:
+def format_go_number(value: float) -> str:
     """Format a number like Go's `strconv.FormatFloat(value, 'g', -1, 64)`."""
     if math.isnan(value):
         return "NaN"

@@ -1,7 +1,7 @@
 """Computes quantiles of recent samples for Prometheus, keeping at most a few hundred values per series.
 
-Time is divided into slices, each of which keeps up to SLICE_VALUES values. When a slice is full, every other value is
-discarded and the sampling rate is halved, so the retained values stay evenly spread over the slice. This module
+Time is divided into slices, each of which keeps up to SLICE_VALUES_MAX values. When a slice is full, every other value
+is discarded and the sampling rate is halved, so the retained values stay evenly spread over the slice. This module
 performs no I/O.
 """
 
@@ -14,7 +14,7 @@ QUANTILES = (0.5, 0.9, 0.99)
 SLICE_S = 2
 SLICE_COUNT = 5
 """The number of slices, which together cover the ten-second window of Consul's Prometheus sink."""
-SLICE_VALUES = 128
+SLICE_VALUES_MAX = 128
 
 
 class SliceClock:
@@ -42,8 +42,8 @@ class SampleWindow:
 
     __slots__ = ("_slices", "_ticks")
 
-    def __init__(self, ticks: SliceClock) -> None:
-        self._ticks = ticks
+    def __init__(self, slice_clock: SliceClock) -> None:
+        self._ticks = slice_clock
         self._slices: deque[_TimeSlice] = deque(maxlen=SLICE_COUNT)
 
     def add(self, value: float) -> None:
@@ -53,7 +53,7 @@ class SampleWindow:
             time_slice.skip -= 1
             return
         time_slice.values.append(value)
-        if len(time_slice.values) >= SLICE_VALUES:
+        if len(time_slice.values) >= SLICE_VALUES_MAX:
             time_slice.values = time_slice.values[::2]
             time_slice.stride *= 2
         time_slice.skip = time_slice.stride - 1
@@ -70,10 +70,10 @@ class SampleWindow:
 
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:
         """Return the value at each quantile, or NaN if there are no recent samples."""
-        oldest = self._ticks.now - SLICE_COUNT
+        cutoff_tick = self._ticks.now - SLICE_COUNT
         weighted_values: list[tuple[float, int]] = []
         for time_slice in self._slices:
-            if time_slice.number > oldest:
+            if time_slice.number > cutoff_tick:
                 weighted_values += [(value, time_slice.stride) for value in time_slice.values]
                 if time_slice.zeros:
                     weighted_values.append((0.0, time_slice.zeros))

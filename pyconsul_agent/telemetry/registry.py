@@ -26,7 +26,7 @@ INTERVALS_KEPT = 6
 SERIES_MAX = 4096
 """The maximum number of distinct (name, labels) of one kind per interval. Further ones are dropped and counted."""
 
-BUFFERED_MAX = 64
+BUFFERED_VALUES_MAX = 64
 """The number of values aggregated in one batch. Aggregating them singly took a sixth of a write's instructions."""
 
 Labels = tuple[tuple[str, str], ...]
@@ -84,13 +84,13 @@ class Emit(Protocol):
 class Series:
     """One counter or sample series, with totals for the current interval and its lifetime. `add` is for hot paths."""
 
-    __slots__ = ("_buffered", "_current", "_emit", "key", "kind", "lifetime_count", "lifetime_total", "recent")
+    __slots__ = ("_buffered_values", "_current", "_emit", "key", "kind", "lifetime_count", "lifetime_total", "recent")
 
     def __init__(self, kind: str, key: Key, emit: Emit | None, recent: SampleWindow | None = None) -> None:
         self.kind = kind
         self.key = key
         self._current = Aggregate()
-        self._buffered: list[float] = []
+        self._buffered_values: list[float] = []
         self.lifetime_count = 0
         self.lifetime_total = 0.0
         self.recent = recent
@@ -98,8 +98,8 @@ class Series:
 
     def add(self, value: float = 1.0) -> None:
         """Add to the counter, or record a sample. Durations are in milliseconds."""
-        self._buffered.append(value)
-        if len(self._buffered) >= BUFFERED_MAX:
+        self._buffered_values.append(value)
+        if len(self._buffered_values) >= BUFFERED_VALUES_MAX:
             self._flush_buffer()
         if self.recent is not None:
             self.recent.add(value)
@@ -107,13 +107,13 @@ class Series:
             self._emit(self.kind, self.key, value)
 
     def _flush_buffer(self) -> None:
-        values, self._buffered = self._buffered, []
+        values, self._buffered_values = self._buffered_values, []
         self._current.add(values)
 
     @property
     def current(self) -> Aggregate:
         """The aggregate of the values since the last `take`."""
-        if self._buffered:
+        if self._buffered_values:
             self._flush_buffer()
         return self._current
 
@@ -250,16 +250,16 @@ class Registry:
             else interval_json(self._partial_interval(current_interval))
         )
 
-    def completed(self, after: int) -> list[Interval]:
-        """Return the retained complete intervals that started after second `after`, oldest first."""
+    def completed(self, after_s: int) -> list[Interval]:
+        """Return the retained complete intervals that started after second `after_s`, oldest first."""
         self._current_interval()
-        return [interval for interval in list(self._intervals)[:-1] if interval.start > after]
+        return [interval for interval in list(self._intervals)[:-1] if interval.start > after_s]
 
     def prometheus(self) -> str:
         """Return all metrics since startup in the Prometheus text format."""
         from pyconsul_agent.telemetry import prometheus as text_format
 
-        oldest = self._current_interval().start - (self.retention_s or math.inf)
+        cutoff_s = self._current_interval().start - (self.retention_s or math.inf)
         families = {
             text_format.sanitize_name(f"{self._prefix}.{metric.name}"): text_format.Family(metric.kind, metric.help)
             for metric in self._declared
@@ -270,7 +270,7 @@ class Registry:
             return name, families.setdefault(name, text_format.Family(kind, name)).lines
 
         for key, (value, updated_at) in self._gauges.items():
-            if updated_at >= oldest:
+            if updated_at >= cutoff_s:
                 name, lines = family(key, "gauge")
                 lines.append(text_format.value_line(name, key[1], value))
         for kind, rows in self._series.items():
@@ -300,9 +300,9 @@ class Registry:
         )
 
     def _current_interval(self) -> Interval:
-        second = self._wall_ns() // 1_000_000_000
-        start = second // INTERVAL_S * INTERVAL_S
-        self._ticks.now = second // SLICE_S
+        now_s = self._wall_ns() // 1_000_000_000
+        start = now_s // INTERVAL_S * INTERVAL_S
+        self._ticks.now = now_s // SLICE_S
         if not self._intervals:
             self._intervals.append(Interval(start))
         elif self._intervals[-1].start != start:
@@ -317,12 +317,12 @@ class Registry:
                 if aggregate is not None:
                     aggregates[key] = aggregate
 
-    def _partial_interval(self, running: Interval) -> Interval:
+    def _partial_interval(self, current_interval: Interval) -> Interval:
         counters, samples = (
             {key: series.current for key, series in self._series[kind].items() if series.current.count}
             for kind in ("c", "ms")
         )
-        return Interval(running.start, running.gauges, counters, samples)
+        return Interval(current_interval.start, current_interval.gauges, counters, samples)
 
     def _get_series(self, kind: str, name: str, labels: Mapping[str, str]) -> Series:
         if not self._passes_filter(name):
@@ -334,20 +334,22 @@ class Registry:
             if len(rows) >= SERIES_MAX:
                 self.dropped += 1
                 return self._null_series
-            recent = SampleWindow(self._ticks) if kind == "ms" and self.retention_s > 0 else None
-            series = rows[key] = Series(kind, key, self._emit, recent)
+            sample_window = SampleWindow(self._ticks) if kind == "ms" and self.retention_s > 0 else None
+            series = rows[key] = Series(kind, key, self._emit, sample_window)
         return series
 
     def _forget_gauges(self, now: int) -> None:
         """Drop the gauges that have not been set within the retention period."""
-        oldest = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
-        self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= oldest}
+        cutoff_s = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
+        self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= cutoff_s}
 
     def _passes_filter(self, name: str) -> bool:
         if not self._rules:
             return self._filter_default
         full_name = f"{self._prefix}.{name}"
-        return next((allow for prefix, allow in self._rules if full_name.startswith(prefix)), self._filter_default)
+        return next(
+            (is_allowed for prefix, is_allowed in self._rules if full_name.startswith(prefix)), self._filter_default
+        )
 
     def _key(self, name: str, labels: Mapping[str, str], *, host: bool = False) -> Key:
         parts = [self._prefix, self._hostname if host else "", name]
@@ -356,9 +358,9 @@ class Registry:
 
 def interval_json(interval: Interval) -> dict[str, Any]:
     """Return an interval in the format of `/v1/agent/metrics`."""
-    moment = datetime.fromtimestamp(interval.start, UTC)
+    timestamp = datetime.fromtimestamp(interval.start, UTC)
     return {
-        "Timestamp": f"{moment:%Y-%m-%d %H:%M:%S} +0000 UTC",
+        "Timestamp": f"{timestamp:%Y-%m-%d %H:%M:%S} +0000 UTC",
         "Gauges": [
             {"Name": name, "Value": value, "Labels": dict(labels)}
             for (name, labels), value in sorted(interval.gauges.items())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 SLOW_THRESHOLD_S = 1.0
-STALLED_S = 5.0
+STALL_THRESHOLD_S = 5.0
 
 
 class Stopwatch:
@@ -34,9 +34,9 @@ class Stopwatch:
         self._started_at = None
 
     def stalled_s(self, now: float) -> float:
-        """Return how long the running operation has taken if that is `STALLED_S` or more, else 0."""
+        """Return how long the running operation has taken if that is `STALL_THRESHOLD_S` or more, else 0."""
         running_s = self._running_s(now)
-        return running_s if running_s >= STALLED_S else 0.0
+        return running_s if running_s >= STALL_THRESHOLD_S else 0.0
 
     def slow_s(self, now: float) -> float:
         """Return the shorter of the last two durations if both were slow, else 0. One slow operation is normal."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.watch.plan import BadWatch, WatchUpdate
+from pyconsul_agent.watch.plan import InvalidWatchError, WatchUpdate
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 HANDLER_KEYS = ("handler", "args", "handler_type", "http_handler_config")
@@ -50,9 +50,9 @@ def environment(environ: Mapping[str, str], index: int) -> dict[str, str]:
     return {**environ, INDEX_VARIABLE: str(index)}
 
 
-def headers(handler: HTTP, news: WatchUpdate) -> list[tuple[str, str]]:
+def headers(handler: HTTP, update: WatchUpdate) -> list[tuple[str, str]]:
     """Return the headers to send to an HTTP handler."""
-    return [("Content-Type", "application/json"), (INDEX_HEADER, str(news.index)), *handler.headers]
+    return [("Content-Type", "application/json"), (INDEX_HEADER, str(update.index)), *handler.headers]
 
 
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
@@ -61,22 +61,22 @@ def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script |
     kind, text, arguments = fields.get("handler_type", "script"), fields.get("handler", ""), fields.get("args", [])
     if kind == "http":
         if "http_handler_config" not in fields:
-            raise BadWatch("Handler type 'http' requires 'http_handler_config' to be set")
+            raise InvalidWatchError("Handler type 'http' requires 'http_handler_config' to be set")
         return _http(fields["http_handler_config"])
     if kind not in ("script", ""):
-        raise BadWatch(f"Handler type '{kind}' not recognized")
+        raise InvalidWatchError(f"Handler type '{kind}' not recognized")
     if text and arguments:
-        raise BadWatch("Only one watch handler allowed")
+        raise InvalidWatchError("Only one watch handler allowed")
     if isinstance(arguments, str):
         text, arguments = arguments, []
     if not isinstance(text, str):
-        raise BadWatch("Watch handler must be a string")
+        raise InvalidWatchError("Watch handler must be a string")
     if not isinstance(arguments, list) or not all(isinstance(word, str) for word in arguments):
-        raise BadWatch("Watch args must be a list of strings")
+        raise InvalidWatchError("Watch args must be a list of strings")
     if arguments:
         return Script(tuple(arguments))
     if not text:
-        raise BadWatch("Must define a watch handler")
+        raise InvalidWatchError("Must define a watch handler")
     return Script(shell_arguments(text, environ))
 
 
@@ -84,15 +84,15 @@ def _http(config: Any) -> HTTP:
     if isinstance(config, list) and len(config) == 1:  # HCL wraps a block in a list
         config = config[0]
     if not isinstance(config, Mapping):
-        raise BadWatch("Failed to parse 'http_handler_config': expected a map")
+        raise InvalidWatchError("Failed to parse 'http_handler_config': expected a map")
     fields = {str(key).lower(): value for key, value in config.items()}
     path, timeout = fields.get("path", ""), fields.get("timeout", "")
     if not isinstance(path, str) or not path:
-        raise BadWatch("Failed to parse 'http_handler_config': Requires 'path' to be set")
+        raise InvalidWatchError("Failed to parse 'http_handler_config': Requires 'path' to be set")
     try:
         timeout_s = parse_duration(str(timeout)) / 1e9 if timeout else HTTP_TIMEOUT_S
     except ValueError as error:
-        raise BadWatch(f"Failed to parse 'http_handler_config': Failed to parse timeout: {error}") from None
+        raise InvalidWatchError(f"Failed to parse 'http_handler_config': Failed to parse timeout: {error}") from None
     return HTTP(
         url=path,
         method=str(fields.get("method") or "POST"),
@@ -106,11 +106,13 @@ def _parse_headers(value: Any) -> Sequence[tuple[str, str]]:
     if isinstance(value, list) and len(value) == 1:
         value = value[0]
     if not isinstance(value, Mapping):
-        raise BadWatch("Failed to parse 'http_handler_config': header: expected a map")
+        raise InvalidWatchError("Failed to parse 'http_handler_config': header: expected a map")
     pairs = []
     for name, values in value.items():
         for text in [values] if isinstance(values, str) else values if isinstance(values, list) else [None]:
             if not isinstance(text, str):
-                raise BadWatch(f"Failed to parse 'http_handler_config': header {name}: expected a list of strings")
+                raise InvalidWatchError(
+                    f"Failed to parse 'http_handler_config': header {name}: expected a list of strings"
+                )
             pairs.append((str(name), text))
     return pairs

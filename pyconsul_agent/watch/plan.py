@@ -22,7 +22,7 @@ RETRY_S = 5.0
 RETRY_S_MAX = 180.0
 
 
-class BadWatch(Exception):
+class InvalidWatchError(Exception):
     """A watch definition is invalid. The message is Consul's."""
 
 
@@ -64,10 +64,10 @@ class Plan(MutableRecord):
     parameters: Mapping[str, str | Sequence[str]]
     token: str = field(default="", repr=False)
     _index: int = 0
-    _last: Any = field(default=None)
-    _asked: bool = False
+    _last_value: Any = field(default=None)
+    _has_result: bool = False
     _failures: int = 0
-    _event_seen: int = 0
+    _last_event_index: int = 0
 
     def request(self) -> Request:
         """Return the next request. The first one returns immediately, and later ones block until a change."""
@@ -78,12 +78,12 @@ class Plan(MutableRecord):
 
     def handle_response(self, status: int, index: int, body: bytes) -> WatchUpdate | Failure | None:
         """Interpret a response as a change for the handler, a failure, or None. `index` is its X-Consul-Index."""
-        missing = status == 404 and self.kind in ("key", "keyprefix")
-        if status != 200 and not missing:
+        is_missing = status == 404 and self.kind in ("key", "keyprefix")
+        if status != 200 and not is_missing:
             text = body.decode("utf-8", "replace")
             return self.handle_failure(f"Unexpected response code: {status} ({text.rstrip(chr(10)) or text})")
         try:
-            value = None if missing else shapes.RESHAPERS[self.kind](json.loads(body))
+            value = None if is_missing else shapes.RESHAPERS[self.kind](json.loads(body))
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError) as error:
             return self.handle_failure(f"invalid response: {error}")
         return self._result_if_changed(index, value)
@@ -96,21 +96,25 @@ class Plan(MutableRecord):
 
     def _result_if_changed(self, index: int, value: Any) -> WatchUpdate | None:
         self._failures = 0
-        first, before, last_index = not self._asked, self._last, self._index
-        if not first and index == last_index:
+        is_first, previous_value, last_index = not self._has_result, self._last_value, self._index
+        if not is_first and index == last_index:
             return None
         if self.kind == "event":
             # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
             # failure.
-            value, self._event_seen, self._index = list(_events_after(value, self._event_seen)), index, index
-            if not first and not value:
+            value, self._last_event_index, self._index = (
+                list(_events_after(value, self._last_event_index)),
+                index,
+                index,
+            )
+            if not is_first and not value:
                 return None
         else:
             # If the index went backwards, the history has changed: start over.
             self._index = 0 if index < last_index else index
-            if not first and value == before:
+            if not is_first and value == previous_value:
                 return None
-        self._asked, self._last = True, value
+        self._has_result, self._last_value = True, value
         return WatchUpdate(value, index)
 
 
@@ -143,13 +147,13 @@ class _ParameterReader:
     def text(self, name: str) -> str:
         value = self.left.pop(name, "")
         if not isinstance(value, str):
-            raise BadWatch(f"Expecting {name} to be a string")
+            raise InvalidWatchError(f"Expecting {name} to be a string")
         return value
 
     def flag(self, name: str) -> bool:
         value = self.left.pop(name, False)
         if not isinstance(value, bool):
-            raise BadWatch(f"Expecting {name} to be a boolean")
+            raise InvalidWatchError(f"Expecting {name} to be a boolean")
         return value
 
     def texts(self, name: str) -> list[str]:
@@ -157,10 +161,10 @@ class _ParameterReader:
         if isinstance(value, str):
             return [value]
         if not isinstance(value, list):
-            raise BadWatch(f"Expecting {name} to be a string or []string")
+            raise InvalidWatchError(f"Expecting {name} to be a string or []string")
         for position, event_id in enumerate(value):
             if not isinstance(event_id, str):
-                raise BadWatch(f"Index {position} of {name} expected to be string")
+                raise InvalidWatchError(f"Index {position} of {name} expected to be string")
         return value
 
 
@@ -170,18 +174,18 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
     datacenter, token, kind = params.text("datacenter"), params.text("token"), params.text("type")
     params.left.pop("handler_type", None)
     if not kind:
-        raise BadWatch("Watch type must be specified")
+        raise InvalidWatchError("Watch type must be specified")
     if kind in MESH_TYPES:
-        raise BadWatch(f"Type {kind} is not supported in the CLI tool")
+        raise InvalidWatchError(f"Type {kind} is not supported in the CLI tool")
     if kind not in TYPES:
-        raise BadWatch(f"Unsupported watch type: {kind}")
+        raise InvalidWatchError(f"Unsupported watch type: {kind}")
     query: dict[str, str | Sequence[str]] = {"dc": datacenter} if datacenter else {}
     # The stale setting means nothing for events, which every agent keeps itself.
     if kind != "event" and params.flag("stale"):
         query["stale"] = ""
     path = _PATH_BUILDERS[kind](params, query)
     if params.left:
-        raise BadWatch(f"Invalid parameters: [{' '.join(sorted(params.left))}]")
+        raise InvalidWatchError(f"Invalid parameters: [{' '.join(sorted(params.left))}]")
     return Plan(kind, path, query, token)
 
 
@@ -191,14 +195,14 @@ Query = dict[str, str | Sequence[str]]
 def _key_path(params: _ParameterReader, query: Query) -> str:
     key = params.text("key")
     if not key:
-        raise BadWatch("Must specify a single key to watch")
+        raise InvalidWatchError("Must specify a single key to watch")
     return f"/v1/kv/{key}"
 
 
 def _keyprefix_path(params: _ParameterReader, query: Query) -> str:
     prefix = params.text("prefix")
     if not prefix:
-        raise BadWatch("Must specify a single prefix to watch")
+        raise InvalidWatchError("Must specify a single prefix to watch")
     query["recurse"] = ""
     return f"/v1/kv/{prefix}"
 
@@ -216,7 +220,7 @@ def _nodes_path(params: _ParameterReader, query: Query) -> str:
 def _service_path(params: _ParameterReader, query: Query) -> str:
     service = params.text("service")
     if not service:
-        raise BadWatch("Must specify a single service to watch")
+        raise InvalidWatchError("Must specify a single service to watch")
     if tags := params.texts("tag"):
         query["tag"] = tags
     if params.flag("passingonly"):
@@ -228,7 +232,7 @@ def _service_path(params: _ParameterReader, query: Query) -> str:
 def _checks_path(params: _ParameterReader, query: Query) -> str:
     service, state = params.text("service"), params.text("state")
     if service and state:
-        raise BadWatch("Cannot specify service and state")
+        raise InvalidWatchError("Cannot specify service and state")
     _add_filter(params, query)
     return f"/v1/health/checks/{service}" if service else f"/v1/health/state/{state or 'any'}"
 

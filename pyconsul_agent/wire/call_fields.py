@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER
 
 FIELDS_MAX = 256
 """The maximum number of fields accepted. No valid request has this many."""
@@ -30,7 +30,9 @@ def token_and_datacenter(body: bytes) -> tuple[str, str]:
                 values.unpacker.skip()
     except (ValueError, IndexError, msgpack.UnpackException) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}") from error
-    return fields[b"Token"].decode("utf-8", TEXT_ERRORS), fields[b"Datacenter"].decode("utf-8", TEXT_ERRORS)
+    return fields[b"Token"].decode("utf-8", TEXT_ERROR_HANDLER), fields[b"Datacenter"].decode(
+        "utf-8", TEXT_ERROR_HANDLER
+    )
 
 
 class _StringReader:

@@ -29,12 +29,12 @@ OPCODE_MASK = 0x7800
 OPCODE_NOTIFY = 0x2000
 
 HEADER_BYTES = 12
-UDP_BYTES = 512
+DEFAULT_UDP_BYTES = 512
 LABEL_BYTES_MAX = 63
 NAME_BYTES_MAX = 255
 STRING_BYTES_MAX = 255
 POINTERS_MAX = 126
-LABELS_CACHED = 4096
+LABEL_CACHE_SIZE = 4096
 POINTER_LIMIT = 1 << 14
 """The offset below which a name can be the target of a compression pointer, which has 14 bits."""
 
@@ -80,17 +80,17 @@ _OCTET_TEXT = tuple(
     f"\\{chr(octet)}" if chr(octet) in ".\\\"'@;() " else chr(octet) if 33 <= octet < 127 else f"\\{octet:03d}"
     for octet in range(256)
 )
-USUAL_HEADER = rb"..[\x00-\x07].\0\x01\0\0\0\0\0[\0\x01]"
+SIMPLE_HEADER_PATTERN = rb"..[\x00-\x07].\0\x01\0\0\0\0\0[\0\x01]"
 """A pattern for a typical query header: opcode QUERY, one question and at most one additional record."""
-_USUAL_QUERY = patterns.pattern(
-    USUAL_HEADER
+_SIMPLE_QUERY_PATTERN = patterns.pattern(
+    SIMPLE_HEADER_PATTERN
     + rb"(.([\x01-\x2c\w-]{1,253}\0)....)"  # the question; its name without the first length
     + rb"(?:\0\0\x29(..)....(..)(.*))?",  # OPT: UDP size, length of the options, the options
     re.DOTALL,
 )
-_USUAL_LABEL_MAX = 0x2C
+_SIMPLE_LABEL_BYTES_MAX = 0x2C
 """The largest label length whose byte cannot be mistaken for a letter, digit, hyphen or underscore."""
-_LENGTHS_TO_DOTS = b"." * (_USUAL_LABEL_MAX + 1) + bytes(range(_USUAL_LABEL_MAX + 1, 256))
+_LENGTHS_TO_DOTS = b"." * (_SIMPLE_LABEL_BYTES_MAX + 1) + bytes(range(_SIMPLE_LABEL_BYTES_MAX + 1, 256))
 _QUESTION_POINTER = _UINT16.pack(0xC000 | HEADER_BYTES)
 
 
@@ -153,40 +153,40 @@ def parse_query(data: bytes) -> Query | bytes | None:
     """Parse a query. Return the query, an encoded rejection to send, or None if it must be dropped silently."""
     if len(data) < HEADER_BYTES:
         return None
-    id_, flags, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
+    id_, flags, question_count, answer_count, authority, additional_count = _HEADER_STRUCT.unpack_from(data)
     if flags & QR:
         return None
     if flags & OPCODE_MASK not in (0, OPCODE_NOTIFY):
         return _rejection(data, id_, _rejection_flags(flags, NOTIMP))
-    formerr = _rejection_flags(flags & ~OPCODE_MASK, FORMERR)
-    if questions != 1 or answers > 1 or authority > 1 or additional > 2:
-        return _rejection(data, id_, formerr)
+    formerr_flags = _rejection_flags(flags & ~OPCODE_MASK, FORMERR)
+    if question_count != 1 or answer_count > 1 or authority > 1 or additional_count > 2:
+        return _rejection(data, id_, formerr_flags)
     if len(data) == HEADER_BYTES:
         return Query(id_, flags, None, 0, 0)
     try:
         name, type_, cls, offset = _read_question(data, HEADER_BYTES)
     except DecodeError:
-        return _HEADER_STRUCT.pack(id_, formerr, 0, 0, 0, 0)
-    if not (answers or authority or additional):
+        return _HEADER_STRUCT.pack(id_, formerr_flags, 0, 0, 0, 0)
+    if not (answer_count or authority or additional_count):
         return Query(id_, flags, name, type_, cls)
     try:
-        _, offset = _read_records(data, offset, answers + authority)
-        records, _ = _read_records(data, offset, additional)
+        _, offset = _read_records(data, offset, answer_count + authority)
+        records, _ = _read_records(data, offset, additional_count)
         edns = _parse_edns(records)
     except DecodeError:
-        return pack(Message(id_, formerr, (name, type_, cls)))
+        return pack(Message(id_, formerr_flags, (name, type_, cls)))
     return Query(id_, flags, name, type_, cls, edns)
 
 
-def parse_usual_query(data: bytes) -> Query | None:
+def parse_simple_query(data: bytes) -> Query | None:
     """Parse a query on the fast path: one question with a plain name, and at most an OPT record. Else return None."""
-    match = _USUAL_QUERY.fullmatch(data)
+    match = _SIMPLE_QUERY_PATTERN.fullmatch(data)
     if match is None:
         return None
     question, labels, udp_size, size, options = match.groups()
     name, offset, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
     end = len(name)
-    while offset < end and 0 < question[offset] <= _USUAL_LABEL_MAX:
+    while offset < end and 0 < question[offset] <= _SIMPLE_LABEL_BYTES_MAX:
         offset += question[offset] + 1
         count += 1
     if offset != end or name.count(".") != count:
@@ -205,12 +205,16 @@ def parse_usual_query(data: bytes) -> Query | None:
 
 def _rejection(data: bytes, id_: int, flags: int) -> bytes:
     """Return a response without a question to an unsupported message. It has an OPT record if the message has one."""
-    _, _, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
+    _, _, question_count, answer_count, authority, additional_count = _HEADER_STRUCT.unpack_from(data)
     offset = HEADER_BYTES
     try:
-        for _ in range(questions if additional else 0):
+        for _ in range(question_count if additional_count else 0):
             *_, offset = _read_question(data, offset)
-        edns = _parse_edns(_read_records(data, offset, answers + authority + additional)[0]) if additional else None
+        edns = (
+            _parse_edns(_read_records(data, offset, answer_count + authority + additional_count)[0])
+            if additional_count
+            else None
+        )
     except DecodeError:
         edns = None
     return pack(Message(id_, flags, additional=[] if edns is None else [opt_record(edns)]))
@@ -225,16 +229,16 @@ def parse_message(data: bytes) -> Message:
     """Parse a message with at most one question, such as a recursor's reply. Raises DecodeError."""
     if len(data) < HEADER_BYTES:
         raise DecodeError("short DNS header")
-    id_, flags, questions, answers, authority, additional = _HEADER_STRUCT.unpack_from(data)
-    if questions > 1:
+    id_, flags, question_count, answer_count, authority, additional_count = _HEADER_STRUCT.unpack_from(data)
+    if question_count > 1:
         raise DecodeError("several questions")
     message, offset = Message(id_, flags), HEADER_BYTES
-    if questions and offset < len(data):
+    if question_count and offset < len(data):
         name, type_, cls, offset = _read_question(data, offset)
         message.question = (name, type_, cls)
-    message.answers, offset = _read_records(data, offset, answers)
+    message.answers, offset = _read_records(data, offset, answer_count)
     message.authority, offset = _read_records(data, offset, authority)
-    message.additional, offset = _read_records(data, offset, additional)
+    message.additional, offset = _read_records(data, offset, additional_count)
     return message
 
 
@@ -256,7 +260,7 @@ def read_name(data: bytes, offset: int) -> tuple[str, int]:
     """Return (name, next offset). Pointers must point before the name that they continue. Raises DecodeError."""
     labels: list[str] = []
     end: int | None = None
-    octets, pointers, floor = 1, 0, offset
+    octet_count, pointer_count, lowest_offset = 1, 0, offset
     size = len(data)
     while True:
         if offset >= size:
@@ -266,8 +270,8 @@ def read_name(data: bytes, offset: int) -> tuple[str, int]:
             break
         if length <= LABEL_BYTES_MAX:
             label = data[offset + 1 : offset + 1 + length]
-            octets += length + 1
-            if len(label) < length or octets > NAME_BYTES_MAX:
+            octet_count += length + 1
+            if len(label) < length or octet_count > NAME_BYTES_MAX:
                 raise DecodeError("DNS name is truncated or too long", offset=offset)
             labels.append(
                 label.decode("ascii")
@@ -279,12 +283,12 @@ def read_name(data: bytes, offset: int) -> tuple[str, int]:
         if length < 0xC0 or offset + 1 >= size:
             raise DecodeError("bad label", offset=offset)
         target = (length & 0x3F) << 8 | data[offset + 1]
-        pointers += 1
-        if target >= floor or pointers > POINTERS_MAX:
+        pointer_count += 1
+        if target >= lowest_offset or pointer_count > POINTERS_MAX:
             raise DecodeError("DNS compression pointer does not point backward", offset=offset)
         if end is None:
             end = offset + 2
-        offset = floor = target
+        offset = lowest_offset = target
     return ".".join(labels) + ".", offset + 1 if end is None else end
 
 
@@ -355,12 +359,12 @@ def _find_client_subnet(raw: bytes) -> tuple[int, int, bytes] | None:
     while offset < len(raw):
         if offset + 4 > len(raw):
             raise DecodeError("truncated EDNS option", offset=offset)
-        code, size = _OPTION_HEADER.unpack_from(raw, offset)
+        option_code, size = _OPTION_HEADER.unpack_from(raw, offset)
         body = raw[offset + 4 : offset + 4 + size]
         if len(body) < size:
             raise DecodeError("truncated EDNS option", offset=offset)
         offset += 4 + size
-        if code == ECS_OPTION:
+        if option_code == ECS_OPTION:
             subnet = _parse_subnet(body)
     return subnet
 
@@ -372,8 +376,8 @@ def _parse_subnet(body: bytes) -> tuple[int, int, bytes]:
     bits = {0: 0, 1: 32, 2: 128}.get(family)
     if bits is None or source > bits or scope > bits:
         raise DecodeError("bad client subnet")
-    octets = (source + 7) // 8
-    address = bytearray(body[4 : 4 + octets].ljust(octets, b"\0"))
+    octet_count = (source + 7) // 8
+    address = bytearray(body[4 : 4 + octet_count].ljust(octet_count, b"\0"))
     if source % 8:
         address[-1] &= 0xFF << (8 - source % 8) & 0xFF
     return family, source, bytes(address)
@@ -487,7 +491,7 @@ def _write_name(out: bytearray, name: str, name_offsets: dict[str, int] | None, 
     if name == ".":
         out.append(0)
         return
-    begin = len(out)
+    start_offset = len(out)
     rest = name if name.endswith(".") else f"{name}."
     while rest:
         if name_offsets is not None:
@@ -504,11 +508,11 @@ def _write_name(out: bytearray, name: str, name_offsets: dict[str, int] | None, 
         label, rest = _pack_first_label(rest)
         out += label
     out.append(0)
-    if len(out) - begin > NAME_BYTES_MAX:
+    if len(out) - start_offset > NAME_BYTES_MAX:
         raise CannotPack("DNS name exceeds 255 octets")
 
 
-@lru_cache(maxsize=LABELS_CACHED)
+@lru_cache(maxsize=LABEL_CACHE_SIZE)
 def _pack_labels(name: str) -> bytes:
     """Return all labels of a name with their lengths. Raises CannotPack."""
     buffer = b""
@@ -518,7 +522,7 @@ def _pack_labels(name: str) -> bytes:
     return buffer
 
 
-@lru_cache(maxsize=LABELS_CACHED)
+@lru_cache(maxsize=LABEL_CACHE_SIZE)
 def _pack_first_label(name: str) -> tuple[bytes, str]:
     """Return the first label with its length, and the rest of the name. Raises CannotPack."""
     label, rest = _next_label(name)
@@ -531,9 +535,9 @@ def _pack_first_label(name: str) -> tuple[bytes, str]:
 
 def _next_label(rest: str) -> tuple[bytes, str]:
     """Return the octets of the first label, and the rest of the name after the dot."""
-    label, _, after = rest.partition(".")
+    label, _, remainder = rest.partition(".")
     if "\\" not in label:
-        return label.encode("utf-8", "surrogateescape"), after
+        return label.encode("utf-8", "surrogateescape"), remainder
     label_bytes, position = bytearray(), 0
     while position < len(rest) and rest[position] != ".":
         if rest[position] != "\\":

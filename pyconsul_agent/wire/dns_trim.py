@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
-from pyconsul_agent.wire.dns import CNAME, HEADER_BYTES, OPT, SRV, UDP_BYTES, Edns, Message, Record, pack
+from pyconsul_agent.wire.dns import CNAME, DEFAULT_UDP_BYTES, HEADER_BYTES, OPT, SRV, Edns, Message, Record, pack
 
 UDP_ANSWERS_MAX = 8
 UDP_HEADROOM = 7
-TCP_BYTES = 65_523
+TCP_TRIM_BYTES = 65_523
 TCP_BYTES_MAX = 65_535
 TCP_ANSWERS_MAX = 4096
 TCP_SRV_ANSWERS_MAX = 1024
@@ -52,17 +52,17 @@ class _Trimmer:
         if self._glue:
             self.message.additional = _glue_of(answers, self._glue)
 
-    def cut(self, limit: int, aim: int) -> Steps[None]:
+    def cut(self, limit: int, target_bytes: int) -> Steps[None]:
         """Truncate until the message has at most `limit` octets or one answer.
 
-        The binary search targets `aim` octets.
+        The binary search targets `target_bytes` octets.
         """
         if _certainly_fits(self.message, limit):
             return
         while len(self.message.answers) > 1 and (yield from self.size()) > limit:
             self.message.authority = []
-            if (yield from self.size()) - aim > BISECT_ABOVE_BYTES:
-                self.keep((yield from self._bisect_answers(aim)))
+            if (yield from self.size()) - target_bytes > BISECT_ABOVE_BYTES:
+                self.keep((yield from self._bisect_answers(target_bytes)))
             else:
                 self.keep(self.message.answers[:-1])
 
@@ -74,16 +74,16 @@ class _Trimmer:
             if len(message.answers) > 1 and (yield from self.size()) > limit:
                 self.keep(message.answers[:-1])
 
-    def _bisect_answers(self, aim: int) -> Steps[list[Record]]:
+    def _bisect_answers(self, target_bytes: int) -> Steps[list[Record]]:
         answers = self.message.answers
         low, high = 0, len(answers) + 1
         while high - low > 1:
             middle = low + (high - low) // 2
             self.keep(answers[:middle])
             size = yield from self.size()
-            if size > aim:
+            if size > target_bytes:
                 high = middle
-            elif aim - size < BISECT_TOLERANCE_BYTES:
+            elif target_bytes - size < BISECT_TOLERANCE_BYTES:
                 return answers[:middle]
             else:
                 low = middle
@@ -92,39 +92,39 @@ class _Trimmer:
 
 def trim_udp_in_steps(message: Message, edns: Edns | None, *, answer_limit: int, compress: bool) -> Steps[bool]:
     """Truncate `message` in place for UDP. Return whether answers were removed."""
-    before = len(message.answers)
-    largest = max(UDP_BYTES, edns.udp_size if edns is not None else 0)
+    original_count = len(message.answers)
+    udp_bytes_max = max(DEFAULT_UDP_BYTES, edns.udp_size if edns is not None else 0)
     limit = min(UDP_ANSWERS_MAX, answer_limit)
-    over_limit = largest == UDP_BYTES and before > limit
-    if before <= 1 and not over_limit:
+    is_over_limit = udp_bytes_max == DEFAULT_UDP_BYTES and original_count > limit
+    if original_count <= 1 and not is_over_limit:
         return False
     trimmer = _Trimmer(message, compress=compress)
-    if over_limit:
+    if is_over_limit:
         trimmer.compress = False
         trimmer.keep(message.answers[:limit])
-    yield from trimmer.cut(largest - UDP_HEADROOM, largest)
-    yield from trimmer.restore_opt(largest)
-    return len(message.answers) < before
+    yield from trimmer.cut(udp_bytes_max - UDP_HEADROOM, udp_bytes_max)
+    yield from trimmer.restore_opt(udp_bytes_max)
+    return len(message.answers) < original_count
 
 
-def untrimmed_bytes_max(answers: int, edns: Edns | None, answer_limit: int) -> int:
+def untrimmed_bytes_max(answer_count: int, edns: Edns | None, answer_limit: int) -> int:
     """Return the size up to which a UDP message with this many answers needs no truncation, or 0 if it has too many."""
-    if edns is not None and edns.udp_size > UDP_BYTES:
+    if edns is not None and edns.udp_size > DEFAULT_UDP_BYTES:
         return edns.udp_size - UDP_HEADROOM
-    return UDP_BYTES - UDP_HEADROOM if answers <= min(answer_limit, UDP_ANSWERS_MAX) else 0
+    return DEFAULT_UDP_BYTES - UDP_HEADROOM if answer_count <= min(answer_limit, UDP_ANSWERS_MAX) else 0
 
 
 def trim_tcp_in_steps(message: Message, *, compress: bool) -> Steps[bool]:
     """Truncate `message` in place for TCP. Return whether answers were removed."""
-    before = len(message.answers)
-    if before <= 1:
+    original_count = len(message.answers)
+    if original_count <= 1:
         return False
     trimmer = _Trimmer(message, compress=compress)
     is_srv = message.question is not None and message.question[1] == SRV
     message.answers = message.answers[: TCP_SRV_ANSWERS_MAX if is_srv else TCP_ANSWERS_MAX]
-    yield from trimmer.cut(TCP_BYTES, TCP_BYTES)
+    yield from trimmer.cut(TCP_TRIM_BYTES, TCP_TRIM_BYTES)
     yield from trimmer.restore_opt(TCP_BYTES_MAX)
-    return len(message.answers) < before
+    return len(message.answers) < original_count
 
 
 def _certainly_fits(message: Message, limit: int) -> bool:

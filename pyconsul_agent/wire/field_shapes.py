@@ -27,15 +27,15 @@ def is_plain_struct(hint: Any) -> bool:
     )
 
 
-def keeping_unknown(form: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def preserve_unknown_fields(struct_type: type, builder: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap the builder of an `Open` struct so that it also keeps unknown fields."""
 
     def build(value: Any) -> Any:
         record = builder(value)
-        unknown_keys = value.keys() - struct_shape(form)[0] if type(value) is dict else ()
-        rest = {key: value[key] for key in unknown_keys if type(key) is bytes and value[key] is not None}
-        unknown_fields = {key.decode("utf-8", "surrogateescape"): item for key, item in rest.items()}
-        set_frozen_fields(record, unknown=unknown_fields if is_set("", rest) else None)
+        unknown_keys = value.keys() - struct_shape(struct_type)[0] if type(value) is dict else ()
+        unknown_values = {key: value[key] for key in unknown_keys if type(key) is bytes and value[key] is not None}
+        unknown_fields = {key.decode("utf-8", "surrogateescape"): item for key, item in unknown_values.items()}
+        set_frozen_fields(record, unknown=unknown_fields if is_set("", unknown_values) else None)
         return record
 
     return build
@@ -51,11 +51,13 @@ def is_set(key: object, item: Any) -> bool:
 
 
 @cache
-def struct_shape(form: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
+def struct_shape(struct_type: Any) -> tuple[frozenset[bytes], list[tuple[bytes, Any, bool]]]:
     """Return a struct's wire field names, and (name, struct type, is in a map) for each field that holds structs."""
-    hints = field_types(form)
-    hints_by_key = {field.metadata["wire"].encode(): hints[field.name] for field in fields(form)}
-    nested_fields = [(key, *inner) for key, hint in hints_by_key.items() if (inner := _nested_struct_type(hint))]
+    hints = field_types(struct_type)
+    hints_by_key = {field.metadata["wire"].encode(): hints[field.name] for field in fields(struct_type)}
+    nested_fields = [
+        (key, *nested_shape) for key, hint in hints_by_key.items() if (nested_shape := _nested_struct_type(hint))
+    ]
     return DERIVED_FIELDS.union(hints_by_key), nested_fields
 
 
@@ -63,6 +65,6 @@ def _nested_struct_type(hint: Any) -> tuple[Any, bool] | None:
     if is_record(hint):
         return (hint, False) if all("wire" in field.metadata for field in fields(hint)) else None
     for argument in typing.get_args(hint):
-        if inner := _nested_struct_type(argument):
-            return inner[0], inner[1] or typing.get_origin(hint) is Mapping
+        if nested_shape := _nested_struct_type(argument):
+            return nested_shape[0], nested_shape[1] or typing.get_origin(hint) is Mapping
     return None

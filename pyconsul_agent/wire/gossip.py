@@ -23,7 +23,7 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, encode
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, encode
 
 Address = tuple[str, int]
 """A packet's destination, as an (IP address string, port) pair."""
@@ -183,7 +183,7 @@ TYPE_BY_CLASS: dict[type[Any], MessageType] = {
     ErrorReply: MessageType.ERROR,
 }
 CLASS_BY_TYPE: dict[int, type[Any]] = {int(number): form for form, number in TYPE_BY_CLASS.items()}
-_TYPE_BYTE = {form: bytes((number,)) for form, number in TYPE_BY_CLASS.items()}
+_TYPE_BYTE_BY_CLASS = {form: bytes((number,)) for form, number in TYPE_BY_CLASS.items()}
 
 
 def encode_message(message: PacketMessage) -> bytes:
@@ -191,7 +191,7 @@ def encode_message(message: PacketMessage) -> bytes:
     encoder = _ENCODER_BY_TYPE.get(type(message))
     if encoder is not None:
         return encoder(message)
-    return _TYPE_BYTE[type(message)] + encode(message)
+    return _TYPE_BYTE_BY_CLASS[type(message)] + encode(message)
 
 
 def decode_message(data: bytes) -> PacketMessage:
@@ -261,8 +261,8 @@ def _as_map(form: Any, value: Any) -> Any:
         value = dict(zip((name for name, _ in names), value, strict=False))
     if type(value) is not dict:
         return value
-    lists = {name: _bytes_of(value[name]) for name, raw in names if raw and type(value.get(name)) is list}
-    return value | lists if lists else value
+    byte_fields = {name: _bytes_of(value[name]) for name, raw in names if raw and type(value.get(name)) is list}
+    return value | byte_fields if byte_fields else value
 
 
 def _bytes_of(items: list[Any]) -> bytes:
@@ -289,7 +289,7 @@ def _integer_limits(form: Any) -> tuple[tuple[str, int], ...]:
 # A 1,400-byte packet can contain thirty messages, so these codecs are specialized for speed. A decoder returns None for
 # input that is not exactly what agents send. `build` then decodes or rejects that input.
 
-_pack = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
+_pack = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERROR_HANDLER).pack
 """A shared packer. This is safe because only the event loop's thread encodes gossip messages."""
 
 FieldGetter = Callable[[bytes], Any]
@@ -363,18 +363,25 @@ _ENCODER_BY_TYPE: dict[type[Any], Callable[[Any], bytes]] = {
 
 
 def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[FieldGetter], Suspect | Dead | None]:
-    def quick(get: FieldGetter) -> Suspect | Dead | None:
-        incarnation, node, sender = get(b"Incarnation"), get(b"Node"), get(b"From")
+    def quick(get_field: FieldGetter) -> Suspect | Dead | None:
+        incarnation, node, sender = get_field(b"Incarnation"), get_field(b"Node"), get_field(b"From")
         if type(incarnation) is int and 0 <= incarnation <= UINT32_MAX and type(node) is type(sender) is bytes:
-            return form(incarnation, node.decode("utf-8", TEXT_ERRORS), sender.decode("utf-8", TEXT_ERRORS))
+            return form(
+                incarnation, node.decode("utf-8", TEXT_ERROR_HANDLER), sender.decode("utf-8", TEXT_ERROR_HANDLER)
+            )
         return None
 
     return quick
 
 
-def _decode_alive(get: FieldGetter) -> Alive | None:
-    incarnation, node, address, port = get(b"Incarnation"), get(b"Node"), get(b"Addr"), get(b"Port")
-    meta, versions = get(b"Meta"), get(b"Vsn")
+def _decode_alive(get_field: FieldGetter) -> Alive | None:
+    incarnation, node, address, port = (
+        get_field(b"Incarnation"),
+        get_field(b"Node"),
+        get_field(b"Addr"),
+        get_field(b"Port"),
+    )
+    meta, versions = get_field(b"Meta"), get_field(b"Vsn")
     if (
         type(incarnation) is type(port) is int
         and 0 <= incarnation <= UINT32_MAX
@@ -382,14 +389,14 @@ def _decode_alive(get: FieldGetter) -> Alive | None:
         and type(node) is type(address) is type(versions) is bytes
         and (meta is None or type(meta) is bytes)
     ):
-        return Alive(incarnation, node.decode("utf-8", TEXT_ERRORS), address, port, meta, versions)
+        return Alive(incarnation, node.decode("utf-8", TEXT_ERROR_HANDLER), address, port, meta, versions)
     return None
 
 
-def _decode_state(get: FieldGetter) -> PushNodeState | None:
-    name, state = get(b"Name"), get(b"State")
-    incarnation, address, port = get(b"Incarnation"), get(b"Addr"), get(b"Port")
-    meta, versions = get(b"Meta"), get(b"Vsn")
+def _decode_state(get_field: FieldGetter) -> PushNodeState | None:
+    name, state = get_field(b"Name"), get_field(b"State")
+    incarnation, address, port = get_field(b"Incarnation"), get_field(b"Addr"), get_field(b"Port")
+    meta, versions = get_field(b"Meta"), get_field(b"Vsn")
     if (
         type(incarnation) is type(port) is type(state) is int
         and 0 <= incarnation <= UINT32_MAX
@@ -397,27 +404,31 @@ def _decode_state(get: FieldGetter) -> PushNodeState | None:
         and type(name) is type(address) is type(versions) is bytes
         and (meta is None or type(meta) is bytes)
     ):
-        return PushNodeState(name.decode("utf-8", TEXT_ERRORS), address, port, meta, incarnation, state, versions)
+        return PushNodeState(
+            name.decode("utf-8", TEXT_ERROR_HANDLER), address, port, meta, incarnation, state, versions
+        )
     return None
 
 
-def _decode_ack(get: FieldGetter) -> Ack | None:
-    number, payload = get(b"SeqNo"), get(b"Payload")
+def _decode_ack(get_field: FieldGetter) -> Ack | None:
+    number, payload = get_field(b"SeqNo"), get_field(b"Payload")
     if type(number) is int and 0 <= number <= UINT32_MAX and (payload is None or type(payload) is bytes):
         return Ack(number, payload)
     return None
 
 
-def _decode_ping(get: FieldGetter) -> Ping | None:
-    number, node = get(b"SeqNo"), get(b"Node")
-    address, port, source = get(b"SourceAddr"), get(b"SourcePort"), get(b"SourceNode")
+def _decode_ping(get_field: FieldGetter) -> Ping | None:
+    number, node = get_field(b"SeqNo"), get_field(b"Node")
+    address, port, source = get_field(b"SourceAddr"), get_field(b"SourcePort"), get_field(b"SourceNode")
     if (
         type(number) is type(port) is int
         and 0 <= number <= UINT32_MAX
         and 0 <= port <= UINT16_MAX
         and type(node) is type(address) is type(source) is bytes
     ):
-        return Ping(number, node.decode("utf-8", TEXT_ERRORS), address, port, source.decode("utf-8", TEXT_ERRORS))
+        return Ping(
+            number, node.decode("utf-8", TEXT_ERROR_HANDLER), address, port, source.decode("utf-8", TEXT_ERROR_HANDLER)
+        )
     return None
 
 

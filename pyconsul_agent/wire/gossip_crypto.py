@@ -21,20 +21,20 @@ from pyconsul_agent.wire.gossip import MessageType
 from pyconsul_agent.wire.gossip_packet import label_header, split_label
 
 NONCE_LENGTH, TAG_LENGTH, PADDING_BLOCK = 12, 16, 16
-OVERHEAD = {0: 1 + NONCE_LENGTH + TAG_LENGTH + PADDING_BLOCK, 1: 1 + NONCE_LENGTH + TAG_LENGTH}
+OVERHEAD_BY_VERSION = {0: 1 + NONCE_LENGTH + TAG_LENGTH + PADDING_BLOCK, 1: 1 + NONCE_LENGTH + TAG_LENGTH}
 """The bytes that encryption adds, by version (for version 0, the maximum). This is also a block's minimum length."""
 STREAM_HEADER_LENGTH = 5
 STREAM_BLOCK_MAX = 20 * 1024 * 1024
 
-NO_KEY_FITS = "No installed keys could decrypt the message"
-REMOTE_IS_PLAIN = "Encryption is configured but remote state is not encrypted"
-REMOTE_IS_SEALED = "Remote state is encrypted and encryption is not configured"
+NO_MATCHING_KEY_ERROR = "No installed keys could decrypt the message"
+REMOTE_UNENCRYPTED_ERROR = "Encryption is configured but remote state is not encrypted"
+REMOTE_ENCRYPTED_ERROR = "Remote state is encrypted and encryption is not configured"
 
 
 class Cipher(Protocol):
     """AES-GCM with one key."""
 
-    def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
+    def seal(self, nonce: bytes, plaintext: bytes, aad: bytes) -> bytes:
         """Return the ciphertext and tag. `nonce` is 12 bytes and must never be reused with this key."""
 
     def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
@@ -49,8 +49,8 @@ def seal_block(plaintext: bytes, cipher: Cipher, nonce: bytes, aad: bytes, versi
     """Encrypt `plaintext` into a block."""
     assert len(nonce) == NONCE_LENGTH
     if version == 0:
-        missing = PADDING_BLOCK - len(plaintext) % PADDING_BLOCK
-        plaintext += bytes((missing,)) * missing
+        padding_length = PADDING_BLOCK - len(plaintext) % PADDING_BLOCK
+        plaintext += bytes((padding_length,)) * padding_length
     return bytes((version,)) + nonce + cipher.seal(nonce, plaintext, aad)
 
 
@@ -59,7 +59,7 @@ def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
     if not block:
         raise DecodeError("cannot decrypt an empty payload")
     version = block[0]
-    min_length = OVERHEAD.get(version)
+    min_length = OVERHEAD_BY_VERSION.get(version)
     if min_length is None:
         raise DecodeError(f"unsupported encryption version {version}")
     if len(block) < min_length:
@@ -69,14 +69,14 @@ def open_block(block: bytes, ciphers: Sequence[Cipher], aad: bytes) -> bytes:
         plaintext = cipher.open(nonce, ciphertext, aad)
         if plaintext is not None:
             return _without_padding(plaintext) if version == 0 else plaintext
-    raise DecodeError(NO_KEY_FITS)
+    raise DecodeError(NO_MATCHING_KEY_ERROR)
 
 
 def _without_padding(plaintext: bytes) -> bytes:
-    missing = plaintext[-1] if plaintext else 0
-    if not 1 <= missing <= PADDING_BLOCK or missing > len(plaintext):
+    padding_length = plaintext[-1] if plaintext else 0
+    if not 1 <= padding_length <= PADDING_BLOCK or padding_length > len(plaintext):
         raise DecodeError("bad padding")
-    return plaintext[:-missing]
+    return plaintext[:-padding_length]
 
 
 def seal_packet(payload: bytes, cipher: Cipher | None, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
@@ -91,23 +91,23 @@ def open_packet(data: bytes, ciphers: Sequence[Cipher], *, label: bytes = b"", v
 
     If keys are configured, an undecryptable datagram is treated as plaintext only if `verify_incoming` is false.
     """
-    packet_label, rest = split_label(data)
+    packet_label, payload = split_label(data)
     if packet_label != label:
         raise DecodeError("packet label does not match")
     if ciphers:
         try:
-            rest = open_block(rest, ciphers, label)
+            payload = open_block(payload, ciphers, label)
         except DecodeError:
             if verify_incoming:
                 raise
-    if not rest:
+    if not payload:
         raise DecodeError("empty packet")
-    return rest
+    return payload
 
 
 def seal_stream(message: bytes, cipher: Cipher, nonce: bytes, label: bytes = b"", version: int = 1) -> bytes:
     """Encrypt a stream message. The label header is not included: the stream's opener sends it once, unencrypted."""
-    length = len(message) + OVERHEAD[1]
+    length = len(message) + OVERHEAD_BY_VERSION[1]
     if version == 0:
         length += PADDING_BLOCK - len(message) % PADDING_BLOCK
     header = bytes((MessageType.ENCRYPT,)) + length.to_bytes(4, "big")
@@ -125,7 +125,7 @@ def stream_block_length(header: bytes) -> int:
 def open_stream_block(header: bytes, block: bytes, ciphers: Sequence[Cipher], label: bytes = b"") -> bytes:
     """Decrypt the message in a stream's block. Raises StreamRefused or DecodeError."""
     if not ciphers:
-        raise StreamRefused(REMOTE_IS_SEALED)
+        raise StreamRefused(REMOTE_ENCRYPTED_ERROR)
     try:
         return open_block(block, ciphers, header + label)
     except DecodeError as error:

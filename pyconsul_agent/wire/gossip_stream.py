@@ -37,8 +37,8 @@ from pyconsul_agent.wire.gossip import (
     encode_state,
 )
 from pyconsul_agent.wire.gossip_crypto import (
-    REMOTE_IS_PLAIN,
-    REMOTE_IS_SEALED,
+    REMOTE_ENCRYPTED_ERROR,
+    REMOTE_UNENCRYPTED_ERROR,
     STREAM_HEADER_LENGTH,
     Cipher,
     StreamRefused,
@@ -53,7 +53,7 @@ NODES_MAX = 1_048_576
 USER_STATE_MAX = 20 * 1024 * 1024
 STREAM_BYTES_MAX = STREAM_OUTPUT_MAX
 """The maximum size of one message, both as sent and decompressed."""
-COMPRESS_BELOW = 64 * 1024
+COMPRESS_BELOW_BYTES = 64 * 1024
 """The size limit for compressing a stream message.
 
 Peers also accept uncompressed messages, and compressing a larger one in Python would block the event loop.
@@ -94,7 +94,7 @@ def wrap_stream(
     message: bytes, cipher: Cipher | None, nonce: bytes, *, label: bytes = b"", opens: bool, compress: bool = True
 ) -> bytes:
     """Compress and encrypt an encoded stream message. `opens` adds the label header, for a stream that we opened."""
-    if compress and len(message) < COMPRESS_BELOW:
+    if compress and len(message) < COMPRESS_BELOW_BYTES:
         message = compress_message(message)
     if cipher is not None:
         message = seal_stream(message, cipher, nonce, label)
@@ -118,7 +118,7 @@ class StreamReader:
         self._ciphers = tuple(ciphers)
         self._label = label
         self._verify_incoming = verify_incoming
-        self._label_done = opened
+        self._has_read_label = opened
         self._head = bytearray()  # bytes whose type is not known yet, or part of an encrypted block
         self._body_parser: _BodyParser | None = None
         self._bytes_received = 0
@@ -131,14 +131,14 @@ class StreamReader:
         if self._body_parser is not None:
             return self._body_parser.feed(data)
         self._head += data
-        if not self._label_done and not self._take_label():
+        if not self._has_read_label and not self._take_label():
             return None
         if not self._head:
             return None
         if self._head[0] == MessageType.ENCRYPT:
-            return self._feed_sealed()
+            return self._feed_encrypted()
         if self._ciphers and self._verify_incoming:
-            raise StreamRefused(REMOTE_IS_PLAIN)
+            raise StreamRefused(REMOTE_UNENCRYPTED_ERROR)
         self._body_parser = _BodyParser()
         message = self._body_parser.feed(bytes(self._head))
         self._head.clear()
@@ -160,12 +160,12 @@ class StreamReader:
         if label != self._label:
             raise DecodeError("stream label does not match")
         del head[:end]
-        self._label_done = True
+        self._has_read_label = True
         return True
 
-    def _feed_sealed(self) -> StreamMessage | None:
+    def _feed_encrypted(self) -> StreamMessage | None:
         if not self._ciphers:
-            raise StreamRefused(REMOTE_IS_SEALED)
+            raise StreamRefused(REMOTE_ENCRYPTED_ERROR)
         if len(self._head) < STREAM_HEADER_LENGTH:
             return None
         header = bytes(self._head[:STREAM_HEADER_LENGTH])
@@ -262,15 +262,15 @@ class _BodyParser:
         value = self._next_value()
         if value is None:
             return None
-        inner = _BodyParser(may_compress=False).feed(decompress_buffer(value.value, STREAM_OUTPUT_MAX))
-        if inner is None:
+        inner_message = _BodyParser(may_compress=False).feed(decompress_buffer(value.value, STREAM_OUTPUT_MAX))
+        if inner_message is None:
             raise DecodeError("compressed stream message is truncated")
-        return inner
+        return inner_message
 
     def _raw_complete(self, length: int) -> bool:
-        missing = length - len(self._raw)
-        if missing > 0:
-            self._raw += self._unpacker.read_bytes(missing)
+        missing_bytes = length - len(self._raw)
+        if missing_bytes > 0:
+            self._raw += self._unpacker.read_bytes(missing_bytes)
         return len(self._raw) >= length
 
 

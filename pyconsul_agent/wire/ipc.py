@@ -30,7 +30,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, to_plain, unpack
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, to_plain, unpack
 
 T = TypeVar("T")
 
@@ -192,18 +192,19 @@ def member_row(member: Member) -> MemberRow:
 def encode(*objects: object) -> bytes:
     """Encode objects back to back in wire format."""
     return b"".join(
-        cast(bytes, msgpack.packb(to_plain(value), use_bin_type=True, unicode_errors=TEXT_ERRORS)) for value in objects
+        cast(bytes, msgpack.packb(to_plain(value), use_bin_type=True, unicode_errors=TEXT_ERROR_HANDLER))
+        for value in objects
     )
 
 
-def decode_body(form: type[T], value: object) -> T:
-    """Convert a value from `MessageSplitter` to a body of type `form`. Raises DecodeError."""
-    body = build(form, _as_map(form, value))
+def decode_body(body_type: type[T], value: object) -> T:
+    """Convert a value from `MessageSplitter` to a body of type `body_type`. Raises DecodeError."""
+    body = build(body_type, _as_map(body_type, value))
     _check_ranges(body)
     return body
 
 
-def decode_header(value: object, before: RequestHeader) -> RequestHeader:
+def decode_header(value: object, previous_header: RequestHeader) -> RequestHeader:
     """Decode a request header from `MessageSplitter`. Raises DecodeError.
 
     Missing keys keep their values from the previous header.
@@ -217,7 +218,7 @@ def decode_header(value: object, before: RequestHeader) -> RequestHeader:
         raise DecodeError(f"a request header must be a map, not {type(value).__name__}")
     new_header = build(RequestHeader, fields)
     changes = {name: getattr(new_header, name) for key, name in _HEADER_NAMES if key in fields}
-    header = replace(before, **changes)
+    header = replace(previous_header, **changes)
     _check_ranges(header)
     return header
 
@@ -230,11 +231,11 @@ def is_header(value: object) -> bool:
     return not isinstance(value, dict) or b"Command" in value
 
 
-def _as_map(form: type, value: object) -> object:
+def _as_map(struct_type: type, value: object) -> object:
     """Convert an array of fields in declaration order to a map. Extra items are ignored."""
     if not isinstance(value, list):
         return value
-    names = [field.metadata["wire"].encode() for field in fields(form)]
+    names = [field.metadata["wire"].encode() for field in fields(struct_type)]
     return dict(zip(names, value, strict=False))
 
 
@@ -317,26 +318,26 @@ class MessageSplitter:
             step = self._measure_value(head, size)
             if step is None:
                 return False
-            length, children = step
+            length, child_count = step
             end = self._position + length
             if end > self._bytes_max:
                 raise DecodeError(f"a message is longer than {self._bytes_max} bytes")
             if end > size:
                 return False
             self._position = end
-            self._count(children)
+            self._count(child_count)
             if not self._open:
                 return True
         return False
 
-    def _count(self, children: int) -> None:
+    def _count(self, child_count: int) -> None:
         self._value_count += 1
         if self._open:
             self._open[-1] -= 1
-        if self._value_count + sum(self._open) + children > self._values_max:
+        if self._value_count + sum(self._open) + child_count > self._values_max:
             raise DecodeError(f"a message has more than {self._values_max} values")
-        if children:
-            self._open.append(children)
+        if child_count:
+            self._open.append(child_count)
         if len(self._open) > DEPTH_MAX:
             raise DecodeError(f"a message is nested deeper than {DEPTH_MAX}")
         while self._open and not self._open[-1]:

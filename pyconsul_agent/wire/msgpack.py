@@ -23,8 +23,8 @@ import msgpack
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import (
+    CUSTOM_CODEC_MODULE,
     CUSTOM_ENCODED_STRUCTS,
-    OWN_FORMS_PLUGIN,
     Duration,
     Float32,
     GoTime,
@@ -32,7 +32,7 @@ from pyconsul_agent.structs.base import (
     write_condition,
 )
 from pyconsul_agent.structs.slices import HoldsRows
-from pyconsul_agent.wire.field_shapes import keeping_unknown, struct_shape
+from pyconsul_agent.wire.field_shapes import preserve_unknown_fields, struct_shape
 from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, dict_source_lines, field_types
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
@@ -41,7 +41,7 @@ from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
 T = TypeVar("T")
 Convert = Callable[[Any], Any]
 
-TEXT_ERRORS = "surrogateescape"
+TEXT_ERROR_HANDLER = "surrogateescape"
 
 
 def encode(value: object) -> bytes:
@@ -67,7 +67,7 @@ encode_rows = TypedEncoder(encode).encode
 def pack(value: object) -> bytes:
     """Pack plain values (dicts in the order given) in the raw flavor."""
     try:
-        packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS)
+        packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERROR_HANDLER)
         return cast(bytes, packer.pack(value))
     except TypeError:  # the value contains a Single, or cannot be packed at all
         return _pack_with_float32(value)
@@ -86,7 +86,7 @@ def _pack_with_float32(value: object) -> bytes:
     """Pack a value that contains a Single. This needs a slow path because the library uses one size for all floats."""
     if isinstance(value, Single):
         return cast(bytes, msgpack.packb(value.value, use_single_float=True))
-    packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS, autoreset=False)
+    packer = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERROR_HANDLER, autoreset=False)
     if isinstance(value, dict):
         packer.pack_map_header(len(value))
         return cast(bytes, packer.bytes()) + b"".join(pack(item) for pair in value.items() for item in pair)
@@ -96,17 +96,17 @@ def _pack_with_float32(value: object) -> bytes:
     raise TypeError(f"cannot be sent as msgpack: {type(value).__name__}")
 
 
-def decode(form: type[T], data: bytes) -> T:
-    """Decode `data` as `form` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
-    any_form: Any = form
-    if (decoder := typed_decoder(any_form)) is not None:
+def decode(target_type: type[T], data: bytes) -> T:
+    """Decode `data` as `target_type` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
+    type_as_any: Any = target_type
+    if (decoder := typed_decoder(type_as_any)) is not None:
         try:
             value: T = decoder(data)
         except FALLBACK_ERRORS:
             pass  # the lenient decoder accepts the message, or says what is wrong with it
         else:
             return value
-    return build(form, unpack(data))
+    return build(target_type, unpack(data))
 
 
 def unpack(data: bytes) -> Any:
@@ -119,10 +119,10 @@ def unpack(data: bytes) -> Any:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
 
 
-def build(form: type[T], value: object) -> T:
-    """Turn an unpacked plain value into `form`. Raises DecodeError."""
-    any_form: Any = form
-    result: T = _builder(any_form)(value)
+def build(target_type: type[T], value: object) -> T:
+    """Turn an unpacked plain value into `target_type`. Raises DecodeError."""
+    type_as_any: Any = target_type
+    result: T = _builder(type_as_any)(value)
     return result
 
 
@@ -130,10 +130,10 @@ class MayLoseFields(Exception):
     """Raised when a value has a field that its struct lacks, or uses an encoding that could hide such a field."""
 
 
-def build_strictly(form: type[T], value: object) -> T:
+def build_strictly(target_type: type[T], value: object) -> T:
     """Convert an unpacked value like `build`, but raise MayLoseFields if any field might be dropped."""
-    any_form: Any = form
-    result: T = _builder(any_form, True)(value)
+    type_as_any: Any = target_type
+    result: T = _builder(type_as_any, True)(value)
     return result
 
 
@@ -188,7 +188,7 @@ _SHALLOW_CONVERTERS = FunctionsByType(_shallow_converter)
 @cache
 def _custom_codec(kind: type) -> tuple[Convert, Convert]:
     """Return the encoder and decoder of a struct with a custom format. Loaded lazily, since few processes need one."""
-    return cast(tuple[Convert, Convert], import_module(OWN_FORMS_PLUGIN).CUSTOM_CODECS[kind.__name__])
+    return cast(tuple[Convert, Convert], import_module(CUSTOM_CODEC_MODULE).CUSTOM_CODECS[kind.__name__])
 
 
 @cache
@@ -209,25 +209,25 @@ def _fields_converter(kind: type) -> Callable[[Any], dict[str, Any]]:
 
 
 @cache
-def _builder(form: Any, strict: bool = False) -> Convert:
-    scalar_decoder = _SCALAR_DECODERS.get(form)
+def _builder(target_type: Any, strict: bool = False) -> Convert:
+    scalar_decoder = _SCALAR_DECODERS.get(target_type)
     if scalar_decoder is not None:
         return scalar_decoder
-    origin, arguments = typing.get_origin(form), typing.get_args(form)
+    origin, arguments = typing.get_origin(target_type), typing.get_args(target_type)
     if origin in (types.UnionType, typing.Union):
-        inner = [argument for argument in arguments if argument is not type(None)]
-        return _optional_builder(_builder(inner[0], strict) if len(inner) == 1 else _reject_untyped)
+        inner_types = [argument for argument in arguments if argument is not type(None)]
+        return _optional_builder(_builder(inner_types[0], strict) if len(inner_types) == 1 else _reject_untyped)
     if origin is tuple:
         return _sequence_builder(_builder(arguments[0], strict), tuple)
     if origin is list:
         return _sequence_builder(_builder(arguments[0], strict), list)
     if origin in (Mapping, dict) or origin is typing.get_origin(Mapping[str, int]):
         return _mapping_builder(_builder(arguments[1], strict))
-    if form in CUSTOM_ENCODED_STRUCTS:
-        return _reject_opaque if strict else _custom_codec(cast(Any, form))[1]
-    if is_record(form):
-        return fields_builder(cast(type, form), strict)
-    raise TypeError(f"no msgpack encoding for {form!r}")
+    if target_type in CUSTOM_ENCODED_STRUCTS:
+        return _reject_opaque if strict else _custom_codec(cast(Any, target_type))[1]
+    if is_record(target_type):
+        return fields_builder(cast(type, target_type), strict)
+    raise TypeError(f"no msgpack encoding for {target_type!r}")
 
 
 def _type_error(value: object, expected_type: str) -> DecodeError:
@@ -236,7 +236,7 @@ def _type_error(value: object, expected_type: str) -> DecodeError:
 
 def _decode_text(value: Any) -> str:
     if type(value) is bytes:
-        return value.decode("utf-8", TEXT_ERRORS)
+        return value.decode("utf-8", TEXT_ERROR_HANDLER)
     if value is None:
         return ""
     if type(value) is str:
@@ -285,7 +285,7 @@ def _decode_time(value: Any) -> GoTime:
 def _decode_any(value: Any) -> Any:
     """Decode an `interface{}`: raw strings become text, and everything else keeps its dynamic type."""
     if type(value) is bytes:
-        return value.decode("utf-8", TEXT_ERRORS)
+        return value.decode("utf-8", TEXT_ERROR_HANDLER)
     if type(value) is list:
         return [_decode_any(item) for item in value]
     if type(value) is dict:
@@ -347,7 +347,7 @@ def _reject_opaque(value: Any) -> Any:
 def fields_builder(kind: type, strict: bool = False) -> Convert:
     """Return a function that converts an unpacked map to a struct of `kind`."""
     builder = _compile_builder(kind, strict)
-    return keeping_unknown(kind, builder) if issubclass(kind, Open) else builder
+    return preserve_unknown_fields(kind, builder) if issubclass(kind, Open) else builder
 
 
 _UNCONVERTED_TYPES: dict[Any, str] = {
@@ -377,7 +377,7 @@ def _compile_builder(kind: Any, strict: bool) -> Convert:
         names[f"build_{name}"] = partial(_resolve_builder, names, f"build_{name}", hint, strict)
         expression = f"zero_{name} if item is None else build_{name}(item)"
         if hint is str:
-            expression = f"item.decode('utf-8', {TEXT_ERRORS!r}) if type(item) is bytes else {expression}"
+            expression = f"item.decode('utf-8', {TEXT_ERROR_HANDLER!r}) if type(item) is bytes else {expression}"
         elif hint in _UNCONVERTED_TYPES:
             expression = f"item if type(item) is {_UNCONVERTED_TYPES[hint]} else {expression}"
         lines += [f"item = get({field.metadata['wire'].encode()!r})", f"field_{name} = {expression}"]

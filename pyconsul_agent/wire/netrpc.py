@@ -28,7 +28,7 @@ from pyconsul_agent.wire.msgpack import decode, encode
 HeaderT = TypeVar("HeaderT")
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
-NAMES_MAX, NAME_MAX = 512, 64
+METHOD_CACHE_SIZE, CACHED_METHOD_LENGTH_MAX = 512, 64
 """The cache size and maximum length for encoded method names. Every call writes the name in both headers."""
 HEADER_BYTES_MAX = 256 * 1024
 """The maximum header size. It is large because a response header contains the error message, which may be long."""
@@ -96,9 +96,9 @@ def split_request(data: bytes) -> tuple[bytes, str, bytes] | None:
     match = _REQUEST_HEADER_PATTERN.match(data)
     if match is None:
         return None
-    begin = match.end()
-    end = begin + data[begin - 1] - 0xA0
-    return data[1:end], data[begin:end].decode("latin-1"), data[end:]
+    start_offset = match.end()
+    end = start_offset + data[start_offset - 1] - 0xA0
+    return data[1:end], data[start_offset:end].decode("latin-1"), data[end:]
 
 
 def echo_response(header_tail: bytes, outcome: bytes | RPCError) -> bytes:
@@ -120,7 +120,7 @@ def _encode_seq(seq: int) -> bytes:
 
 
 def _method_field(method: str) -> bytes:
-    return _encode_method_cached(method) if len(method) <= NAME_MAX else _encode_method(method)
+    return _encode_method_cached(method) if len(method) <= CACHED_METHOD_LENGTH_MAX else _encode_method(method)
 
 
 def _encode_method(method: str) -> bytes:
@@ -128,7 +128,7 @@ def _encode_method(method: str) -> bytes:
     return b"\xadServiceMethod" + encode(method)
 
 
-_encode_method_cached = lru_cache(maxsize=NAMES_MAX)(_encode_method)
+_encode_method_cached = lru_cache(maxsize=METHOD_CACHE_SIZE)(_encode_method)
 
 
 class WholeValueCheck:
@@ -137,7 +137,7 @@ class WholeValueCheck:
     def __init__(self) -> None:
         self._unpacker: msgpack.Unpacker | None = None
 
-    def is_whole(self, data: bytes) -> bool:
+    def is_complete(self, data: bytes) -> bool:
         """Return whether `data` is exactly one msgpack value. Always False above SHORT_BYTES_MAX."""
         if len(data) > SHORT_BYTES_MAX:
             return False
@@ -178,7 +178,7 @@ class MessageReader(Generic[HeaderT]):
         return len(self._buffer) + (0 if self._partial_value is None else self._partial_value.tell())
 
     @property
-    def in_message(self) -> bool:
+    def is_mid_message(self) -> bool:
         """Whether a partial message is buffered."""
         return bool(self._buffer) or self._header is not None or self._partial_value is not None
 
@@ -257,17 +257,17 @@ REMOTE_DATACENTER_UNREACHABLE = "Remote DC has no server currently reachable"
 NOT_READY_FOR_CONSISTENT_READS = "Not ready to serve consistent reads"
 
 
-def call_failed(text: str) -> str:
+def call_error_text(text: str) -> str:
     """Add the prefix that the connection pool puts on a remote error."""
     return CALL_ERROR_PREFIX + text
 
 
 def strip_error_prefixes(text: str) -> str:
-    """Strip the prefixes added by `call_failed` and `dial_failed`."""
-    return text.replace(CALL_ERROR_PREFIX, "").removeprefix(dial_failed(""))
+    """Strip the prefixes added by `call_error_text` and `dial_error_text`."""
+    return text.replace(CALL_ERROR_PREFIX, "").removeprefix(dial_error_text(""))
 
 
-def dial_failed(text: str) -> str:
+def dial_error_text(text: str) -> str:
     """Return the connection pool's error message for a failed connection attempt."""
     return f"{UNSENT_PREFIX}failed to get conn: {text}"
 
@@ -277,17 +277,17 @@ def stream_failed(text: str) -> str:
     return f"{UNSENT_PREFIX}failed to start stream: {text}"
 
 
-def decoder_failed(text: str) -> str:
+def decoder_error_text(text: str) -> str:
     """Return the error message for a body that does not match its struct."""
     return f"codec.decoder: {text}"
 
 
-def undecodable_reply(error: DecodeError) -> RPCError:
+def undecodable_reply_error(error: DecodeError) -> RPCError:
     """Return the error of a call whose reply does not match its struct."""
-    return RPCError(call_failed(decoder_failed(error.reason)))
+    return RPCError(call_error_text(decoder_error_text(error.reason)))
 
 
-def unknown_method(name: str, services: set[str] | frozenset[str]) -> str:
+def unknown_method_text(name: str, services: set[str] | frozenset[str]) -> str:
     """Return the error message for an unknown method `name`, given the registered services."""
     service, dot, _ = name.rpartition(".")
     if not dot:

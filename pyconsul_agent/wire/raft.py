@@ -59,7 +59,7 @@ REQUEST_TYPES: tuple[type[RaftRequest], ...] = (
 )
 """The request classes, indexed by type byte."""
 
-RESPONSE_OF: dict[type[RaftRequest], type[RaftResponse]] = {
+RESPONSE_TYPE_BY_REQUEST: dict[type[RaftRequest], type[RaftResponse]] = {
     AppendEntriesRequest: AppendEntriesResponse,
     RequestVoteRequest: RequestVoteResponse,
     InstallSnapshotRequest: InstallSnapshotResponse,
@@ -93,7 +93,7 @@ class RequestEncoder:
         """Encode a request as its type byte and map, reusing a cached batch if possible."""
         if type(message) is not AppendEntriesRequest or not message.entries or message.prev_log_digest:
             return encode_request(message)
-        before = msgpack.pack({"Addr": message.addr})[1:] if message.addr else b""
+        addr_field = msgpack.pack({"Addr": message.addr})[1:] if message.addr else b""
         fields: dict[str, object] = {"ID": message.id} if message.id else {}
         fields["Leader"] = message.leader
         fields["LeaderCommitIndex"] = message.leader_commit_index
@@ -103,9 +103,9 @@ class RequestEncoder:
         fields["PrevLogTerm"] = message.prev_log_term
         fields["ProtocolVersion"] = message.protocol_version
         fields["Term"] = message.term
-        count = len(fields) + 1 + bool(before)
+        count = len(fields) + 1 + bool(addr_field)
         # The type byte is 0. A map with fewer than 16 entries has its length in its first byte.
-        head = bytes((0, 0x80 | count)) + before
+        head = bytes((0, 0x80 | count)) + addr_field
         return b"".join((head, _ENTRIES_KEY, self._encode_batch(message.entries), msgpack.pack(fields)[1:]))
 
     def _encode_batch(self, entries: tuple[LogEntry, ...]) -> bytes:
@@ -160,11 +160,11 @@ class RequestDecoder:
         end = self._scanner.end(buffer)
         if end is None:
             return None
-        form = REQUEST_TYPES[buffer[0]]
+        request_type = REQUEST_TYPES[buffer[0]]
         body = bytes(memoryview(buffer)[1:end])
         del buffer[:end]
         self._is_scan_started = False
-        return _validate_message(form, msgpack.decode(form, body))
+        return _validate_message(request_type, msgpack.decode(request_type, body))
 
     def take(self, count: int) -> bytes:
         """Return up to `count` raw bytes that follow the last request (snapshot data)."""
@@ -213,12 +213,12 @@ class ReplyDecoder:
         error = msgpack.decode(str, error_bytes)
         if body == b"\xc0":
             return error, None
-        form = RESPONSE_OF[request]
-        return error, _validate_message(form, msgpack.decode(form, body))
+        response_type = RESPONSE_TYPE_BY_REQUEST[request]
+        return error, _validate_message(response_type, msgpack.decode(response_type, body))
 
 
-def _validate_message(form: type[MessageT], message: MessageT) -> MessageT:
-    for name in _integer_fields(cast(Any, form)):
+def _validate_message(message_type: type[MessageT], message: MessageT) -> MessageT:
+    for name in _integer_fields(cast(Any, message_type)):
         number = getattr(message, name)
         if not 0 <= number <= NUMBER_MAX:
             _check_number(number, name)
@@ -229,8 +229,8 @@ def _validate_message(form: type[MessageT], message: MessageT) -> MessageT:
 
 
 @cache
-def _integer_fields(form: type[Any]) -> tuple[str, ...]:
-    return tuple(field.name for field in fields(form) if field.type == "int")
+def _integer_fields(message_type: type[Any]) -> tuple[str, ...]:
+    return tuple(field.name for field in fields(message_type) if field.type == "int")
 
 
 def _check_number(value: int, name: str) -> None:
@@ -281,7 +281,7 @@ def encode_peers(configuration: Configuration) -> bytes:
     """Encode the voters' addresses as an array. This format of Raft protocols 0 and 1 is still sent with snapshots."""
     return msgpack.pack(
         [
-            server.address.encode("utf-8", msgpack.TEXT_ERRORS)
+            server.address.encode("utf-8", msgpack.TEXT_ERROR_HANDLER)
             for server in configuration.servers or ()
             if server.suffrage == Suffrage.VOTER
         ]
@@ -324,8 +324,10 @@ _NOTE_FIELD = 1000
 def encode_chunk_info(info: ChunkInfo) -> bytes:
     """Encode a ChunkInfo as protobuf, omitting zero fields."""
     numbers = enumerate((info.op_num, info.sequence_num, info.num_chunks), start=1)
-    rest = b"".join(bytes_field(*field) for field in ((4, info.next_extensions), (_NOTE_FIELD, info.note)) if field[1])
-    return b"".join(number_field(number, value) for number, value in numbers if value) + rest
+    bytes_fields = b"".join(
+        bytes_field(*field) for field in ((4, info.next_extensions), (_NOTE_FIELD, info.note)) if field[1]
+    )
+    return b"".join(number_field(number, value) for number, value in numbers if value) + bytes_fields
 
 
 def decode_chunk_info(data: bytes) -> ChunkInfo:
@@ -337,7 +339,7 @@ def decode_chunk_info(data: bytes) -> ChunkInfo:
 
 
 _NOTE_MAGIC = b"pyconsul-note-1"
-NOTES_CACHED = 1024
+NOTE_CACHE_SIZE = 1024
 
 
 def encode_journal_note(actor: str, erased_key: bytes = b"") -> bytes:
@@ -361,7 +363,7 @@ def decode_journal_note(data: bytes) -> tuple[str, bytes]:
     return values.get(1, b"").decode("utf-8", "surrogateescape"), values.get(2, b"")
 
 
-@lru_cache(maxsize=NOTES_CACHED)
+@lru_cache(maxsize=NOTE_CACHE_SIZE)
 def single_chunk_extensions(actor: str) -> bytes:
     """Return the extensions for an entry that holds a complete command by this actor."""
     return encode_chunk_info(ChunkInfo(0, 0, 1, note=encode_journal_note(actor)))

@@ -15,7 +15,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, Method
 from pyconsul_agent.structs.requests import QueryOptions
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, encode
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, encode
 from pyconsul_agent.wire.netrpc import UINT_PATTERN
 
 ReplyCallback = Callable[[bytes | RPCError | None], None]
@@ -41,9 +41,9 @@ def is_plain_read(method: Method[Any, Any], request: Any, datacenter: str) -> bo
 
 def split_at_token(request: QueryOptions) -> tuple[bytes, bytes]:
     """Return the bytes of an encoded request before and after the value of its `Token`."""
-    encoded, token = encode(request), encode(request.token)
-    end = encoded.rindex(_TOKEN_FIELD + token) + len(_TOKEN_FIELD)  # only boolean fields follow it
-    return encoded[:end], encoded[end + len(token) :]
+    encoded_request, token = encode(request), encode(request.token)
+    end = encoded_request.rindex(_TOKEN_FIELD + token) + len(_TOKEN_FIELD)  # only boolean fields follow it
+    return encoded_request[:end], encoded_request[end + len(token) :]
 
 
 class CachedReply:
@@ -85,29 +85,31 @@ def split_key_call(body: bytes) -> tuple[bytes, bytes, bytes] | None:
     parts = body.split(_KEY_FIELD)
     if len(parts) != 2 or not parts[1]:
         return None
-    before, rest = parts
+    before_key, rest = parts
     if 0xA0 < rest[0] < 0xC0:
-        begin, end = 1, 1 + rest[0] - 0xA0
+        start, end = 1, 1 + rest[0] - 0xA0
     elif rest[0] == 0xDA:
-        begin, end = 3, 3 + int.from_bytes(rest[1:3], "big")
+        start, end = 3, 3 + int.from_bytes(rest[1:3], "big")
     else:
         return None
-    return (before, rest[begin:end], rest[end:]) if begin < end <= len(rest) else None
+    return (before_key, rest[start:end], rest[end:]) if start < end <= len(rest) else None
 
 
-def encode_key_call(before: bytes, key: bytes, after: bytes) -> bytes:
+def encode_key_call(before_key: bytes, key: bytes, after_key: bytes) -> bytes:
     """Build a request for a key shorter than 64 KiB. This is the inverse of `split_key_call`."""
     size = len(key)
     if size < 32:
-        return b"%b\xa3Key%c%b%b" % (before, 0xA0 + size, key, after)
-    return b"%b\xa3Key\xda%b%b%b" % (before, size.to_bytes(2, "big"), key, after)
+        return b"%b\xa3Key%c%b%b" % (before_key, 0xA0 + size, key, after_key)
+    return b"%b\xa3Key\xda%b%b%b" % (before_key, size.to_bytes(2, "big"), key, after_key)
 
 
 class KeyReplyEncoder:
     """Encodes `KVS.Get` replies with `KnownLeader` set. Not thread-safe."""
 
     def __init__(self) -> None:
-        self._pack: Callable[[object], bytes] = msgpack.Packer(use_bin_type=False, unicode_errors=TEXT_ERRORS).pack
+        self._pack: Callable[[object], bytes] = msgpack.Packer(
+            use_bin_type=False, unicode_errors=TEXT_ERROR_HANDLER
+        ).pack
 
     def encode(self, found: DirEntry | int, last_contact: int) -> bytes:
         """Encode a `KVS.Get` reply. `found` is the entry, or the query index if the key does not exist."""

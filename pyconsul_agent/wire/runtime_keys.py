@@ -12,7 +12,7 @@ from typing import NamedTuple
 from pyconsul_agent.patterns import pattern
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX
 
-LOCK_MARKS = (0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0)
+LOCK_FLAG_VALUES = (0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0)
 """The flags with which Consul's client libraries mark the keys of locks and semaphores."""
 AGENT_PREFIXES = (EXTERNAL_CHECKS_PREFIX.decode(), "_rexec/")
 
@@ -31,7 +31,7 @@ Lookup = Callable[[str], bytes | None]
 
 def runtime_state_reason(key: str, flags: int, *, is_held: bool = False, expires: bool = False) -> str | None:
     """Return why a single key is runtime state, or None if nothing about the key itself says so."""
-    if is_held or flags in LOCK_MARKS:
+    if is_held or flags in LOCK_FLAG_VALUES:
         return "the key is a lock"
     if expires:
         return "the key has an expiry"

@@ -26,7 +26,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
-from pyconsul_agent.wire.msgpack import TEXT_ERRORS, build, pack, to_plain
+from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, pack, to_plain
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ This is far more members or events than a 20 MiB push/pull contains in practice.
 """
 
 TAGS_MAGIC = 0xFF
-SHARED_TEXT_MAX = 20
+INTERNED_LENGTH_MAX = 20
 """The longest tag text that is interned. Node IDs are longer and unique; other tags mostly repeat across members."""
 META_BYTES_MAX = 512
 
@@ -222,22 +222,22 @@ def decode(data: bytes) -> Message:
     """Decode a serf message that starts with its type byte. Raises DecodeError."""
     if not data:
         raise DecodeError("empty serf message")
-    form = _CLASS_BY_TYPE.get(data[0])
-    if form is None:
+    message_type = _CLASS_BY_TYPE.get(data[0])
+    if message_type is None:
         raise DecodeError(f"serf message of unknown type {data[0]}", offset=0)
     value, end = _unpack_first(data, 1)
-    message = cast(Message, build(form, value))
+    message = cast(Message, build(message_type, value))
     _check_ranges(message)
     if isinstance(message, Relay):
         return Relay(destination=message.destination, destination_name=message.destination_name, inner=data[end:])
     return message
 
 
-def decode_as(form: type[T], data: bytes) -> T:
-    """Decode a message that must be of type `form`. Raises DecodeError."""
+def decode_as(message_type: type[T], data: bytes) -> T:
+    """Decode a message that must be of type `message_type`. Raises DecodeError."""
     message = decode(data)
-    if not isinstance(message, form):
-        raise DecodeError(f"serf message of type {data[0]} instead of {form.__name__}", offset=0)
+    if not isinstance(message, message_type):
+        raise DecodeError(f"serf message of type {data[0]} instead of {message_type.__name__}", offset=0)
     return message
 
 
@@ -328,7 +328,7 @@ def encode_tags(tags: Mapping[str, str]) -> bytes:
 def decode_tags(meta: bytes) -> dict[str, str]:
     """Decode tags from node Meta. Without the magic byte, the whole text is the `role` tag. Raises DecodeError."""
     if not meta or meta[0] != TAGS_MAGIC:
-        return {"role": meta.decode("utf-8", TEXT_ERRORS)}
+        return {"role": meta.decode("utf-8", TEXT_ERROR_HANDLER)}
     value, _ = _unpack_first(meta, 1)
     tags = build(cast(type[dict[str, str]], dict[str, str]), value)
     return {sys.intern(key): _intern_short(text) for key, text in tags.items()}
@@ -336,7 +336,7 @@ def decode_tags(meta: bytes) -> dict[str, str]:
 
 def _intern_short(text: str) -> str:
     """Intern short text, since the members of a pool have nearly identical tags."""
-    return sys.intern(text) if len(text) <= SHARED_TEXT_MAX else text
+    return sys.intern(text) if len(text) <= INTERNED_LENGTH_MAX else text
 
 
 # --- coordinate in an ack ---------------------------------------------------------------------------------------
@@ -382,7 +382,7 @@ class ConsulEvent(Record, kw_only=True):
 
 def encode_consul_event(event: ConsulEvent) -> bytes:
     """Encode an event in the new msgpack spec (str8, bin). This is the only part of gossip where Consul uses it."""
-    return cast(bytes, msgpack.packb(to_plain(event), use_bin_type=True, unicode_errors=TEXT_ERRORS))
+    return cast(bytes, msgpack.packb(to_plain(event), use_bin_type=True, unicode_errors=TEXT_ERROR_HANDLER))
 
 
 def decode_consul_event(data: bytes) -> ConsulEvent:
@@ -426,8 +426,11 @@ def _check_ranges(message: Message) -> None:
         if not 0 <= value <= maximum:
             raise DecodeError(f"{name} out of range: {value}")
     if isinstance(message, PushPullState):
-        times = [*(message.status_ltimes or {}).values(), *(slot.ltime for slot in message.events or () if slot)]
-        if any(not 0 <= time <= UINT64_MAX for time in times):
+        lamport_times = [
+            *(message.status_ltimes or {}).values(),
+            *(slot.ltime for slot in message.events or () if slot),
+        ]
+        if any(not 0 <= time <= UINT64_MAX for time in lamport_times):
             raise DecodeError("Lamport time out of range")
     elif isinstance(message, Relay) and not 0 <= message.destination.port <= UINT16_MAX:
         raise DecodeError(f"port out of range: {message.destination.port}")

@@ -19,7 +19,7 @@ from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.msgpack import build
 
 RECORD_BYTES_MAX = 256 * 1024 * 1024
-FEED_BYTES = 64 * 1024
+FEED_CHUNK_BYTES = 64 * 1024
 BINARY_FIELDS = frozenset({"Hash", "IP"})
 TIME_FIELDS = frozenset(
     {"CreateTime", "ExpirationTime", "CreatedAt", "UpdatedAt", "NotBefore", "NotAfter", "RotatedOutAt"}
@@ -139,16 +139,16 @@ def records_as_json(stream: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
         yield RECORD_TYPE_NAMES.get(kind, f"Unknown({kind})"), document
 
 
-def _to_json_value(value: Any, name: str, binary: frozenset[str]) -> Any:
+def _to_json_value(value: Any, name: str, binary_fields: frozenset[str]) -> Any:
     """Convert a value to JSON.
 
     Consul's msgpack uses one type for text, times and bytes, so the field name and content decide which it is.
     """
     if isinstance(value, dict):
-        pairs = ((str(_to_json_value(key, "", binary)), item) for key, item in value.items())
-        return {key: _to_json_value(item, "" if name.endswith("Meta") else key, binary) for key, item in pairs}
+        pairs = ((str(_to_json_value(key, "", binary_fields)), item) for key, item in value.items())
+        return {key: _to_json_value(item, "" if name.endswith("Meta") else key, binary_fields) for key, item in pairs}
     if isinstance(value, list):
-        return [_to_json_value(item, name, binary) for item in value]
+        return [_to_json_value(item, name, binary_fields) for item in value]
     if isinstance(value, str | int | float | None):
         return value
     if not isinstance(value, bytes):
@@ -156,29 +156,31 @@ def _to_json_value(value: Any, name: str, binary: frozenset[str]) -> Any:
     if name in TIME_FIELDS and value[:1] == TIME_VERSION:
         return render(build(GoTime, value))
     text = value.decode("utf-8", "replace")
-    return text if name not in binary and text.encode() == value else base64.b64encode(value).decode()
+    return text if name not in binary_fields and text.encode() == value else base64.b64encode(value).decode()
 
 
 def record_spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:
     """Yield (type, value, byte range) for the records of the given types. Raises DecodeError."""
-    begin = 0
+    start_offset = 0
     for kind, value, end in iter_records(stream, header=True):
         if kind in kinds:
-            yield kind, value, range(begin, end)
-        begin = end
+            yield kind, value, range(start_offset, end)
+        start_offset = end
 
 
 def iter_records(
-    stream: Iterable[bytes], *, header: bool = False, cut_short: str = ""
+    stream: Iterable[bytes], *, header: bool = False, truncation_message: str = ""
 ) -> Iterator[tuple[int, Any, int]]:
     """Yield (type, value, end offset) for each record. With `header`, also yield the header as type -1.
 
-    Raises DecodeError. `cut_short` replaces Go's error message for a truncated stream.
+    Raises DecodeError. `truncation_message` replaces Go's error message for a truncated stream.
     """
     unpacker = msgpack.Unpacker(raw=True, strict_map_key=False, max_buffer_size=RECORD_BYTES_MAX)
     kind: int | None = -1
     for part in (
-        chunk[offset : offset + FEED_BYTES] for chunk in stream for offset in range(0, len(chunk), FEED_BYTES)
+        chunk[offset : offset + FEED_CHUNK_BYTES]
+        for chunk in stream
+        for offset in range(0, len(chunk), FEED_CHUNK_BYTES)
     ):
         try:
             unpacker.feed(part)
@@ -197,4 +199,4 @@ def iter_records(
         except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
             raise DecodeError(f"malformed snapshot: {type(error).__name__}: {error}"[:200]) from error
     if kind is not None:
-        raise DecodeError(cut_short or ("EOF" if kind < 0 else "unexpected EOF"))
+        raise DecodeError(truncation_message or ("EOF" if kind < 0 else "unexpected EOF"))

@@ -31,7 +31,7 @@ class Identity(NamedTuple):
         return f"spiffe://{self.trust_domain}{path}"
 
 
-def is_of_connect(uri: str) -> bool:
+def is_connect_uri(uri: str) -> bool:
     """Return whether the URI names a service or client agent in any cluster's trust domain."""
     return re.match(r"spiffe://[^/]+\.consul/(ns|agent/client)/", uri, re.IGNORECASE) is not None
 

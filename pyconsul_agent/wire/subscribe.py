@@ -54,7 +54,7 @@ from pyconsul_agent.wire.protobuf import (
 PATH = "/subscribe.StateChangeSubscription/Subscribe"
 STATE_REPLACED_ERROR = "subscription closed by server, client must reset state and resubscribe"
 """The error message sent with status ABORTED when the server's state was replaced."""
-KEY_REQUIRED = "Key is required"
+KEY_REQUIRED_ERROR = "Key is required"
 
 REQUEST = Message(
     SubscribeRequest,
@@ -69,7 +69,7 @@ REQUEST = Message(
 )
 
 
-class _SubIfSet(Nested):
+class _NestedIfSet(Nested):
     """A nested message field that Consul 1.10 does not have, and that is therefore omitted when empty."""
 
     def write(self, value: Any) -> bytes:
@@ -163,7 +163,7 @@ _PROXY_MESSAGE = Message(
     ),
     Text(11, "local_service_socket_path"),
     RepeatedNested(12, "envoy_extensions", _ENVOY_EXTENSION),
-    _SubIfSet(13, "access_logs", _ACCESS_LOGS),
+    _NestedIfSet(13, "access_logs", _ACCESS_LOGS),
 )
 _PEER_META = Message(PeeringServiceMeta, RepeatedText(1, "sni"), RepeatedText(2, "spiffe_id"), Text(3, "protocol"))
 _SERVICE_MESSAGE = Message(

@@ -8,7 +8,7 @@ from pyconsul_agent.wire.yamux_frames import ACK, SYN, FrameType, encode_header
 
 KEEPALIVE_S = 30.0
 PING_TIMEOUT_S = 10.0
-PING_ANSWERS_MAX = 16
+PING_RESPONSES_MAX = 16
 """The maximum number of queued ping responses. The oldest are dropped first."""
 
 
@@ -18,7 +18,7 @@ class Pings:
     def __init__(self, now: float, keepalive_s: float) -> None:
         self.due = now + keepalive_s
         self.outstanding: int | None = None
-        self.answers: deque[bytes] = deque(maxlen=PING_ANSWERS_MAX)
+        self.answers: deque[bytes] = deque(maxlen=PING_RESPONSES_MAX)
         """The ping responses waiting to be sent."""
         self._keepalive_s = keepalive_s
         self._ping_id = 0

@@ -8,13 +8,13 @@ from typing import Any
 
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.proxy_rules import LOOPBACK
-from pyconsul_agent.structs.unsupported import BOOTSTRAP_TEMPLATE
+from pyconsul_agent.structs.unsupported import BOOTSTRAP_TEMPLATE_KEY
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import elements
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.stat_tags import name_tags
 
-AGENT, ADMIN, BACKEND = "local_agent", "self_admin", "prometheus_backend"
+AGENT, ADMIN_CLUSTER, PROMETHEUS_CLUSTER = "local_agent", "self_admin", "prometheus_backend"
 STATS_SINKS = (
     ("envoy_statsd_url", "envoy.stat_sinks.statsd", "envoy.config.metrics.v3.StatsdSink"),
     ("envoy_dogstatsd_url", "envoy.stat_sinks.dog_statsd", "envoy.config.metrics.v3.DogStatsdSink"),
@@ -65,15 +65,15 @@ def parse_address(text: str) -> Document:
 
 def build_bootstrap(inputs: BootstrapInputs, settings: Settings, environ: Mapping[str, str]) -> Document:
     """Build the bootstrap document. `settings` is the proxy's `config`. Raises ValueError."""
-    settings.refuse(BOOTSTRAP_TEMPLATE)
+    settings.refuse(BOOTSTRAP_TEMPLATE_KEY)
     clusters, listeners = _expose_admin_paths(inputs, settings)
-    extra = _parse_json_objects(settings, "envoy_extra_static_clusters_json")
-    extra_names = [cluster.get("name") for cluster in extra if isinstance(cluster, dict)]
-    static = {
+    extra_clusters = _parse_json_objects(settings, "envoy_extra_static_clusters_json")
+    extra_names = [cluster.get("name") for cluster in extra_clusters if isinstance(cluster, dict)]
+    static_resources = {
         "clusters": [
             _agent_cluster(inputs),
             *(cluster for cluster in clusters if cluster["name"] not in extra_names),
-            *extra,
+            *extra_clusters,
         ],
         "listeners": [*listeners, *_parse_json_objects(settings, "envoy_extra_static_listeners_json")],
     }
@@ -90,8 +90,8 @@ def build_bootstrap(inputs: BootstrapInputs, settings: Settings, environ: Mappin
     }
     flush_ns = settings.duration_ns("envoy_stats_flush_interval")
     # Otherwise Envoy reports ready after 15 s, with no listener.
-    patient = {**elements.ADS_SOURCE, "initial_fetch_timeout": "0s"}
-    limits = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
+    no_timeout_source = {**elements.ADS_SOURCE, "initial_fetch_timeout": "0s"}
+    runtime_layer = {"name": "base", "static_layer": {"re2.max_program_size.error_level": REGEX_SIZE_MAX}}
     return _without_empty(
         admin=_without_empty(
             access_log=list(inputs.admin_logs) or _file_access_log(inputs.admin_log), address=inputs.admin
@@ -101,15 +101,15 @@ def build_bootstrap(inputs: BootstrapInputs, settings: Settings, environ: Mappin
             "id": inputs.proxy_id,
             "metadata": {"namespace": "default", "envoy_version": inputs.envoy_version},
         },
-        layered_runtime={"layers": [limits]},
-        static_resources=_without_empty(**static),
+        layered_runtime={"layers": [runtime_layer]},
+        static_resources=_without_empty(**static_resources),
         stats_sinks=[*_stats_sinks(settings, environ), *_parse_json_objects(settings, "envoy_extra_stats_sinks_json")],
         stats_config=next(iter(_parse_json_objects(settings, "envoy_stats_config_json")), tags),
         stats_flush_interval=flush_ns and f"{flush_ns / 1e9:.3f}s",
         tracing=next(iter(_parse_json_objects(settings, "envoy_tracing_json")), None),
         dynamic_resources={
-            "lds_config": patient,
-            "cds_config": patient,
+            "lds_config": no_timeout_source,
+            "cds_config": no_timeout_source,
             "ads_config": {"api_type": "DELTA_GRPC", "transport_api_version": "V3", "grpc_services": agent},
         },
     )
@@ -162,24 +162,24 @@ def _agent_cluster(inputs: BootstrapInputs) -> Document:
 
 def _expose_admin_paths(inputs: BootstrapInputs, settings: Settings) -> tuple[list[Document], list[Document]]:
     """Return the clusters and listeners that expose individual paths of the admin interface."""
-    metrics = BACKEND if inputs.backend_port else ADMIN
+    metrics_cluster = PROMETHEUS_CLUSTER if inputs.backend_port else ADMIN_CLUSTER
     clusters, listeners = {}, []
     for key, name, match, cluster, path in (
         (
             "envoy_prometheus_bind_addr",
             "envoy_prometheus_metrics",
             {"path": inputs.scrape_path},
-            metrics,
+            metrics_cluster,
             "/stats/prometheus",
         ),
-        ("envoy_stats_bind_addr", "envoy_metrics", {"prefix": "/stats"}, ADMIN, "/stats"),
-        ("envoy_ready_bind_addr", "envoy_ready", {"path": "/ready"}, ADMIN, "/ready"),
+        ("envoy_stats_bind_addr", "envoy_metrics", {"prefix": "/stats"}, ADMIN_CLUSTER, "/stats"),
+        ("envoy_ready_bind_addr", "envoy_ready", {"path": "/ready"}, ADMIN_CLUSTER, "/ready"),
     ):
-        if not (bind := settings.text(key) or (inputs.ready if name == "envoy_ready" else "")):
+        if not (bind_address := settings.text(key) or (inputs.ready if name == "envoy_ready" else "")):
             continue
         address = (
             inputs.admin
-            if cluster == ADMIN
+            if cluster == ADMIN_CLUSTER
             else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{inputs.backend_port}")
         )
         clusters[cluster] = _cluster(cluster, address)
@@ -188,7 +188,7 @@ def _expose_admin_paths(inputs: BootstrapInputs, settings: Settings) -> tuple[li
         if inputs.metrics_tls is not None and name == "envoy_prometheus_metrics":
             chain["transport_socket"] = elements.server_tls(inputs.metrics_tls, is_mutual=False)
         listeners.append(
-            {"name": f"{name}_listener", "address": _parse_address_setting(key, bind), "filter_chains": [chain]}
+            {"name": f"{name}_listener", "address": _parse_address_setting(key, bind_address), "filter_chains": [chain]}
         )
     return list(clusters.values()), listeners
 

@@ -19,7 +19,7 @@ PREPARED_QUERY = "prepared_query"
 WEIGHT_MAX = 128
 OVERPROVISIONING_FACTOR = 100_000
 """The overprovisioning factor in percent. With up to 1,000 instances, traffic fails over only when none is healthy."""
-NO_PANIC: Document = {"healthy_panic_threshold": {}}
+NO_PANIC_LB_CONFIG: Document = {"healthy_panic_threshold": {}}
 """Disables panic mode, in which Envoy also uses critical instances once they are the majority."""
 LB_POLICIES = {"least_request": "LEAST_REQUEST", "ring_hash": "RING_HASH", "maglev": "MAGLEV", "random": "RANDOM"}
 UNMATCHABLE_SPIFFE_ID = "spiffe://nobody.invalid/"
@@ -59,8 +59,8 @@ def eds_fields(settings: Settings) -> Document:
 def _resolver_targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -> list[DiscoveryTarget]:
     """Return the resolver's own target, followed by its failover targets."""
     assert node.resolver is not None
-    failover = node.resolver.failover.targets if node.resolver.failover else None
-    return [(chain.targets or {})[target_id] for target_id in (node.resolver.target, *(failover or ()))]
+    failover_ids = node.resolver.failover.targets if node.resolver.failover else None
+    return [(chain.targets or {})[target_id] for target_id in (node.resolver.target, *(failover_ids or ()))]
 
 
 def gateway_datacenter(target: DiscoveryTarget, local_datacenter: str) -> str:
@@ -111,13 +111,13 @@ def resolver_resources(
         parts += with_endpoints(member_cluster, {"cluster_name": member, "endpoints": rows, "policy": policy})
     if name not in groups:
         message = "envoy.extensions.clusters.aggregate.v3.ClusterConfig"
-        aggregate = {
+        aggregate_cluster = {
             "name": name,
             "connect_timeout": parts[0][1]["connect_timeout"],
             "lb_policy": "CLUSTER_PROVIDED",
             "cluster_type": elements.extension("envoy.clusters.aggregate", message, {"clusters": list(groups)}),
         }
-        parts.append((CLUSTERS, aggregate))
+        parts.append((CLUSTERS, aggregate_cluster))
     return parts
 
 
@@ -126,47 +126,49 @@ def with_endpoints(cluster: Document, assignment: Document) -> list[TypedResourc
     rows = (row for group in assignment["endpoints"] for row in group["lb_endpoints"])
     if all(elements.is_ip(row["endpoint"]["address"]["socket_address"]["address"]) for row in rows):
         return [(CLUSTERS, cluster), (ENDPOINTS, assignment)]
-    by_dns = {"type": "STRICT_DNS", "eds_cluster_config": None, "dns_lookup_family": "V4_PREFERRED"}
-    return [(CLUSTERS, {**cluster, **by_dns, "load_assignment": assignment})]
+    dns_fields = {"type": "STRICT_DNS", "eds_cluster_config": None, "dns_lookup_family": "V4_PREFERRED"}
+    return [(CLUSTERS, {**cluster, **dns_fields, "load_assignment": assignment})]
 
 
 def _transport_socket(
     snapshot: ProxySnapshot, upstream: ResolvedUpstream, targets: Sequence[DiscoveryTarget]
 ) -> Document:
-    first = targets[0]
-    if not first.peer:
+    primary_target = targets[0]
+    if not primary_target.peer:
         uris = [Identity(snapshot.roots.trust_domain, target.datacenter, target.service).uri for target in targets]
-        return tls.outbound_socket(snapshot, uris, first.sni)
-    trust = upstream.trusts.get(first.peer.lower())
-    meta = peers.imported_meta(upstream.instances.get(first.id, ()), trust)
+        return tls.outbound_socket(snapshot, uris, primary_target.sni)
+    trust = upstream.trusts.get(primary_target.peer.lower())
+    meta = peers.imported_meta(upstream.instances.get(primary_target.id, ()), trust)
     if meta is None or not meta.sni or not meta.spiffe_id:
         return tls.outbound_socket(snapshot, [UNMATCHABLE_SPIFFE_ID], "")
     return tls.outbound_socket(snapshot, meta.spiffe_id, meta.sni[0], trust)
 
 
 def _outlier_detection(
-    resolved: ResolvedUpstream,
+    resolved_upstream: ResolvedUpstream,
     target: DiscoveryTarget,
     endpoints: Mapping[str, Sequence[Document]],
     local_datacenter: str,
 ) -> Document:
     """Return the outlier detection of a target's cluster. `endpoints` has all targets' endpoints, in failover order."""
-    passive = Settings(resolved.upstream.config).block("passive_health_check")
+    passive_check = Settings(resolved_upstream.upstream.config).block("passive_health_check")
     if not _is_behind_gateways(target, local_datacenter):
-        return outlier_detection.for_instances(passive)
+        return outlier_detection.for_instances(passive_check)
     order = list(endpoints)
     can_fail_over = any(_is_any_healthy(endpoints[key]) for key in order[order.index(target.id) + 1 :])
-    return outlier_detection.for_gateways(passive, endpoints[target.id], can_fail_over=can_fail_over)
+    return outlier_detection.for_gateways(passive_check, endpoints[target.id], can_fail_over=can_fail_over)
 
 
 def _is_behind_gateways(target: DiscoveryTarget, local_datacenter: str) -> bool:
     return bool(target.peer or gateway_datacenter(target, local_datacenter))
 
 
-def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, node: DiscoveryGraphNode) -> Document:
+def _shared_cluster_fields(
+    snapshot: ProxySnapshot, resolved_upstream: ResolvedUpstream, node: DiscoveryGraphNode
+) -> Document:
     """Return the fields that all clusters of a resolver share."""
     assert node.resolver is not None
-    limits = Settings(resolved.upstream.config).block("limits")
+    limits = Settings(resolved_upstream.upstream.config).block("limits")
     thresholds = {
         "max_connections": limits.number("max_connections"),
         "max_pending_requests": limits.number("max_pending_requests"),
@@ -175,9 +177,9 @@ def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, 
     return {
         **eds_fields(Settings(snapshot.service.proxy.config)),
         "connect_timeout": node.resolver.connect_timeout or elements.CONNECT_TIMEOUT_NS,
-        "common_lb_config": NO_PANIC,
+        "common_lb_config": NO_PANIC_LB_CONFIG,
         "circuit_breakers": {"thresholds": [thresholds]},
-        **elements.protocol_options(resolved.chain.protocol),
+        **elements.protocol_options(resolved_upstream.chain.protocol),
         **load_balancing_fields(node.load_balancer or LoadBalancer()),
     }
 
@@ -185,26 +187,28 @@ def _shared_cluster_fields(snapshot: ProxySnapshot, resolved: ResolvedUpstream, 
 def load_balancing_fields(balancer: LoadBalancer) -> Document:
     """Return the cluster fields that configure load balancing."""
     fields: Document = {"lb_policy": LB_POLICIES.get(balancer.policy)}
-    if (ring := balancer.ring_hash_config) is not None:
+    if (ring_hash := balancer.ring_hash_config) is not None:
         fields["ring_hash_lb_config"] = {
-            "minimum_ring_size": ring.minimum_ring_size or None,
-            "maximum_ring_size": ring.maximum_ring_size or None,
+            "minimum_ring_size": ring_hash.minimum_ring_size or None,
+            "maximum_ring_size": ring_hash.maximum_ring_size or None,
         }
     if (least_request := balancer.least_request_config) is not None:
         fields["least_request_lb_config"] = {"choice_count": least_request.choice_count or None}
     return fields
 
 
-def is_ready(upstream: ResolvedUpstream, here: str) -> bool:
+def is_ready(upstream: ResolvedUpstream, local_datacenter: str) -> bool:
     """Return whether each resolver has a healthy primary endpoint, or else has all of its targets fully loaded."""
 
     def is_known(target: DiscoveryTarget) -> bool:
-        has_gateways = target.id in upstream.gateways or not gateway_datacenter(target, here)
+        has_gateways = target.id in upstream.gateways or not gateway_datacenter(target, local_datacenter)
         return target.id in upstream.instances and has_gateways
 
-    def is_served(own: DiscoveryTarget, *failovers: DiscoveryTarget) -> bool:
-        rows = _target_endpoints(upstream, own, here, lambda _: None)  # `resolver_resources` reports what is left out
-        return _is_any_healthy(rows) or all(map(is_known, (own, *failovers)))
+    def is_served(primary_target: DiscoveryTarget, *failovers: DiscoveryTarget) -> bool:
+        rows = _target_endpoints(
+            upstream, primary_target, local_datacenter, lambda _: None
+        )  # `resolver_resources` reports what is left out
+        return _is_any_healthy(rows) or all(map(is_known, (primary_target, *failovers)))
 
     chain = upstream.chain
     return all(
@@ -220,7 +224,7 @@ def _target_endpoints(
     upstream: ResolvedUpstream, target: DiscoveryTarget, local_datacenter: str, report: ReportProblem
 ) -> list[Document]:
     """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
-    instances, via = upstream.instances.get(target.id, ()), gateway_datacenter(target, local_datacenter)
+    instances, gateway_dc = upstream.instances.get(target.id, ()), gateway_datacenter(target, local_datacenter)
     if target.peer and peers.imported_meta(instances, upstream.trusts.get(target.peer.lower())) is None:
         return []
     instance_rows = lb_endpoints(
@@ -228,14 +232,16 @@ def _target_endpoints(
         report,
         only_passing=target.subset.only_passing,
         is_remote=target.datacenter != local_datacenter,
-        by_name=bool(target.peer or via),
+        by_name=bool(target.peer or gateway_dc),
     )
-    if not via:
+    if not gateway_dc:
         return list(instance_rows)
     if upstream.gateways.get(target.id) == ():
-        report(f"target {target.id}: datacenter {via} has no mesh gateway that the proxy's token can read")
+        report(f"target {target.id}: datacenter {gateway_dc} has no mesh gateway that the proxy's token can read")
     gateways = upstream.gateways.get(target.id, ())
-    rows = list(lb_endpoints(gateways, report, only_passing=False, is_remote=via != local_datacenter, by_name=True))
+    rows = list(
+        lb_endpoints(gateways, report, only_passing=False, is_remote=gateway_dc != local_datacenter, by_name=True)
+    )
     return rows if _is_any_healthy(instance_rows) else [{**row, "health_status": "UNHEALTHY"} for row in rows]
 
 
@@ -261,9 +267,9 @@ def lb_endpoints(
         states = {check.status for check in instance.checks or ()}
         weights = service.weights or Weights(passing=1, warning=1)
         weight = weights.warning if "warning" in states else weights.passing
-        is_out = "critical" in states or weight < 1 or (only_passing and "warning" in states)
+        is_unhealthy = "critical" in states or weight < 1 or (only_passing and "warning" in states)
         yield {
             "endpoint": {"address": address},
-            "health_status": "UNHEALTHY" if is_out else "HEALTHY",
+            "health_status": "UNHEALTHY" if is_unhealthy else "HEALTHY",
             "load_balancing_weight": min(max(weight, 1), WEIGHT_MAX),
         }

@@ -86,7 +86,7 @@ class Delta:
         for subscription in self._subscriptions.values():
             subscription.rejected.clear()
 
-    def answered_by(self, request: DeltaRequest) -> list[str]:
+    def acked_or_nacked_names(self, request: DeltaRequest) -> list[str]:
         """Return the names of the resources that a request accepts or rejects. Call this before `receive`."""
         subscription = self._subscriptions.get(request.type_url)
         in_flight = subscription.unacknowledged if subscription else None
@@ -180,10 +180,10 @@ class Delta:
             self._subscriptions[ROUTES].versions.clear()
 
 
-def _resources_to_send(subscription: _Subscription, desired: Mapping[str, Resource]) -> dict[str, Resource]:
+def _resources_to_send(subscription: _Subscription, desired_resources: Mapping[str, Resource]) -> dict[str, Resource]:
     """Return the resources to send next: one that was in a rejected response or is sent alone, or else all changes."""
     updates = {}
-    for name, candidate in desired.items():
+    for name, candidate in desired_resources.items():
         resource = (candidate.fallback or candidate) if candidate.version in subscription.rejected else candidate
         if resource.version in subscription.rejected or resource.version == subscription.versions.get(name):
             continue
@@ -194,11 +194,11 @@ def _resources_to_send(subscription: _Subscription, desired: Mapping[str, Resour
     return updates
 
 
-def _with_outdated_intentions(subscription: _Subscription, desired: Mapping[str, Resource]) -> list[str]:
+def _with_outdated_intentions(subscription: _Subscription, desired_resources: Mapping[str, Resource]) -> list[str]:
     """Return the resources whose latest intentions Envoy rejected, so that it may still enforce outdated ones."""
     return [
         name
         for name in sorted(subscription.suspects & subscription.versions.keys())
-        if (resource := desired[name]).rules != subscription.rules.get(name, "")
+        if (resource := desired_resources[name]).rules != subscription.rules.get(name, "")
         and {resource.version, (resource.fallback or resource).version} <= subscription.rejected
     ]

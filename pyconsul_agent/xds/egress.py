@@ -28,14 +28,15 @@ def addresses(
 
     If two addresses map to the same name, such as a.b-c and a-b.c, the first is kept.
     """
-    by_server_name: dict[str, str] = {}
+    addresses_by_sni: dict[str, str] = {}
     for address in config.addresses or ():
-        first = by_server_name.setdefault(server_name(snapshot, service, address.lower()), address.lower())
-        if first != address.lower():
+        first_address = addresses_by_sni.setdefault(server_name(snapshot, service, address.lower()), address.lower())
+        if first_address != address.lower():
             report(
-                f"destination {service}: {address} has the same server name as {first}: give it a service of its own"
+                f"destination {service}: {address} has the same server name as {first_address}: "
+                "give it a service of its own"
             )
-    return by_server_name
+    return addresses_by_sni
 
 
 def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:
@@ -45,7 +46,7 @@ def cluster(snapshot: ProxySnapshot, egress: Egress, name: str) -> Document:
         "name": name,
         **clusters.eds_fields(Settings(snapshot.service.proxy.config)),
         "connect_timeout": elements.CONNECT_TIMEOUT_NS,
-        "common_lb_config": clusters.NO_PANIC,
+        "common_lb_config": clusters.NO_PANIC_LB_CONFIG,
         "outlier_detection": {},
         "transport_socket": tls.outbound_socket(snapshot, [identity.uri], name),
         **elements.protocol_options(egress.protocol),

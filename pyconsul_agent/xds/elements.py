@@ -42,7 +42,7 @@ def address(host: str, port: int, *, by_name: bool = False) -> Document:
     return {"socket_address": {"address": host, "port_value": port}}
 
 
-def one_endpoint(cluster: str, address: Document) -> Document:
+def single_endpoint_assignment(cluster: str, address: Document) -> Document:
     """Return the load assignment of a static cluster with one endpoint."""
     return {"cluster_name": cluster, "endpoints": [{"lb_endpoints": [{"endpoint": {"address": address}}]}]}
 
@@ -100,16 +100,16 @@ def _escape_header_value(value: str) -> str:
 
     compat: Consul sends it unescaped.
     """
-    return _PERCENT_PATTERN.sub(lambda found: "%%" if found[0] == "%" else found[0], value)
+    return _PERCENT_PATTERN.sub(lambda match: "%%" if match[0] == "%" else match[0], value)
 
 
 def header_changes(rule: IngressService | ServiceRouteDestination | ServiceSplit) -> Document:
     """Return the header-modifying fields of a virtual host, a route or a weighted cluster."""
     fields: Document = {}
-    for side, changes in (("request", rule.request_headers), ("response", rule.response_headers)):
+    for direction, changes in (("request", rule.request_headers), ("response", rule.response_headers)):
         if changes is not None:
-            fields[f"{side}_headers_to_remove"] = list(changes.remove or ())
-            fields[f"{side}_headers_to_add"] = [
+            fields[f"{direction}_headers_to_remove"] = list(changes.remove or ())
+            fields[f"{direction}_headers_to_add"] = [
                 {"header": {"key": name, "value": _escape_header_value(value)}, "append_action": action}
                 for headers, action in (
                     (changes.add, "APPEND_IF_EXISTS_OR_ADD"),

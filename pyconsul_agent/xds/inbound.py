@@ -15,7 +15,7 @@ from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
 from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 
-LOCAL_APP, PUBLIC = "local_app", "public_listener"
+LOCAL_APP_CLUSTER, PUBLIC = "local_app", "public_listener"
 PUBLIC_ROUTES = "inbound/public_listener"
 HTTP_RBAC, TCP_RBAC = "envoy.filters.http.rbac", "envoy.filters.network.rbac"
 INTENTION_FILTER_NAMES = (HTTP_RBAC, TCP_RBAC, jwt.FILTER_NAME)
@@ -38,8 +38,8 @@ def filter_chain(
         if destination.peers is not None or _forwards_client_cert(snapshot, destination):
             config |= FORWARD_CLIENT_CERT
         tokens = jwt.filter_reference(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
-        deny_all = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
-        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, deny_all])]
+        deny_all_filter = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
+        filters = [listeners.http_filter(service, stat_prefix, destination.protocol, config, [tokens, deny_all_filter])]
     else:
         filters = [_tcp_rbac_filter(destination), listeners.tcp_filter(service, stat_prefix, cluster)]
     return {"filters": filters, "transport_socket": tls.inbound_socket(snapshot, destination)}
@@ -62,8 +62,8 @@ def normalization_fields(snapshot: ProxySnapshot) -> Document:
 
 def _forwards_client_cert(snapshot: ProxySnapshot, destination: Destination) -> bool:
     """Return whether the application gets `x-forwarded-client-cert`."""
-    http = snapshot.mesh.http
-    return destination.protocol != "grpc" and not (http and http.sanitize_x_forwarded_client_cert)
+    http_config = snapshot.mesh.http
+    return destination.protocol != "grpc" and not (http_config and http_config.sanitize_x_forwarded_client_cert)
 
 
 def routes_with_intentions(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
@@ -83,16 +83,16 @@ def intention_filters(listener: Document) -> list[Document]:
     """Return a listener's filters that enforce intentions, each with its chain's match criteria."""
     filters = []
     for chain in (*listener.get("filter_chains", ()), listener.get("default_filter_chain") or {}):
-        outer = chain.get("filters", ())
-        inner = (
+        network_filters = chain.get("filters", ())
+        http_filters = (
             http_filter
-            for network_filter in outer
+            for network_filter in network_filters
             for http_filter in network_filter.get("typed_config", {}).get("http_filters", ())
         )
         match = chain.get("filter_chain_match")
         filters += [
             {**envoy_filter, "match": match}
-            for envoy_filter in (*outer, *inner)
+            for envoy_filter in (*network_filters, *http_filters)
             if envoy_filter.get("name") in INTENTION_FILTER_NAMES
         ]
     return filters
@@ -134,13 +134,13 @@ def _http_rbac_filter(rules: Document) -> Document:
 def local_cluster(proxy: ConnectProxyConfig) -> Document:
     """Build the cluster for the local service."""
     settings = Settings(proxy.config)
-    if (custom := settings.resource("envoy_local_cluster_json", CLUSTERS)) is not None:
-        return custom
+    if (custom_cluster := settings.resource("envoy_local_cluster_json", CLUSTERS)) is not None:
+        return custom_cluster
     if proxy.local_service_socket_path:
         address = {"pipe": {"path": proxy.local_service_socket_path}}
     else:
         address = elements.address(proxy.local_service_address or LOOPBACK, proxy.local_service_port)
-    cluster = _static_cluster(LOCAL_APP, address, settings.protocol(), settings)
+    cluster = _static_cluster(LOCAL_APP_CLUSTER, address, settings.protocol(), settings)
     if max_connections := settings.number("max_inbound_connections"):
         cluster["circuit_breakers"] = {"thresholds": [{"max_connections": max_connections}]}
     return cluster
@@ -149,19 +149,19 @@ def local_cluster(proxy: ConnectProxyConfig) -> Document:
 def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: str) -> Document:
     """Build the public listener, to which other services connect."""
     service, settings = snapshot.service, Settings(snapshot.service.proxy.config)
-    if (custom := settings.resource("envoy_public_listener_json", LISTENERS)) is not None:
-        for custom_chain in (*custom.get("filter_chains", ()), custom.get("default_filter_chain")):
+    if (custom_listener := settings.resource("envoy_public_listener_json", LISTENERS)) is not None:
+        for custom_chain in (*custom_listener.get("filter_chains", ()), custom_listener.get("default_filter_chain")):
             if custom_chain is not None:
                 _secure_chain(snapshot, destination, custom_chain)
-        return custom
+        return custom_listener
     chain = filter_chain(snapshot, destination, PUBLIC, cluster=cluster, routes=PUBLIC_ROUTES)
     if max_connections := settings.number("max_inbound_connections"):
         message = "envoy.extensions.filters.network.connection_limit.v3.ConnectionLimit"
         limit = {"stat_prefix": "inbound_connection_limit", "max_connections": max_connections}
         chain["filters"].insert(0, elements.extension("envoy.filters.network.connection_limit", message, limit))
     address = _bind_address(service, settings.number("bind_port") or service.port)
-    balance = settings.text("balance_inbound_connections")
-    return listeners.listener(service, PUBLIC, address, "INBOUND", [chain], balance=balance)
+    balance_mode = settings.text("balance_inbound_connections")
+    return listeners.listener(service, PUBLIC, address, "INBOUND", [chain], balance=balance_mode)
 
 
 def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Document) -> None:
@@ -171,21 +171,23 @@ def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Docu
     """
     chain["transport_socket"] = tls.inbound_socket(snapshot, destination)
     filters = chain.setdefault("filters", [])
-    last = filters[-1].get("typed_config", {}) if filters else {}
+    last_filter_config = filters[-1].get("typed_config", {}) if filters else {}
     if (
         destination.protocol not in HTTP_PROTOCOLS
-        or last.get("@type") != TYPE_PREFIX + elements.HTTP_CONNECTION_MANAGER
+        or last_filter_config.get("@type") != TYPE_PREFIX + elements.HTTP_CONNECTION_MANAGER
     ):
         filters.insert(0, _tcp_rbac_filter(destination))
         return
     checks = [*_jwt_filters(destination), _http_rbac_filter(_rules(destination, is_http=True))]
     settings = normalization_fields(snapshot)
     if options := settings.pop("common_http_protocol_options", None):
-        last["common_http_protocol_options"] = last.get("common_http_protocol_options", {}) | options
-    last |= {**settings, "http_filters": [*checks, *last.get("http_filters", ())]}
+        last_filter_config["common_http_protocol_options"] = (
+            last_filter_config.get("common_http_protocol_options", {}) | options
+        )
+    last_filter_config |= {**settings, "http_filters": [*checks, *last_filter_config.get("http_filters", ())]}
     if destination.peers is not None:
-        last |= FORWARD_CLIENT_CERT
-    for upgrade in last.get("upgrade_configs", ()):
+        last_filter_config |= FORWARD_CLIENT_CERT
+    for upgrade in last_filter_config.get("upgrade_configs", ()):
         if upgrade.get("filters"):
             upgrade["filters"] = [*checks, *upgrade["filters"]]
 
@@ -208,18 +210,18 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
     service, protocol = snapshot.service, path.protocol.lower() or "http"
     cluster = f"exposed_cluster_{path.local_path_port}" + ("" if protocol == "http" else f"_{protocol}")
     address = elements.address(service.proxy.local_service_address or LOOPBACK, path.local_path_port)
-    letters = re.sub(r"[^a-zA-Z0-9]", "", path.path)
-    name = f"exposed_path_filter_{letters}_{path.listener_port}"
+    sanitized_path = re.sub(r"[^a-zA-Z0-9]", "", path.path)
+    name = f"exposed_path_filter_{sanitized_path}_{path.listener_port}"
     routes = elements.route_table(name, [{"match": {"path": path.path}, "route": {"cluster": cluster}}])
     chain: Document = {"filters": [listeners.http_filter(service, name, protocol, {"route_config": routes})]}
-    bound = _bind_address(service, path.listener_port)
+    bind_address = _bind_address(service, path.listener_port)
     if path.parsed_from_check:
-        hosts = {snapshot.agent_address, bound["socket_address"]["address"]}
+        hosts = {snapshot.agent_address, bind_address["socket_address"]["address"]}
         sources = [(LOOPBACK, 8), (snapshot.agent_address, 128 if ":" in snapshot.agent_address else 32)]
         sources += [("::1", 128)] if any(":" in host for host in hosts) else []
         ranges = [{"address_prefix": host, "prefix_len": bits} for host, bits in dict.fromkeys(sources)]
         chain["filter_chain_match"] = {"source_prefix_ranges": ranges}
-    listener = listeners.listener(service, f"exposed_path_{letters}", bound, "INBOUND", [chain])
+    listener = listeners.listener(service, f"exposed_path_{sanitized_path}", bind_address, "INBOUND", [chain])
     return _static_cluster(cluster, address, protocol, Settings(service.proxy.config)), listener
 
 
@@ -235,6 +237,6 @@ def _static_cluster(name: str, address: Document, protocol: str, settings: Setti
         "name": name,
         "type": "STATIC",
         "connect_timeout": settings.ms_as_ns("local_connect_timeout_ms") or elements.CONNECT_TIMEOUT_NS,
-        "load_assignment": elements.one_endpoint(name, address),
+        "load_assignment": elements.single_endpoint_assignment(name, address),
         **elements.protocol_options(protocol),
     }

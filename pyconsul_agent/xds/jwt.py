@@ -75,26 +75,30 @@ def resource_name(service: str) -> str:
 
 def filter_reference(service: str, source: Document) -> Document:
     """Return the listener's reference to the JWT filter resource. It must precede the RBAC filter."""
-    discovery = {
+    config_discovery = {
         "config_source": source,
         "default_config": typed_any(FILTER_CONFIG_TYPE, {}),
         "type_urls": [TYPE_PREFIX + FILTER_CONFIG_TYPE],
     }
-    return {"name": resource_name(service), "config_discovery": discovery}
+    return {"name": resource_name(service), "config_discovery": config_discovery}
 
 
 def http_filter(name: str, verifiers: Verifiers) -> Document:
     """Return the filter with its configuration, for a listener or as a resource. Without providers it does nothing."""
     if not verifiers:
         return elements.extension(name, FILTER_CONFIG_TYPE, {})
-    attempts = [
+    optional_requirements = [
         {"requires_any": {"requirements": [{"provider_name": provider}, {"allow_missing_or_failed": {}}]}}
         for provider in verifiers
     ]
-    requires = attempts[0] if len(attempts) == 1 else {"requires_all": {"requirements": attempts}}
+    requirement = (
+        optional_requirements[0]
+        if len(optional_requirements) == 1
+        else {"requires_all": {"requirements": optional_requirements}}
+    )
     config = {
         "providers": {provider: verifier.config for provider, verifier in verifiers.items()},
-        "rules": [{"match": {"prefix": "/"}, "requires": requires}],
+        "rules": [{"match": {"prefix": "/"}, "requires": requirement}],
     }
     return elements.extension(name, FILTER_CONFIG_TYPE, config)
 
@@ -102,10 +106,10 @@ def http_filter(name: str, verifiers: Verifiers) -> Document:
 # --- RBAC -----------------------------------------------------------------------------------------------------
 
 
-def has_token_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
+def token_present_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
     """Return the RBAC permission that matches a token of any required provider. None if no token can match."""
     options = [
-        _token_matcher(provider, verifiers, in_lists=False)
+        _token_matcher(provider, verifiers, matches_list_claims=False)
         for provider in requirement.providers or ()
         if _can_check(provider, verifiers)
     ]
@@ -114,14 +118,16 @@ def has_token_permission(requirement: IntentionJWTRequirement, verifiers: Verifi
     return {"or_rules": {"rules": options}}
 
 
-def lacks_token_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
+def token_absent_permission(requirement: IntentionJWTRequirement, verifiers: Verifiers) -> Document | None:
     """Return the RBAC permission that matches requests without a required token, or None if that is undecidable."""
     providers = requirement.providers or ()
     if requirement.unknown or not all(_can_check(provider, verifiers) for provider in providers):
         return None
     return {
         "not_rule": {
-            "or_rules": {"rules": [_token_matcher(provider, verifiers, in_lists=True) for provider in providers]}
+            "or_rules": {
+                "rules": [_token_matcher(provider, verifiers, matches_list_claims=True) for provider in providers]
+            }
         }
     }
 
@@ -132,15 +138,15 @@ def _can_check(provider: IntentionJWTProvider, verifiers: Verifiers) -> bool:
     return provider.name in verifiers and not provider.unknown and are_claims_valid
 
 
-def _token_matcher(provider: IntentionJWTProvider, verifiers: Verifiers, *, in_lists: bool) -> Document:
-    """Match a verified token with all of the claims. With `in_lists`, a list that contains the value matches too."""
+def _token_matcher(provider: IntentionJWTProvider, verifiers: Verifiers, *, matches_list_claims: bool) -> Document:
+    """Match a verified token with all of the claims. With `matches_list_claims`, a list with the value matches."""
     rules = [_claim_matcher(provider.name, ("iss",), {"string_match": {"exact": verifiers[provider.name].issuer}})]
     for claim in provider.verify_claims or ():
         value = {"string_match": {"exact": claim.value}}
         rule = _claim_matcher(provider.name, claim.path or (), value)
-        if in_lists:
-            in_list = _claim_matcher(provider.name, claim.path or (), {"list_match": {"one_of": value}})
-            rule = {"or_rules": {"rules": [rule, in_list]}}
+        if matches_list_claims:
+            list_matcher = _claim_matcher(provider.name, claim.path or (), {"list_match": {"one_of": value}})
+            rule = {"or_rules": {"rules": [rule, list_matcher]}}
         rules.append(rule)
     return {"and_rules": {"rules": rules}}
 
@@ -162,8 +168,8 @@ def _build_verifier(name: str, entry: JWTProviderConfigEntry) -> Verifier:
 
     Raises ValueError if Envoy would reject the provider or enforce it only in part.
     """
-    if unknown := unserved_features(entry):
-        raise ValueError(f"this agent does not know the {unknown[0]}")
+    if unknown_features := unserved_features(entry):
+        raise ValueError(f"this agent does not know the {unknown_features[0]}")
     if not entry.issuer:
         raise ValueError("the provider has no Issuer")
     config: Document = {
@@ -224,10 +230,10 @@ def _local_jwks(local: LocalJWKS) -> Document:
         return {"filename": local.filename}
     try:
         text = base64.b64decode(local.jwks).decode("utf-8-sig")
-        parsed = json.loads(text)
+        parsed_jwks = json.loads(text)
     except (ValueError, RecursionError):
         raise ValueError("JWKS is not base64-encoded UTF-8 JSON") from None
-    if not (isinstance(parsed, dict) and isinstance(parsed.get("keys"), list) and parsed["keys"]):
+    if not (isinstance(parsed_jwks, dict) and isinstance(parsed_jwks.get("keys"), list) and parsed_jwks["keys"]):
         raise ValueError('JWKS has no list of "keys"')
     return {"inline_string": text}
 
@@ -247,12 +253,12 @@ def _remote_jwks(remote: RemoteJWKS, cluster: str) -> Document:
     }
     if (retry := remote.retry_policy) is not None:
         config["retry_policy"] = {"num_retries": _require_unsigned("NumRetries", retry.num_retries)}
-        if (pause := retry.retry_policy_back_off) is not None:
-            longest_ns = _duration_ns("MaxInterval", pause.max_interval)
-            default_ns = min(RETRY_INTERVAL_NS, longest_ns or RETRY_INTERVAL_NS)
+        if (backoff := retry.retry_policy_back_off) is not None:
+            max_interval_ns = _duration_ns("MaxInterval", backoff.max_interval)
+            default_ns = min(RETRY_INTERVAL_NS, max_interval_ns or RETRY_INTERVAL_NS)
             config["retry_policy"]["retry_back_off"] = {
-                "base_interval": _duration_ns("BaseInterval", pause.base_interval) or default_ns,
-                "max_interval": longest_ns or None,
+                "base_interval": _duration_ns("BaseInterval", backoff.base_interval) or default_ns,
+                "max_interval": max_interval_ns or None,
             }
     return config
 
@@ -262,18 +268,18 @@ def _jwks_cluster(name: str, remote: RemoteJWKS) -> Document:
     url, options = urlsplit(remote.uri), remote.jwks_cluster or JWKSCluster()
     if url.scheme not in DEFAULT_PORTS or not url.hostname:
         raise ValueError("URI must begin with http:// or https:// and a host")
-    discovery = options.discovery_type or "STRICT_DNS"
-    if discovery not in JWKS_DISCOVERY_TYPES:
-        raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal(f'DiscoveryType {discovery}')}; use STRICT_DNS")
-    if discovery == "STATIC" and not elements.is_ip(url.hostname):
+    discovery_type = options.discovery_type or "STRICT_DNS"
+    if discovery_type not in JWKS_DISCOVERY_TYPES:
+        raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal(f'DiscoveryType {discovery_type}')}; use STRICT_DNS")
+    if discovery_type == "STATIC" and not elements.is_ip(url.hostname):
         raise ValueError("DiscoveryType STATIC needs an IP address in the URI")
     address = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
     return {
         "name": name,
-        "type": "STATIC" if elements.is_ip(url.hostname) else discovery,
+        "type": "STATIC" if elements.is_ip(url.hostname) else discovery_type,
         "dns_lookup_family": "V4_PREFERRED",
         "connect_timeout": _duration_ns("ConnectTimeout", options.connect_timeout) or elements.CONNECT_TIMEOUT_NS,
-        "load_assignment": elements.one_endpoint(name, address),
+        "load_assignment": elements.single_endpoint_assignment(name, address),
         "transport_socket": _tls(url.hostname, options) if url.scheme == "https" else None,
     }
 
@@ -284,14 +290,14 @@ def _tls(host: str, options: JWKSCluster) -> Document:
     compat: Consul 1.16 sends no SNI, and accepts a certificate from the trusted CA for any name.
     """
     context: Document = {"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}}
-    is_address = elements.is_ip(host)
+    is_ip_address = elements.is_ip(host)
     if options.tls_certificates is not None:
-        name = {"san_type": "IP_ADDRESS" if is_address else "DNS", "matcher": {"exact": host}}
+        name = {"san_type": "IP_ADDRESS" if is_ip_address else "DNS", "matcher": {"exact": host}}
         source = next(_trusted_ca(options), None)
         if source is None:
             raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal('CaCertificateProviderInstance')}; use TrustedCA")
         context["validation_context"] = {"trusted_ca": source, "match_typed_subject_alt_names": [name]}
-    return elements.client_tls(context, "" if is_address else host)
+    return elements.client_tls(context, "" if is_ip_address else host)
 
 
 def _trusted_ca(options: JWKSCluster) -> Iterator[Document]:

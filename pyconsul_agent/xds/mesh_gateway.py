@@ -20,7 +20,7 @@ from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import ExportedService, ProxySnapshot
 
 EXPORTED_PREFIX = "exported~"
-BY_SERVER_NAME = elements.extension(
+SNI_CLUSTER_FILTER = elements.extension(
     "envoy.filters.network.sni_cluster", "envoy.extensions.filters.network.sni_cluster.v3.SniCluster", {}
 )
 REPLACE_CLIENT_CERT_HEADER = {
@@ -140,7 +140,7 @@ class MeshGateway:
             "name": name,
             "connect_timeout": self._settings.ms_as_ns("connect_timeout_ms") or elements.CONNECT_TIMEOUT_NS,
             "outlier_detection": {},
-            "common_lb_config": clusters.NO_PANIC,
+            "common_lb_config": clusters.NO_PANIC_LB_CONFIG,
             "upstream_connection_options": terminating.keepalive(self._settings) if is_remote else None,
             **clusters.eds_fields(self._settings),
             **(overrides or {}),
@@ -156,7 +156,7 @@ class MeshGateway:
         if self._snapshot.metrics_of_1_16:
             stat_prefix = f"{forward.kind}.{listener}{forward.suffix}"
         proxy = listeners.tcp_filter(self._snapshot.service, stat_prefix, forward.cluster or server_name)
-        return {"filters": [proxy] if forward.cluster else [BY_SERVER_NAME, proxy]}
+        return {"filters": [proxy] if forward.cluster else [SNI_CLUSTER_FILTER, proxy]}
 
     def export(self, exported_service: ExportedService) -> list[TypedResource]:
         """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""

@@ -19,7 +19,7 @@ from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import PeerTrust
 
 _DNS_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9_-]+(\.[A-Za-z0-9_-]+)*")
-NO_BUNDLE = (
+NO_BUNDLE_MESSAGE = (
     "this cluster has no trust bundle for the peer, so mesh traffic is denied. Either the peering does not exist or "
     "has never connected, or both clusters have the same trust domain"
 )
@@ -31,12 +31,12 @@ def peer_trusts(bundles: Iterable[TrustBundle], own_domain: str) -> tuple[dict[s
     Each peer declares its own trust domain, and federated datacenters share a domain and its roots. If several peers
     declare the same domain, only their common roots are trusted, so no peer can add a root to another's domain.
     """
-    by_domain: dict[str, list[TrustBundle]] = {}
+    bundles_by_domain: dict[str, list[TrustBundle]] = {}
     for bundle in bundles:
-        by_domain.setdefault(bundle.trust_domain.lower(), []).append(bundle)
+        bundles_by_domain.setdefault(bundle.trust_domain.lower(), []).append(bundle)
     trusts: dict[str, PeerTrust] = {}
     refusals: dict[str, str] = {}
-    for domain, group in by_domain.items():
+    for domain, group in bundles_by_domain.items():
         names = tuple(sorted(trust.peer_name.lower() for trust in group))
         roots = set.intersection(*({pem.strip() for pem in trust.root_pems or ()} for trust in group))
         partition = group[0].exported_partition or "default"

@@ -101,7 +101,7 @@ def _granted_permissions(intention: Intention, default_allow: bool, verifiers: j
         permissions = [MATCH_ANY] if intention.action == "allow" else []
     if intention.jwt is None or not needs_jwt(intention):
         return permissions
-    token = jwt.has_token_permission(intention.jwt, verifiers)
+    token = jwt.token_present_permission(intention.jwt, verifiers)
     if token is None or not permissions:
         return []
     return [{"and_rules": {"rules": [token, {"or_rules": {"rules": permissions}}]}}]
@@ -135,8 +135,8 @@ def _allowing_jwt_condition(
     if permission.jwt is None or not needs_jwt(permission):
         return None
     if permission.action == "allow":
-        return jwt.has_token_permission(permission.jwt, verifiers)
-    return jwt.lacks_token_permission(permission.jwt, verifiers) if default_allow else None
+        return jwt.token_present_permission(permission.jwt, verifiers)
+    return jwt.token_absent_permission(permission.jwt, verifiers) if default_allow else None
 
 
 def _http_conditions(permission: IntentionPermission, *, is_exact: bool) -> list[Document]:

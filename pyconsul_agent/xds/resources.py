@@ -50,8 +50,8 @@ class ProxyResources:
     that have no instances. `review` counts the stream's periodic reviews, at which Envoy rereads certificate files.
     """
 
-    def __init__(self, snapshot: ProxySnapshot, review: int = 0) -> None:
-        self._file_reload_count = review
+    def __init__(self, snapshot: ProxySnapshot, file_reload_count: int = 0) -> None:
+        self._file_reload_count = file_reload_count
         self.resources: dict[str, dict[str, Resource]] = {
             kind: {} for kind in (CLUSTERS, ENDPOINTS, LISTENERS, FILTERS, ROUTES, SECRETS)
         }
@@ -62,13 +62,13 @@ class ProxyResources:
             effect = "it is required, so all traffic is denied" if extension.required else "the extension is ignored"
             self.problems.append(f"{Unsupported.EXTENSION.refusal(extension.name)}: {effect}")
         if any(extension.required for extension in snapshot.service.proxy.envoy_extensions or ()):
-            closed_destinations = [_deny_all(destination) for destination in snapshot.destinations]
-            strict = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
+            deny_all_destinations = [_deny_all(destination) for destination in snapshot.destinations]
+            strict_service = replace(snapshot.service, proxy=replace(snapshot.service.proxy, mutual_tls_mode=""))
             self._snapshot = replace(
                 snapshot,
-                service=strict,
+                service=strict_service,
                 transparent=None,
-                destinations=closed_destinations,
+                destinations=deny_all_destinations,
                 upstreams=(),
                 mesh_routes=MeshRoutes(),
             )
@@ -129,9 +129,9 @@ class ProxyResources:
     def _make_permissive(self, destination: Destination, cluster: str) -> None:
         """Replace the public listener with its permissive form. Its fallback still denies all traffic."""
         with self._collect_problems("permissive mutual TLS"):
-            strict = inbound.public_listener(self._snapshot, destination, cluster)
-            permissive = transparent.with_plain_chain(self._snapshot.service, strict, cluster)
-            self._add(LISTENERS, permissive, self.resources[LISTENERS][strict["name"]].fallback)
+            strict_listener = inbound.public_listener(self._snapshot, destination, cluster)
+            permissive_listener = transparent.with_plaintext_chain(self._snapshot.service, strict_listener, cluster)
+            self._add(LISTENERS, permissive_listener, self.resources[LISTENERS][strict_listener["name"]].fallback)
 
     def _add_transparent(self, targets: TransparentTargets) -> None:
         snapshot, forwards = self._snapshot, []
@@ -150,15 +150,15 @@ class ProxyResources:
         if listener is not None and snapshot.is_complete:
             self._add(LISTENERS, listener)
 
-    def _add_upstream(self, resolved: ResolvedUpstream) -> Document | None:
+    def _add_upstream(self, resolved_upstream: ResolvedUpstream) -> Document | None:
         """Add an upstream's resources.
 
         For an upstream without a listener, return its filter for the outbound listener.
         """
-        upstream, settings = resolved.upstream, Settings(resolved.upstream.config)
+        upstream, settings = resolved_upstream.upstream, Settings(resolved_upstream.upstream.config)
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)
-        if (cluster or listener) and not clusters.is_default_chain(resolved.chain):
+        if (cluster or listener) and not clusters.is_default_chain(resolved_upstream.chain):
             text = (
                 "envoy_cluster_json and envoy_listener_json are ignored "
                 "because the service has a router, splitter or resolver"
@@ -166,23 +166,27 @@ class ProxyResources:
             self.problems.append(f"upstream {outbound.upstream_id(upstream)}: {text}")
             cluster = listener = None
         if cluster is not None:
-            resolved = replace(resolved, chain=clusters.with_cluster_name(resolved.chain, cluster["name"]))
+            resolved_upstream = replace(
+                resolved_upstream, chain=clusters.with_cluster_name(resolved_upstream.chain, cluster["name"])
+            )
         if listener is None and not upstream.centrally_configured:
-            listener = outbound.listener(self._snapshot, upstream, resolved.chain)
-        self._add_clusters(resolved, cluster)
-        if resolved.chain.protocol in HTTP_PROTOCOLS:
-            self._add(ROUTES, outbound.routes(upstream, resolved.chain))
+            listener = outbound.listener(self._snapshot, upstream, resolved_upstream.chain)
+        self._add_clusters(resolved_upstream, cluster)
+        if resolved_upstream.chain.protocol in HTTP_PROTOCOLS:
+            self._add(ROUTES, outbound.routes(upstream, resolved_upstream.chain))
         if listener is None:
-            return outbound.network_filter(self._snapshot, upstream, resolved.chain)
+            return outbound.network_filter(self._snapshot, upstream, resolved_upstream.chain)
         self._add(LISTENERS, listener)
         return None
 
-    def _add_clusters(self, resolved: ResolvedUpstream, custom: Document | None = None) -> None:
+    def _add_clusters(self, resolved_upstream: ResolvedUpstream, custom: Document | None = None) -> None:
         """Add an upstream's clusters. A custom cluster still uses the mesh's TLS settings."""
-        self.problems += invalid_rules.router_problems(resolved.chain)
-        for node in (resolved.chain.nodes or {}).values():
+        self.problems += invalid_rules.router_problems(resolved_upstream.chain)
+        for node in (resolved_upstream.chain.nodes or {}).values():
             if node.resolver is not None:
-                for kind, document in clusters.resolver_resources(self._snapshot, resolved, node, self.problems.append):
+                for kind, document in clusters.resolver_resources(
+                    self._snapshot, resolved_upstream, node, self.problems.append
+                ):
                     is_replaced = custom is not None and kind == CLUSTERS
                     self._add(
                         kind,
@@ -296,7 +300,9 @@ def _deny_all(destination: Destination) -> Destination:
 
 def _build_resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = encode_any(kind, document)
-    guards = inbound.intention_filters(document) + transparent.plaintext_chains(document) if kind == LISTENERS else []
-    rules = hashlib.sha256(repr(guards).encode()).hexdigest() if guards else ""
+    access_rules = (
+        inbound.intention_filters(document) + transparent.plaintext_chains(document) if kind == LISTENERS else []
+    )
+    rules = hashlib.sha256(repr(access_rules).encode()).hexdigest() if access_rules else ""
     reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})
     return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules, is_sent_alone=reads_files)

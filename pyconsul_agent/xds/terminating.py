@@ -28,12 +28,14 @@ def gateway_targets(
     snapshot: ProxySnapshot, destination: Destination, report: Callable[[str], None]
 ) -> list[GatewayTarget]:
     """Return the targets of a linked service, each named by the SNI that selects it."""
-    external = destination.external
-    assert external is not None
-    addresses = egress.addresses(snapshot, destination.name, external.configured, report)
+    external_service = destination.external
+    assert external_service is not None
+    addresses = egress.addresses(snapshot, destination.name, external_service.configured, report)
     targets = [GatewayTarget(name, address=address) for name, address in addresses.items()]
-    if external.instances[""] or not addresses:
-        targets += [GatewayTarget(server_name(snapshot, destination, subset), subset) for subset in external.instances]
+    if external_service.instances[""] or not addresses:
+        targets += [
+            GatewayTarget(server_name(snapshot, destination, subset), subset) for subset in external_service.instances
+        ]
     return targets
 
 
@@ -76,10 +78,10 @@ def cluster_and_endpoints(
     snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
     """Build a cluster and its endpoints. Host names go inline, since Envoy resolves them only there."""
-    external, settings = destination.external, Settings(snapshot.service.proxy.config)
-    assert external is not None
-    name, resolver = target.name, external.resolver
-    if external.link.sni and not external.link.ca_file:
+    external_service, settings = destination.external, Settings(snapshot.service.proxy.config)
+    assert external_service is not None
+    name, resolver = target.name, external_service.resolver
+    if external_service.link.sni and not external_service.link.ca_file:
         report(f"service {destination.name}: SNI has no effect without CAFile, so connections to it are not encrypted")
     cluster = {
         "name": name,
@@ -87,31 +89,37 @@ def cluster_and_endpoints(
         or settings.ms_as_ns("connect_timeout_ms")
         or elements.CONNECT_TIMEOUT_NS,
         "outlier_detection": {},
-        "common_lb_config": clusters.NO_PANIC,
-        "transport_socket": _tls(external.link),
+        "common_lb_config": clusters.NO_PANIC_LB_CONFIG,
+        "transport_socket": _tls(external_service.link),
         "upstream_connection_options": keepalive(settings),
         **elements.protocol_options(destination.protocol),
         **clusters.load_balancing_fields(resolver.load_balancer or LoadBalancer()),
     }
     if target.address:
-        address = elements.address(target.address, external.configured.port, by_name=True)
+        address = elements.address(target.address, external_service.configured.port, by_name=True)
         if elements.is_ip(target.address):
-            return {**cluster, "type": "STATIC", "load_assignment": elements.one_endpoint(name, address)}, None
+            return {
+                **cluster,
+                "type": "STATIC",
+                "load_assignment": elements.single_endpoint_assignment(name, address),
+            }, None
         row = {"endpoint": {"address": address}, "health_status": "HEALTHY"}
         return {**cluster, **_dns_cluster_fields(name, [row], settings, report)}, None
-    rows = _endpoints(external, target.subset, report)
+    rows = _endpoints(external_service, target.subset, report)
     if all(elements.is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
         return {**cluster, **clusters.eds_fields(settings)}, assignment
     return {**cluster, **_dns_cluster_fields(name, rows, settings, report)}, None
 
 
-def _endpoints(external: ExternalService, subset: str, report: Callable[[str], None]) -> list[Document]:
-    if not subset and external.resolver.default_subset in external.instances:
-        subset = external.resolver.default_subset
-    rule = (external.resolver.subsets or {}).get(subset)
+def _endpoints(external_service: ExternalService, subset: str, report: Callable[[str], None]) -> list[Document]:
+    if not subset and external_service.resolver.default_subset in external_service.instances:
+        subset = external_service.resolver.default_subset
+    rule = (external_service.resolver.subsets or {}).get(subset)
     only_passing = rule is not None and rule.only_passing
-    return list(clusters.lb_endpoints(external.instances[subset], report, only_passing=only_passing, by_name=True))
+    return list(
+        clusters.lb_endpoints(external_service.instances[subset], report, only_passing=only_passing, by_name=True)
+    )
 
 
 def _host(row: Document) -> str:

@@ -26,7 +26,7 @@ OUTBOUND, PASS_THROUGH = "outbound_listener", "original-destination"
 PERMISSIVE_LISTENER_NAME = "permissive_public_listener"
 PLATFORM_TAG = "virtual"
 """The tagged address in which a platform such as Kubernetes registers its own IP for a service."""
-HELLO_TIMEOUT_NS = 2_000_000_000
+CLIENT_HELLO_TIMEOUT_NS = 2_000_000_000
 """How long Envoy waits for a TLS handshake before it treats a connection as one without a server name."""
 ORIGINAL_DESTINATION = elements.extension(
     "envoy.filters.listener.original_dst", "envoy.extensions.filters.listener.original_dst.v3.OriginalDst", {}
@@ -42,11 +42,11 @@ class OutboundListener:
     """
 
     def __init__(
-        self, snapshot: ProxySnapshot, add: Callable[[str, Document], None], report: Callable[[str], None]
+        self, snapshot: ProxySnapshot, add_resource: Callable[[str, Document], None], report: Callable[[str], None]
     ) -> None:
         self._snapshot = snapshot
         self._service = snapshot.service
-        self._add = add
+        self._add = add_resource
         self._report_problem = report
         self._address_owners: dict[tuple[str, int], str] = {}
         """The upstream that has claimed each address and port. Port 0 means all ports."""
@@ -79,16 +79,16 @@ class OutboundListener:
 
         If two instances share an address, the newest registration wins.
         """
-        newest: dict[str, tuple[int, DiscoveryTarget]] = {}
+        newest_by_address: dict[str, tuple[int, DiscoveryTarget]] = {}
         for address, index, target in _direct_instances(self._snapshot):
-            if address not in newest or index > newest[address][0]:
-                newest[address] = index, target
-        by_service: dict[str, list[str]] = {}
-        for address, (_, target) in newest.items():
-            by_service.setdefault(target.service, []).append(address)
-        for service, ips in sorted(by_service.items()):
+            if address not in newest_by_address or index > newest_by_address[address][0]:
+                newest_by_address[address] = index, target
+        ips_by_service: dict[str, list[str]] = {}
+        for address, (_, target) in newest_by_address.items():
+            ips_by_service.setdefault(target.service, []).append(address)
+        for service, ips in sorted(ips_by_service.items()):
             if addresses := self._claim_ips(service, ips):
-                cluster = self._direct_cluster(newest[ips[0]][1])
+                cluster = self._direct_cluster(newest_by_address[ips[0]][1])
                 self._add(CLUSTERS, cluster)
                 prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
@@ -120,28 +120,32 @@ class OutboundListener:
         compat: Envoy selects chains by port first and never backtracks. So the chains of services are repeated for each
         port of a destination. In Consul, a destination makes its port unusable for calls to virtual IPs.
         """
-        by_port = [*self._port_chains, *map(self._http_chain, sorted(self._http_hosts))]
+        port_chains = [*self._port_chains, *map(self._http_chain, sorted(self._http_hosts))]
         by_address = list(self._address_chains)
         if passes_through and (LOOPBACK, 0) not in self._address_owners:
             # compat: a connection to the listener's own address would loop back to the listener forever.
             by_address.append(_chain_for_addresses([LOOPBACK], []))
-        ports = sorted({chain["filter_chain_match"]["destination_port"] for chain in by_port})
-        chains = [*by_address, *by_port, *(_restrict_to_port(chain, port) for port in ports for chain in by_address)]
+        ports = sorted({chain["filter_chain_match"]["destination_port"] for chain in port_chains})
+        chains = [
+            *by_address,
+            *port_chains,
+            *(_restrict_to_port(chain, port) for port in ports for chain in by_address),
+        ]
         if not chains:
             return None
         port = self._service.proxy.transparent_proxy.outbound_listener_port or OUTBOUND_PORT
         listener = listeners.listener(self._service, OUTBOUND, elements.address(LOOPBACK, port), "OUTBOUND", chains)
-        listener |= _inspector_fields(by_port)
+        listener |= _inspector_fields(port_chains)
         if passes_through:
-            self._add(CLUSTERS, _to_dialed_address(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
+            self._add(CLUSTERS, _original_dst_cluster(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
             forward = listeners.tcp_filter(self._service, f"upstream.{PASS_THROUGH}", PASS_THROUGH)
             listener["default_filter_chain"] = {"filters": [forward]}
         return listener
 
     def _claim_ips(self, name: str, addresses: Iterable[str]) -> set[str]:
         """Return the IP addresses that no other upstream has claimed."""
-        valid = sorted({_normalize_ip(address) for address in addresses} - {""})
-        return {address for address in valid if self._is_claimed_by(name, address, 0)}
+        valid_ips = sorted({_normalize_ip(address) for address in addresses} - {""})
+        return {address for address in valid_ips if self._is_claimed_by(name, address, 0)}
 
     def _is_claimed_by(self, name: str, address: str, port: int) -> bool:
         owner = self._address_owners.get((address, 0)) or self._address_owners.setdefault((address, port), name)
@@ -152,7 +156,7 @@ class OutboundListener:
     def _direct_cluster(self, target: DiscoveryTarget) -> Document:
         domain, datacenter = self._snapshot.roots.trust_domain, self._snapshot.datacenter
         sni = f"{target.service}.default.{datacenter}.internal.{domain}"
-        cluster = _to_dialed_address(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
+        cluster = _original_dst_cluster(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
         identity = Identity(domain, datacenter, target.service)
         return {**cluster, "transport_socket": tls.outbound_socket(self._snapshot, [identity.uri], sni)}
 
@@ -183,7 +187,7 @@ def _restrict_to_port(chain: Document, port: int) -> Document:
     return {**chain, "filter_chain_match": {**chain["filter_chain_match"], "destination_port": port}}
 
 
-def _to_dialed_address(name: str, connect_timeout_ns: int) -> Document:
+def _original_dst_cluster(name: str, connect_timeout_ns: int) -> Document:
     return {
         "name": name,
         "type": "ORIGINAL_DST",
@@ -208,7 +212,7 @@ def _inspector_fields(chains: Iterable[Document]) -> Document:
             ORIGINAL_DESTINATION,
             {**listeners.TLS_INSPECTOR, "filter_disabled": {"not_match": any_rule}},
         ],
-        "listener_filters_timeout": HELLO_TIMEOUT_NS,
+        "listener_filters_timeout": CLIENT_HELLO_TIMEOUT_NS,
         "continue_on_listener_filters_timeout": True,
     }
 
@@ -284,7 +288,7 @@ def is_permissive(service: NodeService) -> bool:
     return proxy.mode == TRANSPARENT and proxy.mutual_tls_mode == "permissive" and proxy.local_service_port > 0
 
 
-def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> Document:
+def with_plaintext_chain(service: NodeService, listener: Document, cluster: str) -> Document:
     """Return the public listener with a chain that has neither TLS nor intentions. Raises ValueError."""
     port = service.proxy.local_service_port
     if Settings(service.proxy.config).text("envoy_public_listener_json"):
@@ -292,16 +296,16 @@ def with_plain_chain(service: NodeService, listener: Document, cluster: str) -> 
     if port == listener["address"]["socket_address"]["port_value"]:
         raise ValueError(f"the service and its proxy both have port {port}, so only mutual TLS is accepted")
     forward = listeners.tcp_filter(service, PERMISSIVE_LISTENER_NAME, cluster)
-    plain_chain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
+    plaintext_chain = {"filter_chain_match": {"destination_port": port}, "filters": [forward]}
     return {
         **listener,
-        "filter_chains": [*listener["filter_chains"], plain_chain],
+        "filter_chains": [*listener["filter_chains"], plaintext_chain],
         "listener_filters": [ORIGINAL_DESTINATION],
     }
 
 
 def plaintext_chains(listener: Document) -> list[Document]:
-    """Return the chains that `with_plain_chain` has added. Like intentions, they decide who may connect."""
+    """Return the chains that `with_plaintext_chain` has added. Like intentions, they decide who may connect."""
     return [
         chain
         for chain in listener.get("filter_chains", ())

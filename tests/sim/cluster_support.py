@@ -19,7 +19,7 @@ class Example:
     def __init__(self, world, **flags):
         self.world = world
         self.cluster = Cluster(world)
-        self.cluster.add_example(**{**FAST, **flags})
+        self.cluster.add_example_nodes(**{**FAST, **flags})
         self.nodes = self.cluster.nodes
         self.load = Workload(self.cluster, AppliedLog(), WorkloadOptions(), world.draw("workload"))
 

@@ -287,7 +287,7 @@ async def start_cluster(site, *, is_enrolled, servers=3, has_founder=False, **fl
                 role |= {"bootstrap": number == 1} if has_founder else {"bootstrap_expect": servers}
             joins = {"retry_join": [peer for peer in addresses[:servers] if peer != address], "retry_interval": "3s"}
             site.cluster.add(f"n{number}", address, **role, **joins, **SETTINGS, **flags)
-        site.cluster.start(between_s=0.1)
+        site.cluster.start(interval_s=0.1)
     oracle = Oracle(site, site.cluster.nodes.values(), token)
     deadline = site.world.loop.time() + 90
     while not await _is_complete(oracle, servers):

@@ -39,7 +39,7 @@ class Example:
 
     async def start(self, site, *, tls=False, **flags):
         self.site, cluster = site, site.cluster
-        cluster.add_example(ports={"dns": DNS_PORT}, performance={"raft_multiplier": 1}, **flags)
+        cluster.add_example_nodes(ports={"dns": DNS_PORT}, performance={"raft_multiplier": 1}, **flags)
         if tls:
             enable_tls(cluster)
         await self._run()
@@ -80,7 +80,7 @@ class Example:
 
     async def _run(self):
         cluster = self.site.cluster
-        cluster.start(between_s=0.1)
+        cluster.start(interval_s=0.1)
         self.leader = await cluster.ready()
         await asyncio.sleep(5)
         self.follower = next(node for node in cluster.servers if node is not self.leader)

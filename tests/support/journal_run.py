@@ -19,7 +19,7 @@ from typing import Any
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.server.history.journal import WRITE_AFTER_S
 from pyconsul_agent.server.history.lifecycle import FOLDER
-from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, Node, Unmet
+from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, ConditionNotMet, Node
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.faults import FaultDriver, FaultOptions, schedule
@@ -58,7 +58,7 @@ class JournalRun:
         self._cluster = Cluster(world)
         self._ending = ending
         max_bytes, self._max_age_s = rng.choice((65536, 2**24)), rng.choice((8, 3600, 10**7))
-        self._cluster.add_example(
+        self._cluster.add_example_nodes(
             performance={"raft_multiplier": 1}, raft_snapshot_interval="1s",
             raft_snapshot_threshold=rng.choice((16384, 15, 40)), raft_trailing_logs=rng.choice((10240, 5)),
             history={"kv_prefixes": [""], "max_bytes": max_bytes, "max_age": f"{self._max_age_s}s"},
@@ -84,7 +84,7 @@ class JournalRun:
 
     async def scenario(self) -> None:
         """Run the scenario. Raises Violation, Unmet or SimError."""
-        self._cluster.start(between_s=0.1)
+        self._cluster.start(interval_s=0.1)
         await self._cluster.ready()
         # A server that crashes before its first journal write keeps values only from its restart onward.
         await asyncio.sleep(2 * WRITE_AFTER_S)
@@ -183,7 +183,7 @@ class JournalRun:
             if (answer := await self._request(method, path, body, node or self._cluster.leader)).status in (200, 410):
                 return answer
             await asyncio.sleep(1.0)
-        raise Unmet(f"{method} {path}: {answer}")
+        raise ConditionNotMet(f"{method} {path}: {answer}")
 
     async def _write_keys(self, name: str, count: int) -> None:
         for number in range(count):
@@ -324,11 +324,11 @@ class JournalRun:
     async def _audit(self, node: Node) -> None:
         """Check everything that one server's journal claims to cover."""
         if not await self._forget_once():
-            raise Unmet("a calm cluster does not confirm that it forgets")
+            raise ConditionNotMet("a calm cluster does not confirm that it forgets")
         oldest_s = make_env(self._world, node.host).clock.wall_ns() / 1e9 - self._max_age_s
         response = await self._request("GET", f"/v1/changes?stale&values&limit=10000&{FOLLOWED_KINDS}", node=node)
         if response.status != 200:
-            raise Unmet(f"the journal of {node.name} cannot be read: {response}")
+            raise ConditionNotMet(f"the journal of {node.name} cannot be read: {response}")
         page = json.loads(response.body)
         self._check_values(page["Changes"], self._states.forgotten())
         check_forgotten(page["Changes"], lambda row: datetime.fromisoformat(row["Time"]).timestamp() < oldest_s)

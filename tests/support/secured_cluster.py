@@ -74,7 +74,7 @@ class SecuredCluster:
 
     async def start(self):
         """Start the cluster and wait until no agent has a finding."""
-        self.cluster.start(between_s=0.1)
+        self.cluster.start(interval_s=0.1)
         await self.cluster.until("all run", lambda: all(node.running for node in self.nodes.values()), 30)
         leader = await self.cluster.ready()
         for name in self.nodes:

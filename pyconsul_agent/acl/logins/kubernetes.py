@@ -14,7 +14,7 @@ from pyconsul_agent.acl.logins.identity import Identity
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl_logins import KubernetesConfig, KubernetesFields, ServiceAccount
 
-REVIEWS = "/apis/authentication.k8s.io/v1/tokenreviews"
+REVIEWS_PATH = "/apis/authentication.k8s.io/v1/tokenreviews"
 NAME_ANNOTATION = "consul.hashicorp.com/service-name"
 """The annotation that overrides a service account's name in Consul."""
 

@@ -26,7 +26,7 @@ class ExposedChecks:
     ) -> None:
         self._state = state
         self._definitions = definitions
-        self._range = range(max(ports[0], 1), ports[1] + 1)
+        self._port_range = range(max(ports[0], 1), ports[1] + 1)
         self._log = log
         self._proxies: dict[str, tuple[str, str]] = {}
         """Maps the ID of each proxy that exposes checks to its service's ID and the proxy's host."""
@@ -36,10 +36,10 @@ class ExposedChecks:
 
     def refresh(self, service_id: str) -> None:
         """Update the port assignments after a service or one of its checks has changed."""
-        before, service = self._proxies.pop(service_id, None), self._state.service(service_id)
+        old_proxy, service = self._proxies.pop(service_id, None), self._state.service(service_id)
         if service is not None and service.kind == CONNECT_PROXY and service.proxy.expose.checks:
             self._proxies[service_id] = service.proxy.destination_service_id, service.address or LOOPBACK
-        if before != self._proxies.get(service_id) or any(
+        if old_proxy != self._proxies.get(service_id) or any(
             service_id == destination_id for destination_id, _ in self._proxies.values()
         ):
             self._assign_ports()
@@ -58,18 +58,18 @@ class ExposedChecks:
                 else identity in self._listener_addresses
             )
         }
-        before, used_ports = (
+        old_addresses, used_ports = (
             self._listener_addresses,
             {port for identity, (_, port) in self._listener_addresses.items() if identity in host_by_check},
         )
-        free_ports = (port for port in self._range if port not in used_ports)
+        free_ports = (port for port in self._port_range if port not in used_ports)
         self._listener_addresses = {
-            identity: (host, before.get(identity, ("", 0))[1] or next(free_ports, 0))
+            identity: (host, old_addresses.get(identity, ("", 0))[1] or next(free_ports, 0))
             for identity, host in host_by_check.items()
         }
-        for identity in before.keys() | host_by_check.keys():
+        for identity in old_addresses.keys() | host_by_check.keys():
             port = self._listener_addresses.get(identity, ("", 0))[1]
-            if not port and identity not in before:
+            if not port and identity not in old_addresses:
                 self._log.warn("No port is free to expose a check; raise ports.expose_max_port", check=identity)
             if (entry := self._state.checks.get(identity)) is not None and entry.check.exposed_port != port:
                 entry.check = replace(entry.check, exposed_port=port)
@@ -84,16 +84,16 @@ class ExposedChecks:
             and (path := _exposed_path(self._definitions.get(identity) or CheckType()))
         ]
 
-    def probe(self, check: CheckType, make: Callable[[CheckType], Probe]) -> Probe:
+    def probe(self, check: CheckType, make_probe: Callable[[CheckType], Probe]) -> Probe:
         """Return a probe that targets the proxy while the check is exposed, and the check's own address otherwise."""
         if not (check.http or check.grpc):
-            return make(check)
-        address, probe = ("", 0), make(check)
+            return make_probe(check)
+        address, probe = ("", 0), make_probe(check)
 
         def run() -> Awaitable[Result]:
             nonlocal address, probe
             if (now := self._listener_addresses.get(check.check_id, ("", 0))) != address:
-                address, probe = now, make(_reroute_check(check, *now) if now[1] else check)
+                address, probe = now, make_probe(_reroute_check(check, *now) if now[1] else check)
             return probe()
 
         return run

@@ -57,10 +57,10 @@ WRITE_PAUSE_S = 0.25
 TXN_ROWS_MAX = 32
 """The maximum number of rows per transaction. Each may need two of the 64 operations that all versions allow."""
 WRITE_BYTES_MAX = 256 * 1024
-WARN_AGAIN_S = 300.0
+WARN_INTERVAL_S = 300.0
 REPORT_PAUSE_S = 5.0
 """The minimum interval between reports when this agent's share has changed."""
-REPORT_AGAIN_S = 60.0
+REPUBLISH_INTERVAL_S = 60.0
 """The minimum interval between reports that differ only in when the checks last ran."""
 
 CheckKey = tuple[str, str]
@@ -86,19 +86,19 @@ class ExternalChecks:
 
     def __init__(
         self,
-        tools: CheckDependencies,
+        dependencies: CheckDependencies,
         settings: ExternalSettings,
         gate: VersionGate,
         token: Callable[[], str],
         log: Log,
     ) -> None:
-        self._dependencies = tools
+        self._dependencies = dependencies
         self._settings = settings
         self._version_gate = gate
         self._token = token
         self._log = log
         self._runner_group = CheckRunnerGroup(
-            tools.caller,
+            dependencies.caller,
             datacenter=settings.datacenter,
             node=settings.node,
             token=token,
@@ -122,10 +122,10 @@ class ExternalChecks:
         return {"agents": str(len(self._agents)), "checks": str(len(self._runners)), "nodes": str(len(nodes))}
 
     def _warn(self, text: str, **fields: str) -> None:
-        """Log a warning, but each distinct text at most once per `WARN_AGAIN_S`."""
+        """Log a warning, but each distinct text at most once per `WARN_INTERVAL_S`."""
         now = self._dependencies.clock.monotonic()
         if now >= self._warned_at.get(text, now):
-            self._warned_at[text] = now + WARN_AGAIN_S
+            self._warned_at[text] = now + WARN_INTERVAL_S
             self._log.warn(text, **fields)
 
     # --- the group ------------------------------------------------------------------------------------------------
@@ -196,7 +196,7 @@ class ExternalChecks:
             except (ConsulError, TimeoutError) as error:
                 self._warn("Cannot report the state of external checks", error=str(error) or "no response")
             else:
-                last_report, republish_at = report, now + REPORT_AGAIN_S
+                last_report, republish_at = report, now + REPUBLISH_INTERVAL_S
 
     def _own_report(self) -> Report:
         checks = self._running_checks.values()
@@ -283,26 +283,26 @@ class ExternalChecks:
 
         Return which nodes this agent owns, in the same format as `known_ownership`.
         """
-        is_own: dict[str, bool] = {}
+        is_owned_by_node: dict[str, bool] = {}
         assigned_keys: set[CheckKey] = set()
-        expecting = self._checks_with_expect()
+        expect_checks = self._checks_with_expect()
         for count, row in enumerate(rows, 1):
-            if row.node not in is_own:
+            if row.node not in is_owned_by_node:
                 is_known = row.node in known_ownership
-                is_own[row.node] = (
+                is_owned_by_node[row.node] = (
                     known_ownership[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
                 )
-            if is_own[row.node] and len(assigned_keys) >= CHECKS_MAX:
+            if is_owned_by_node[row.node] and len(assigned_keys) >= CHECKS_MAX:
                 self._warn(
                     "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
                 )
-            elif is_own[row.node] and self._ensure_running(row, expecting):
+            elif is_owned_by_node[row.node] and self._ensure_running(row, expect_checks):
                 assigned_keys.add((row.node, row.check_id))
             if count % SLICE_ROWS == 0:
                 yield
         for key in [key for key in self._running_checks if key not in assigned_keys]:
             self._stop_runner(key)
-        return is_own
+        return is_owned_by_node
 
     def _checks_with_expect(self) -> set[str]:
         """Return the checks known to have `Expect` while a Consul server is present.
@@ -313,7 +313,7 @@ class ExternalChecks:
             return set()
         return self._runner_group.checks_with_expect() | set(self._own_report().expecting)
 
-    def _ensure_running(self, row: HealthCheck, expecting: Set[str]) -> bool:
+    def _ensure_running(self, row: HealthCheck, expect_checks: Set[str]) -> bool:
         """Start a check, or update its row if it is already running. Return False if it needs no runner."""
         key = row.node, row.check_id
         shared_check = self._running_checks.get(key)
@@ -324,7 +324,7 @@ class ExternalChecks:
         ):
             return True
         address, problem = self._probed_addresses.get(row.node, "") if is_node_check(row) else "", ""
-        if expecting and not row.definition.expect and row_digest(row) in expecting:
+        if expect_checks and not row.definition.expect and row_digest(row) in expect_checks:
             problem = external.HELD
         if (
             shared_check is not None
@@ -365,9 +365,9 @@ class ExternalChecks:
             return
         thresholds = Thresholds(settings.success_before_passing, settings.failures_before_critical)
         if has_result(row):
-            shared_check.output_due = self._dependencies.clock.monotonic() + settings.update_interval_s
+            shared_check.output_due_at = self._dependencies.clock.monotonic() + settings.update_interval_s
             thresholds.resume()
-        work = run_probe(
+        coroutine = run_probe(
             check,
             partial(self._run_probe, shared_check, probe),
             partial(self._record_result, key),
@@ -375,7 +375,7 @@ class ExternalChecks:
             first_s_max=FIRST_RUN_S_MAX,
             thresholds=thresholds,
         )
-        self._runners[key] = self._tasks.start_task(work, f"external check {row.node}/{row.check_id}")
+        self._runners[key] = self._tasks.start_task(coroutine, f"external check {row.node}/{row.check_id}")
 
     def _stop_runner(self, key: CheckKey) -> None:
         self._unwritten_checks.pop(key, None)
@@ -385,11 +385,11 @@ class ExternalChecks:
 
     # --- results --------------------------------------------------------------------------------------------------
 
-    async def _run_probe(self, shared: SharedCheck, probe: Probe) -> Result:
+    async def _run_probe(self, shared_check: SharedCheck, probe: Probe) -> Result:
         try:
             return await probe()
         finally:
-            shared.ran_unix_s = int(seconds(self._dependencies.clock.wall_ns()))
+            shared_check.ran_unix_s = int(seconds(self._dependencies.clock.wall_ns()))
 
     def _record_result(self, key: CheckKey, _: str, status: str, output: str) -> None:
         if (shared_check := self._running_checks.get(key)) is not None:
@@ -462,7 +462,7 @@ class ExternalChecks:
                     self._list_generation,
                     False,
                 )
-                shared_check.output_due = self._dependencies.clock.monotonic() + self._settings.update_interval_s
+                shared_check.output_due_at = self._dependencies.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (service_op := operation.service) is not None:
                 self._on_deregistered(service_op.node, service_op.service.id)
@@ -479,11 +479,14 @@ class ExternalChecks:
 
 def _without_run_times(report: Report) -> Report:
     """Return the report with each run time reduced to whether the check has run."""
-    return replace(report, last_runs={name: min(ran_s, 1) for name, ran_s in report.last_runs.items()})
+    return replace(report, last_runs={name: min(ran_unix_s, 1) for name, ran_unix_s in report.last_runs.items()})
 
 
 def _with_node_checks(rows: Sequence[HealthCheck], probed_nodes: Iterable[str]) -> list[HealthCheck]:
     """Return `rows`, plus a row without an index for each probed node whose node check has not been written yet."""
     checked_nodes = {row.node for row in rows if row.check_id == external.NODE_CHECK_ID}
-    missing = (node for node in probed_nodes if node not in checked_nodes)
-    return [*rows, *(HealthCheck(node=node, check_id=external.NODE_CHECK_ID, name=NODE_CHECK_NAME) for node in missing)]
+    unchecked_nodes = (node for node in probed_nodes if node not in checked_nodes)
+    return [
+        *rows,
+        *(HealthCheck(node=node, check_id=external.NODE_CHECK_ID, name=NODE_CHECK_NAME) for node in unchecked_nodes),
+    ]

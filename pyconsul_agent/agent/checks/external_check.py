@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.agent.checks.runners import Result
-from pyconsul_agent.agent.checks.status import CRITICAL, is_first_reason
+from pyconsul_agent.agent.checks.status import CRITICAL, is_first_failure_output
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.catalog import NodeService
@@ -66,7 +66,7 @@ class SharedCheck:
         "critical_since",
         "is_refused",
         "name",
-        "output_due",
+        "output_due_at",
         "problem",
         "ran_unix_s",
         "result",
@@ -85,7 +85,7 @@ class SharedCheck:
         self.is_refused = False
         """Whether the servers rejected this check's last write."""
         self.critical_since: float | None = None
-        self.output_due = 0.0
+        self.output_due_at = 0.0
         """The earliest time at which a result is written if only its output has changed."""
         self.written_during_query = -1
         """The number of the list query that was in flight during the last write. Its reply may predate that write."""
@@ -117,15 +117,17 @@ class SharedCheck:
         if result is None:
             return ()
         limit_s, critical_since = seconds(row.definition.deregister_critical_service_after), self.critical_since
-        is_reaped = bool(row.service_id) and critical_since is not None and 0 < limit_s <= now - critical_since
+        should_reap = bool(row.service_id) and critical_since is not None and 0 < limit_s <= now - critical_since
         is_due = (
-            now >= self.output_due or not has_result(row) or is_first_reason(result.status, row.output, result.output)
+            now >= self.output_due_at
+            or not has_result(row)
+            or is_first_failure_output(result.status, row.output, result.output)
         )
-        is_news = result.status != row.status or (result.output != row.output and is_due)
-        if not (is_reaped or is_news or self.is_refused):
+        has_changed = result.status != row.status or (result.output != row.output and is_due)
+        if not (should_reap or has_changed or self.is_refused):
             return ()
         update = TxnOp(check=TxnCheckOp(verb="cas", check=replace(row, status=result.status, output=result.output)))
-        if not is_reaped:
+        if not should_reap:
             return (update,)
         service = NodeService(id=row.service_id, service=row.service_name)
         return update, TxnOp(service=TxnServiceOp(verb="delete", node=row.node, service=service))

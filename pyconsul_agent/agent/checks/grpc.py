@@ -46,11 +46,11 @@ STATUS_CODE_NAMES = (
 class RPCFailed(Exception):
     """The call ended with a gRPC error status. The message is formatted as gRPC formats it."""
 
-    def __init__(self, code: str, text: str) -> None:
-        super().__init__(f"rpc error: code = {code} desc = {text}")
+    def __init__(self, grpc_status: str, text: str) -> None:
+        super().__init__(f"rpc error: code = {grpc_status} desc = {text}")
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `grpc` check, which queries the health of a service or of the whole server."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.grpc
@@ -60,7 +60,12 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
             service, host, port = split_target(target)
             async with timeout(timeout_s):
                 status = await run_over_http2(
-                    tools, host, port, check, lambda wire: _query_health(wire, service, target), tls=check.grpc_use_tls
+                    dependencies,
+                    host,
+                    port,
+                    check,
+                    lambda client: _query_health(client, service, target),
+                    tls=check.grpc_use_tls,
                 )
         except RPCFailed as error:
             return Result(CRITICAL, str(error))
@@ -77,26 +82,26 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     return run
 
 
-async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
+async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
     """Call the health service and return the serving status. Raises RPCFailed."""
     name = service.encode()
     message = bytes_field(1, name) if name else b""
-    stream = wire.h2.get_next_available_stream_id()
+    stream = client.h2.get_next_available_stream_id()
     headers = [
         (":method", "POST"),
-        (":scheme", wire.scheme),
+        (":scheme", client.scheme),
         (":path", HEALTH_PATH),
         (":authority", target.partition("/")[0]),
         ("content-type", "application/grpc"),
         ("user-agent", "consul-health-check"),
         ("te", "trailers"),
     ]
-    wire.h2.send_headers(stream, headers)
-    wire.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
-    await wire.flush()
+    client.h2.send_headers(stream, headers)
+    client.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
+    await client.flush()
     body, response_headers = bytearray(), dict[str, str]()
-    while wire.last_stream >= stream:
-        for event in await wire.events():
+    while client.last_stream_id >= stream:
+        for event in await client.events():
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
                 response_headers.update((str(key), str(value)) for key, value in event.headers or ())
             elif isinstance(event, h2.events.DataReceived):
@@ -104,7 +109,7 @@ async def _query_health(wire: HTTP2Client, service: str, target: str) -> int:
                 body += data
                 if len(body) > REPLY_BYTES_MAX:
                     raise RPCFailed("ResourceExhausted", "grpc: received message larger than max")
-                wire.h2.acknowledge_received_data(event.flow_controlled_length or 0, stream)
+                client.h2.acknowledge_received_data(event.flow_controlled_length or 0, stream)
             elif isinstance(event, h2.events.StreamEnded):
                 return _parse_response_status(response_headers, bytes(body))
             elif isinstance(event, h2.events.StreamReset):
@@ -116,9 +121,9 @@ def _parse_response_status(headers: dict[str, str], body: bytes) -> int:
     """Return the serving status from a response's headers, trailers and body. Raises RPCFailed."""
     if headers.get(":status", "200") != "200":
         raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {headers[':status']}")
-    code = headers.get("grpc-status", "2")
-    if code != "0":
-        number = int(code) if code.isascii() and code.isdigit() and len(code) < 4 else 2
+    grpc_status = headers.get("grpc-status", "2")
+    if grpc_status != "0":
+        number = int(grpc_status) if grpc_status.isascii() and grpc_status.isdigit() and len(grpc_status) < 4 else 2
         name = STATUS_CODE_NAMES[number] if number < len(STATUS_CODE_NAMES) else f"Code({number})"
         raise RPCFailed(name, unquote(headers.get("grpc-message", "")))
     try:

@@ -44,7 +44,7 @@ class HTTP2Client:
         config = h2.config.H2Configuration(client_side=True, header_encoding="utf-8")
         self.h2 = h2.connection.H2Connection(config)
         self.h2.initiate_connection()
-        self.last_stream = 2**31 - 1
+        self.last_stream_id = 2**31 - 1
         """The highest stream ID that the server will respond to."""
 
     async def flush(self) -> None:
@@ -77,10 +77,12 @@ class HTTP2Client:
             if len(frames) < size:
                 break
             if frames[3] == GOAWAY_FRAME_TYPE:
-                last, code = struct.unpack_from(">II", frames[:size].ljust(GOAWAY_BYTES, b"\0"), FRAME_HEADER_BYTES)
-                self.last_stream = last & 0x7FFFFFFF
-                if code:
-                    raise ConnectionLost(f"http2: server sent GOAWAY and closed the connection; ErrCode={code}")
+                last, error_code = struct.unpack_from(
+                    ">II", frames[:size].ljust(GOAWAY_BYTES, b"\0"), FRAME_HEADER_BYTES
+                )
+                self.last_stream_id = last & 0x7FFFFFFF
+                if error_code:
+                    raise ConnectionLost(f"http2: server sent GOAWAY and closed the connection; ErrCode={error_code}")
             else:
                 kept_frames += frames[:size]
             del frames[:size]
@@ -88,19 +90,19 @@ class HTTP2Client:
 
 
 async def run_over_http2(
-    tools: CheckDependencies,
+    dependencies: CheckDependencies,
     host: str,
     port: int,
     check: CheckType,
-    work: Callable[[HTTP2Client], Awaitable[T]],
+    operation: Callable[[HTTP2Client], Awaitable[T]],
     *,
     tls: bool,
 ) -> T:
-    """Open a connection, run `work` on it, and close it. Raises NetError."""
-    context, name = await tls_for_check(check, host, tools, "h2") if tls else (None, "")
+    """Open a connection, run `operation` on it, and close it. Raises NetError."""
+    context, name = await tls_for_check(check, host, dependencies, "h2") if tls else (None, "")
     reader, writer = await open_by_name(
-        tools.net,
-        tools.resolver,
+        dependencies.net,
+        dependencies.resolver,
         host,
         port,
         timeout_s=seconds(check.timeout) or TIMEOUT_S,
@@ -112,6 +114,6 @@ async def run_over_http2(
             ssl_object = writer.get_extra_info("ssl_object")
             if ssl_object is not None and ssl_object.selected_alpn_protocol() != "h2":
                 raise ConnectionLost("http2: unexpected ALPN protocol; want h2")
-        return await work(HTTP2Client(reader, writer, "https" if tls else "http"))
+        return await operation(HTTP2Client(reader, writer, "https" if tls else "http"))
     finally:
         writer.close()

@@ -41,10 +41,10 @@ class Thresholds:
         return WARNING if self._failures >= self._warning_threshold > 0 else ""
 
 
-def is_first_reason(status: str, before: str, output: str) -> bool:
-    """Return whether an output-only change is urgent: it explains a failure, and the output `before` did not."""
-    is_expectation = output.startswith("Expect.") and not before.startswith("Expect.")
-    return status != PASSING and (not before or is_expectation)
+def is_first_failure_output(status: str, previous_output: str, output: str) -> bool:
+    """Return whether an output-only change is urgent: it explains a failure, and `previous_output` did not."""
+    is_expectation = output.startswith("Expect.") and not previous_output.startswith("Expect.")
+    return status != PASSING and (not previous_output or is_expectation)
 
 
 def truncate_output(output: str, bytes_max: int) -> str:
@@ -69,8 +69,8 @@ def script_status(exit_code: int) -> str:
     return {0: PASSING, 1: WARNING}.get(exit_code, CRITICAL)
 
 
-def http_status(code: int) -> str:
+def http_status(status_code: int) -> str:
     """Map an HTTP status code to a check status: 2xx is passing, 429 is warning, and anything else is critical."""
-    if 200 <= code <= 299:
+    if 200 <= status_code <= 299:
         return PASSING
-    return WARNING if code == 429 else CRITICAL
+    return WARNING if status_code == 429 else CRITICAL

@@ -11,22 +11,22 @@ from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, UNKNOWN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
-from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE, Observations, Peer
+from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE_KEY, Observations, Peer
 from pyconsul_agent.wire.go.gotime import format_time
-from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED
+from pyconsul_agent.wire.gossip_crypto import NO_MATCHING_KEY_ERROR, REMOTE_ENCRYPTED_ERROR, REMOTE_UNENCRYPTED_ERROR
 
 MIB = 1 << 20
 DISK_CRITICAL_BYTES = 32 * MIB
-DISK_WARNED_BYTES = (256 * MIB, 1024 * MIB)
+DISK_WARNING_BYTES = (256 * MIB, 1024 * MIB)
 """The bounds for the free-space warning threshold, which is otherwise a twentieth of the disk."""
-SKEW_WARNED_S = 10.0
+SKEW_WARNING_S = 10.0
 SKEW_CRITICAL_S = 3600.0
 LISTED_ITEMS_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
 RECOMMENDED_SERVERS = 3
 LAPSES_WARN_THRESHOLD = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
-GOSSIP_KEY_ERRORS = (NO_KEY_FITS, REMOTE_IS_PLAIN, REMOTE_IS_SEALED)
+GOSSIP_KEY_ERRORS = (NO_MATCHING_KEY_ERROR, REMOTE_UNENCRYPTED_ERROR, REMOTE_ENCRYPTED_ERROR)
 ACL_MODE_DESCRIPTIONS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER_ADVICE = (
     "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
@@ -39,24 +39,25 @@ def _check_lifetimes(observations: Observations) -> Iterator[Fault]:
     node_lifetimes = [(observations.node, lifetime) for lifetime in observations.lifetimes] + [
         ("", lifetime) for lifetime in observations.server.lifetimes
     ]
-    for node, life in node_lifetimes:
-        if life.family == CA_REPLACEMENT:
-            if 0 < life.ends - observations.wall_s < life.warned_s:
+    for node, validity in node_lifetimes:
+        if validity.family == CA_REPLACEMENT:
+            if 0 < validity.ends - observations.wall_s < validity.warned_s:
                 summary = (
-                    f"{life.what} will be replaced at {_time(life.ends)}. Copies of its certificate will then stop "
+                    f"{validity.what} will be replaced at {_time(validity.ends)}. "
+                    "Copies of its certificate will then stop "
                     "working."
                 )
                 yield Fault("ca-replacement-due", WARNING, node, summary)
             continue
-        if life.ends <= observations.wall_s:
-            state, severity, words = "expired", CRITICAL, f"expired at {_time(life.ends)}"
-        elif life.begins > observations.wall_s:
-            state, severity, words = "not-yet-valid", CRITICAL, f"is not valid before {_time(life.begins)}"
-        elif life.ends - observations.wall_s < life.warned_s:
-            state, severity, words = "expiring", WARNING, f"expires at {_time(life.ends)}"
+        if validity.ends <= observations.wall_s:
+            state, severity, description = "expired", CRITICAL, f"expired at {_time(validity.ends)}"
+        elif validity.begins > observations.wall_s:
+            state, severity, description = "not-yet-valid", CRITICAL, f"is not valid before {_time(validity.begins)}"
+        elif validity.ends - observations.wall_s < validity.warned_s:
+            state, severity, description = "expiring", WARNING, f"expires at {_time(validity.ends)}"
         else:
             continue
-        yield Fault(f"{life.family}-{state}", severity, node, f"{life.what} {words}.", life.what)
+        yield Fault(f"{validity.family}-{state}", severity, node, f"{validity.what} {description}.", validity.what)
 
 
 def _check_certificates(observations: Observations) -> Iterator[Fault]:
@@ -103,12 +104,12 @@ def _check_gossip(observations: Observations) -> Iterator[Fault]:
             f"The agent's gossip key does not match that of the agents it is trying to join ({reason}).",
         )
     elif observations.join_error:
-        first = observations.join_error.strip().split("\n\t* ")[:2][-1]
+        first_error = observations.join_error.strip().split("\n\t* ")[:2][-1]
         yield Fault(
             "join-failed",
             CRITICAL if observations.leaderless else WARNING,
             observations.node,
-            f"The agent cannot join the cluster ({first}).",
+            f"The agent cannot join the cluster ({first_error}).",
         )
     for host, reason in observations.wrong_keys.items():
         summary = f"An agent at {host} is trying to reach {observations.node} with a different gossip key ({reason})."
@@ -184,7 +185,7 @@ def _check_failure_tolerance(observations: Observations) -> Iterator[Fault]:
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
     voters = [state for state in server.judged if state.is_voter]
-    healthy, quorum = sum(not (voter.silence or voter.lag) for voter in voters), len(voters) // 2 + 1
+    healthy_count, quorum = sum(not (voter.silence or voter.lag) for voter in voters), len(voters) // 2 + 1
     if server.commit_stalled_s:
         yield Fault(
             "no-failure-tolerance",
@@ -192,10 +193,14 @@ def _check_failure_tolerance(observations: Observations) -> Iterator[Fault]:
             "",
             "The cluster cannot tolerate a server failure: writes are already stalled.",
         )
-    elif healthy <= quorum:
-        summary = f"One more server failure will stop the cluster (healthy voters: {healthy}, required: {quorum})."
-        if joining := [state.name for state in server.judged if not (state.is_voter or state.silence or state.lag)]:
-            summary += f" These servers will vote once they are stable: {', '.join(joining)}."
+    elif healthy_count <= quorum:
+        summary = (
+            f"One more server failure will stop the cluster (healthy voters: {healthy_count}, required: {quorum})."
+        )
+        if joining_names := [
+            state.name for state in server.judged if not (state.is_voter or state.silence or state.lag)
+        ]:
+            summary += f" These servers will vote once they are stable: {', '.join(joining_names)}."
         yield Fault("no-failure-tolerance", WARNING, "", summary)
     elif server.failure_tolerance == 0:
         summary = "One more server failure could stop the cluster: not all voters can connect to each other."
@@ -258,7 +263,7 @@ def _check_tokens(observations: Observations) -> Iterator[Fault]:
 def _check_registrations(observations: Observations) -> Iterator[Fault]:
     for subject, error in list(observations.refusals.items())[:LISTED_ITEMS_MAX]:
         if (
-            subject == OWN_NODE
+            subject == OWN_NODE_KEY
             and observations.node_denied
             and (observations.lacks_agent_token or "acl.tokens.agent" in observations.unknown_tokens)
         ):
@@ -277,7 +282,7 @@ def _check_registrations(observations: Observations) -> Iterator[Fault]:
 
 def _check_storage(observations: Observations) -> Iterator[Fault]:
     if observations.disk is not None:
-        (free_bytes, total), (min_bytes, max_bytes) = observations.disk, DISK_WARNED_BYTES
+        (free_bytes, total), (min_bytes, max_bytes) = observations.disk, DISK_WARNING_BYTES
         if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
             summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
             yield Fault(
@@ -296,15 +301,17 @@ def _check_storage(observations: Observations) -> Iterator[Fault]:
 
 def _check_backups(observations: Observations) -> Iterator[Fault]:
     age_s, failure = observations.backups.age_s, observations.backups.failure
-    newest = (
+    backup_summary = (
         "The server has no verified backup"
         if age_s is None
-        else f"The server's newest verified backup is {_span(age_s)} old"
+        else f"The server's newest verified backup is {_format_duration(age_s)} old"
     )
     if failure:
-        yield Fault("backup-failing", WARNING, observations.node, f"{newest}, and backups are failing ({failure}).")
+        yield Fault(
+            "backup-failing", WARNING, observations.node, f"{backup_summary}, and backups are failing ({failure})."
+        )
     elif observations.backups.is_overdue:
-        yield Fault("backup-overdue", WARNING, observations.node, f"{newest}.")
+        yield Fault("backup-overdue", WARNING, observations.node, f"{backup_summary}.")
     if observations.backups.copy_problem:
         summary = f"The server cannot update its backups in S3 ({observations.backups.copy_problem})."
         yield Fault("backup-copy-failing", WARNING, observations.node, summary)
@@ -315,12 +322,12 @@ def _check_backups(observations: Observations) -> Iterator[Fault]:
             observations.node,
             "This is a trial restore. It does not contact or admit any other machine.",
         )
-    for folder in observations.set_aside[:LISTED_ITEMS_MAX]:
+    for directory in observations.set_aside[:LISTED_ITEMS_MAX]:
         summary = (
-            f"The server's data from before the restore or recovery is in {folder}, and may contain writes that the "
+            f"The server's data from before the restore or recovery is in {directory}, and may contain writes that the "
             "cluster lacks."
         )
-        yield Fault("data-set-aside", WARNING, observations.node, summary, folder)
+        yield Fault("data-set-aside", WARNING, observations.node, summary, directory)
 
 
 def _check_takeover(observations: Observations) -> Iterator[Fault]:
@@ -418,8 +425,8 @@ def own_faults(observations: Observations) -> list[Fault]:
 
 def faults_of_peers(observations: Observations) -> list[Fault]:
     """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
-    of_members = [fault for peer in observations.peers for fault in _check_peer(peer, observations.node)]
-    return [*of_members, *_unconfirmed_commit_faults(observations), *_check_clocks(observations)]
+    member_faults = [fault for peer in observations.peers for fault in _check_peer(peer, observations.node)]
+    return [*member_faults, *_unconfirmed_commit_faults(observations), *_check_clocks(observations)]
 
 
 def _unconfirmed_commit_faults(observations: Observations) -> Iterator[Fault]:
@@ -468,16 +475,17 @@ def _check_clocks(observations: Observations) -> Iterator[Fault]:
 
     def support(name: str) -> tuple[int, bool, str]:
         return (
-            sum(abs(offset_s - clock_offsets_s[name]) <= SKEW_WARNED_S for offset_s in clock_offsets_s.values()),
+            sum(abs(offset_s - clock_offsets_s[name]) <= SKEW_WARNING_S for offset_s in clock_offsets_s.values()),
             is_leader_by_name[name],
             name,
         )
 
-    right = max(is_leader_by_name, key=support)
+    reference_node = max(is_leader_by_name, key=support)
     for name, ahead_s in clock_offsets_s.items():
-        if abs(skew_s := ahead_s - clock_offsets_s[right]) > SKEW_WARNED_S:
+        if abs(skew_s := ahead_s - clock_offsets_s[reference_node]) > SKEW_WARNING_S:
             summary = (
-                f"The agent's clock is {_span(abs(skew_s))} {'ahead of' if skew_s > 0 else 'behind'} that of {right}."
+                f"The agent's clock is {_format_duration(abs(skew_s))} "
+                f"{'ahead of' if skew_s > 0 else 'behind'} that of {reference_node}."
             )
             yield Fault("clock-skew", CRITICAL if abs(skew_s) > SKEW_CRITICAL_S else WARNING, name, summary)
 
@@ -486,7 +494,7 @@ def _time(unix_s: float) -> str:
     return format_time(GoTime(int(unix_s)))
 
 
-def _span(span_s: float) -> str:
+def _format_duration(span_s: float) -> str:
     for unit, length_s in (("days", 86_400), ("hours", 3600), ("minutes", 60)):
         if round(span_s) >= 2 * length_s:
             return f"{round(span_s / length_s)} {unit}"

@@ -18,7 +18,7 @@ from typing import Any
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.sockets import describe
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.tls_stream import CUT_IN_HANDSHAKE
+from pyconsul_agent.env.tls_stream import HANDSHAKE_EOF_MESSAGE
 from pyconsul_agent.wire.spiffe import Identity
 
 READ_BYTES = 256 * 1024
@@ -78,7 +78,7 @@ class TLSSession:
             except ConnectionResetError:
                 data = b""
             if not data:
-                raise error_type(CUT_IN_HANDSHAKE)
+                raise error_type(HANDSHAKE_EOF_MESSAGE)
             error_type = ConnectionResetError
 
     def _step_handshake(self, data: bytes) -> bool:
@@ -213,30 +213,30 @@ class _Direction:
 class Relay:
     """A two-way relay. It owns both sockets once started, and calls `closed` when it has closed them."""
 
-    __slots__ = ("_closed", "_half_closed", "_linger_timer", "_plain_socket", "_tls_session", "loop")
+    __slots__ = ("_closed", "_is_half_closed", "_linger_timer", "_plain_socket", "_tls_session", "loop")
 
     def __init__(self, plain_socket: socket.socket, tls_session: TLSSession, closed: Callable[[Relay], None]) -> None:
         self.loop = asyncio.get_running_loop()
         self._plain_socket = plain_socket
         self._tls_session = tls_session
         self._closed = closed
-        self._half_closed = False
+        self._is_half_closed = False
         self._linger_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Start relaying, beginning with any data that arrived with the end of the handshake."""
         plain_socket, session = self._plain_socket, self._tls_session
-        unread, session.unread = session.unread, b""
+        unread_data, session.unread = session.unread, b""
         _Direction(self, plain_socket, session.sock, session.encrypt)
-        _Direction(self, session.sock, plain_socket, session.decrypt).forward(memoryview(unread), is_last=False)
+        _Direction(self, session.sock, plain_socket, session.decrypt).forward(memoryview(unread_data), is_last=False)
 
     def direction_ended(self, error: OSError | None) -> None:
         """Record that one direction has finished. `error` is the send failure that caused this, if any."""
-        if self._half_closed:
+        if self._is_half_closed:
             self.close(error)
         elif error is not None:
             self._linger_timer = self.loop.call_later(LINGER_S, self.close, error)
-        self._half_closed = True
+        self._is_half_closed = True
 
     def close(self, error: OSError | None = None) -> None:
         """Close both connections immediately."""

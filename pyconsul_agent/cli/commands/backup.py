@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, read_backup_keys
+from pyconsul_agent.cli.archives import BACKUP_KEY_FILE_FLAG, read_backup_keys
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.tables import columnize
@@ -55,5 +55,5 @@ VERIFY = Command(
     "Checks that an enrolled cluster can be restored from a backup or snapshot. It decrypts the file and loads its "
     "whole state into memory, as a restore does. It contacts no agent and writes nothing, so it is safe anywhere.",
     run_verify,
-    (BACKUP_KEY_FILE,),
+    (BACKUP_KEY_FILE_FLAG,),
 )

@@ -6,7 +6,7 @@ import os
 import secrets
 from collections.abc import Sequence
 
-from pyconsul_agent.cli.archives import BACKUP_KEY_FILE, create_private_file, read_backup_keys
+from pyconsul_agent.cli.archives import BACKUP_KEY_FILE_FLAG, create_private_file, read_backup_keys
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
@@ -56,7 +56,7 @@ ROTATE_BACKUP = Command(
     "that the servers or -backup-key-file have. The servers receive only the public key.",
     run_rotate_backup,
     (
-        BACKUP_KEY_FILE,
+        BACKUP_KEY_FILE_FLAG,
         DATA_DIR_FLAG,
         Flag("out", "string", "Path of the new key file. The file must not already exist.", shown="path"),
     ),

@@ -11,7 +11,7 @@ from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
-from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs import config_kinds
 from pyconsul_agent.wire.go import gojson
@@ -100,8 +100,8 @@ def parse_entry(text: str, warnings: list[str]) -> dict[str, Any]:
         raise BadEntry(f"invalid config entry kind: {kind}")
     names = [value for key, value in raw.items() if key.lower() == "name" and value is not None]
     name = names[0] if names else "mesh" if kind == "mesh" else ""
-    rest = {key: value for key, value in raw.items() if key.lower() not in ("kind", "name")}
-    return {"Kind": kind, "Name": name, **rest}
+    other_fields = {key: value for key, value in raw.items() if key.lower() not in ("kind", "name")}
+    return {"Kind": kind, "Name": name, **other_fields}
 
 
 def _unwrap_block(value: Any) -> Any:
@@ -163,7 +163,7 @@ WRITE = Command(
     "input.",
     run_write,
     (
-        ADMIN_DATA_DIR,
+        ADMIN_DATA_DIR_FLAG,
         Flag(
             "cas",
             "bool",
@@ -177,20 +177,20 @@ READ = Command(
     "consul config read [options] -kind <config kind> -name <config name>",
     "Shows a central configuration entry.",
     run_read,
-    (ADMIN_DATA_DIR, FORMAT_FLAG, KIND_FLAG, NAME_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG, KIND_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 LIST = Command(
     "consul config list [options] -kind <config kind>",
     "Lists the names of the central configuration entries of a kind.",
     run_list,
-    (ADMIN_DATA_DIR, FORMAT_FLAG, KIND_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG, KIND_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
     "consul config delete [options] -kind <config kind> -name <config name>",
     "Deletes a central configuration entry.",
     run_delete,
-    (ADMIN_DATA_DIR, KIND_FLAG, NAME_FLAG),
+    (ADMIN_DATA_DIR_FLAG, KIND_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )

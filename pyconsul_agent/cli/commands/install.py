@@ -103,10 +103,10 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return 0
     _make_account()
     require_runnable(unit.program)
-    is_founding = context.on("init") and not (DATA_DIR / IDENTITY_FILE).exists()
+    is_new_cluster = context.on("init") and not (DATA_DIR / IDENTITY_FILE).exists()
     with interruptible(), _first_start_drop_in(unit.command, agent_flags, options):
         outcome = _activate_unit(context, options, unit, unit_text)
-    return report(context, options, outcome, has_founded=is_founding)
+    return report(context, options, outcome, has_created_cluster=is_new_cluster)
 
 
 def _options(context: Context, given_flags: Mapping[str, Value]) -> Options:
@@ -114,22 +114,24 @@ def _options(context: Context, given_flags: Mapping[str, Value]) -> Options:
     paths = [*([str(CONFIG_DIR)] if CONFIG_DIR.is_dir() else []), *context.flag_values("paths")]
     environ = {name: value for name, value in context.environ.items() if name.startswith("PYCONSUL_JOIN_TOKEN")}
     is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
-    as_handed = {
+    service_copy_flags = {
         name: str(_service_copy_path(name, given_flags[name]))
         for name in FIRST_START_FILE_FLAGS
         if is_enrolled and name in given_flags
     }
     if is_enrolled:
         given_flags = _with_piped_token(given_flags)
-    sources = agent.sources_from_flags({"data-dir": str(DATA_DIR), **given_flags, **as_handed, "paths": paths}, environ)
+    sources = agent.sources_from_flags(
+        {"data-dir": str(DATA_DIR), **given_flags, **service_copy_flags, "paths": paths}, environ
+    )
     with fail_on_error("Error", ConfigError):
         options = agent.build_options(sources, context.make_env())
     if Path(options.data_dir) != DATA_DIR:
         raise Failure(
             f"Error: the service keeps its data in {DATA_DIR}: omit -data-dir, and mount the data disk there instead"
         )
-    is_offered = environ or given_flags.keys() & {"join-token", "join-token-file"}
-    if is_offered and is_enrolled and options.enrolled and not _needed_token(options):
+    has_join_token = environ or given_flags.keys() & {"join-token", "join-token-file"}
+    if has_join_token and is_enrolled and options.enrolled and not _needed_token(options):
         context.err.write(
             f"The join token is ignored: {DATA_DIR} already belongs to an enrolled {options.enrolled.role}\n"
         )
@@ -210,7 +212,7 @@ def require_runnable(program: Sequence[str]) -> None:
 def _is_run_by_user(program: Sequence[str]) -> bool:
     account = pwd.getpwnam(NAME)
     try:
-        done = subprocess.run(  # noqa: S603 - this program
+        result = subprocess.run(  # noqa: S603 - this program
             [*program, "version"],
             user=account.pw_uid,
             group=account.pw_gid,
@@ -221,7 +223,7 @@ def _is_run_by_user(program: Sequence[str]) -> bool:
         )
     except (PermissionError, FileNotFoundError):
         return False
-    return done.returncode == 0
+    return result.returncode == 0
 
 
 def _make_group_readable(path: Path) -> None:
@@ -263,9 +265,9 @@ def _first_start_drop_in(command: Sequence[str], given_flags: Mapping[str, Value
         _forget_first_start()
         is_enrolled = (DATA_DIR / IDENTITY_FILE).exists()
         if _needed_token(options) or (options.enrolled and not is_enrolled):
-            words = list(_first_start_flags({} if is_enrolled else given_flags, _needed_token(options)))
+            first_start_args = list(_first_start_flags({} if is_enrolled else given_flags, _needed_token(options)))
             DROP_IN.parent.mkdir(exist_ok=True)
-            DROP_IN.write_text(systemd.first_start_text([*command, *words]))
+            DROP_IN.write_text(systemd.first_start_text([*command, *first_start_args]))
             DROP_IN.parent.chmod(0o755)
             DROP_IN.chmod(0o644)
         yield
@@ -288,11 +290,11 @@ def _first_start_flags(given_flags: Mapping[str, Value], join_token: str) -> Ite
         yield f"-join-token-file={FIRST_START_DIR / 'join-token'}"
     for name in FIRST_START_FILE_FLAGS:
         if name in given_flags:
-            copy = _service_copy_path(name, given_flags[name])
+            copy_path = _service_copy_path(name, given_flags[name])
             with fail_on_os_error(f"Error: -{name}: "):
-                copy.write_bytes(Path(str(given_flags[name])).read_bytes())  # it may be a pipe
-            _make_group_readable(copy)
-            yield f"-{name}={copy}"
+                copy_path.write_bytes(Path(str(given_flags[name])).read_bytes())  # it may be a pipe
+            _make_group_readable(copy_path)
+            yield f"-{name}={copy_path}"
 
 
 def _service_copy_path(flag: str, path: Value) -> Path:
@@ -314,47 +316,47 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 
     Returns None without starting the agent if the service is stopped. Raises Failure.
     """
-    old_unit_text, before = systemd.installed_text(), systemd.state()
+    old_unit_text, old_state = systemd.installed_text(), systemd.state()
     has_restarted = False
     try:
         _write_unit(context, unit.text())
         run_program("systemctl", "daemon-reload")
         if f"path={unit.program[0]} " not in systemd.unit_property("ExecStart"):
             raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
-        if not before.is_wanted:
+        if not old_state.is_wanted:
             return None
         has_restarted = True
         systemd.restart()
-        return _wait_until_healthy(context, options, before.invocation)
+        return _wait_until_healthy(context, options, old_state.invocation)
     except (Failure, KeyboardInterrupt) as error:
-        if isinstance(error, Failure) or not _has_started_since(before):
+        if isinstance(error, Failure) or not _has_started_since(old_state):
             _restore_unit(context, old_unit_text, restart=has_restarted)
         raise
 
 
 def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previous_text: str) -> Outcome:
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
-    before, text = systemd.state(), unit.text()
+    old_state, text = systemd.state(), unit.text()
     try:
         if text != previous_text:
             _write_unit(context, text)
         run_program("systemctl", "daemon-reload")
         run_program("systemctl", "enable", UNIT)
-        if text == previous_text and before.is_running and not _needed_token(options):
+        if text == previous_text and old_state.is_running and not _needed_token(options):
             return _wait_until_healthy(context, options, None)
         systemd.restart()
-        return _wait_until_healthy(context, options, before.invocation)
+        return _wait_until_healthy(context, options, old_state.invocation)
     except (Failure, KeyboardInterrupt) as error:
         if isinstance(error, Failure) or not systemd.state().is_running:
-            if not before.is_wanted:
+            if not old_state.is_wanted:
                 run_program("systemctl", "stop", UNIT)
-            _restore_unit(context, previous_text, restart=before.is_wanted)
+            _restore_unit(context, previous_text, restart=old_state.is_wanted)
         raise
 
 
-def _has_started_since(before: systemd.State) -> bool:
+def _has_started_since(old_state: systemd.State) -> bool:
     now = systemd.state()
-    return now.is_running and now.invocation != before.invocation
+    return now.is_running and now.invocation != old_state.invocation
 
 
 def wait_s(context: Context) -> float:
@@ -368,7 +370,7 @@ def _wait_until_healthy(context: Context, options: Options, old_invocation: str 
     `old_invocation` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no
     agent is running.
     """
-    started_at, invocation, has_spoken = time.monotonic(), "", False
+    started_at, invocation, has_printed_notice = time.monotonic(), "", False
     while True:
         now = systemd.state()
         is_restarting = now.invocation == old_invocation and now.is_wanted
@@ -379,16 +381,16 @@ def _wait_until_healthy(context: Context, options: Options, old_invocation: str 
             invocation = now.invocation
         outcome = diagnose_service(context, options) if now.is_running and not is_restarting else None
         waited_s = time.monotonic() - started_at
-        is_over = waited_s >= wait_s(context)
-        if outcome and (not outcome.is_broken or is_over):
+        has_timed_out = waited_s >= wait_s(context)
+        if outcome and (not outcome.is_broken or has_timed_out):
             return outcome
-        if is_over:
+        if has_timed_out:
             cause = systemd.last_error_line(invocation) or f"see `journalctl -u {NAME}`"
             raise Failure(f"Error: the agent is not ready after {context.text('wait')} (-wait): {cause}")
-        if waited_s >= WAIT_NOTICE_AFTER_S and not has_spoken:
+        if waited_s >= WAIT_NOTICE_AFTER_S and not has_printed_notice:
             cause = "`troubleshoot` still reports a problem" if outcome else systemd.last_error_line(invocation)
             context.err.write(f"Waiting up to {context.text('wait')}: {cause or 'the agent is starting'}\n")
-            has_spoken = True
+            has_printed_notice = True
         time.sleep(PAUSE_S)
 
 

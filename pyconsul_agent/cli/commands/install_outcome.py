@@ -60,15 +60,17 @@ def diagnose_service(context: Context, options: Options) -> Outcome:
     return diagnose_agent(_clients(context, options, FILE_NAME), dial_member)
 
 
-def report(context: Context, options: Options, outcome: Outcome, *, has_founded: bool) -> int:
+def report(context: Context, options: Options, outcome: Outcome, *, has_created_cluster: bool) -> int:
     """Report the service's state, and return the exit code. Raises Failure."""
     if outcome.is_broken or outcome.seen is None:
         print_outcome(context, outcome)
         return context.print_error("The service is installed and keeps running, but `troubleshoot` reports problems")
-    if not has_founded:
-        alive = sum(state == ALIVE for state in outcome.seen.members.values())
+    if not has_created_cluster:
+        alive_count = sum(state == ALIVE for state in outcome.seen.members.values())
         role = "server" if options.server else "client"
-        context.print_line(f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive}.")
+        context.print_line(
+            f"{options.node_name} is running as a {role} of {options.datacenter}, a cluster of {alive_count}."
+        )
         if context.given.get("init"):
             context.print_line(
                 "The cluster already exists. `sudo pyconsul cluster token` prints a token for another machine."
@@ -87,11 +89,11 @@ def report(context: Context, options: Options, outcome: Outcome, *, has_founded:
 
 
 def _join_token(context: Context, options: Options, role: str) -> str:
-    creation = command_calls.enrollment("POST", "tokens", {"Subject": role, "TTL": TOKEN_HOURS * 3600})
+    create_call = command_calls.enrollment("POST", "tokens", {"Subject": role, "TTL": TOKEN_HOURS * 3600})
     for _ in range(TOKEN_ATTEMPTS_MAX):
         try:
             api = next(_clients(context, options, ADMIN_FILE))
-            return str(api.json(creation)["Token"])
+            return str(api.json(create_call)["Token"])
         except APIError as error:
             cause = str(error)
         time.sleep(PAUSE_S)

@@ -51,7 +51,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
         _prepare_server(context, options)
 
     # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
-    previous_before = releases.previous_program()
+    old_rollback_program = releases.previous_program()
     if not context.on("rollback"):
         _save_previous_program(context, old_unit.program)
     try:
@@ -65,16 +65,16 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
                 releases.environment_directory(program), releases.environment_directory(old_unit.program)
             )
         else:
-            _save_previous_program(context, previous_before)
+            _save_previous_program(context, old_rollback_program)
 
     context.print_line(f"Switched from {releases.version_of(old_unit.program)} to {releases.version_of(program)}.")
     if outcome is None:
         context.print_line(f"The service was not running. Start it with `systemctl start {systemd.NAME}`.")
         return 0
-    code = report(context, options, outcome, has_founded=False)
-    if code and not context.on("rollback"):
+    exit_code = report(context, options, outcome, has_created_cluster=False)
+    if exit_code and not context.on("rollback"):
         context.print_error(f"To return to the previous release: sudo {systemd.NAME} upgrade -rollback")
-    return code
+    return exit_code
 
 
 def _load_options(context: Context, flags: Sequence[str]) -> Options:
@@ -107,7 +107,7 @@ def _prepare_server(context: Context, options: Options) -> None:
     """Wait until the cluster has a quorum without this server, then transfer leadership. Raises Failure."""
     api = operator_client(context, options)
     deadline = time.monotonic() + install.wait_s(context)
-    has_spoken = False
+    has_printed_notice = False
     while True:
         try:
             servers = json.loads(_autopilot_health(api))["Servers"]
@@ -121,9 +121,9 @@ def _prepare_server(context: Context, options: Options) -> None:
             break
         if time.monotonic() >= deadline:
             raise Failure(f"Error: nothing was changed, because {obstacle}. -force restarts this server anyway")
-        if not has_spoken:
+        if not has_printed_notice:
             context.err.write(f"Waiting up to {context.text('wait')}: {obstacle}\n")
-            has_spoken = True
+            has_printed_notice = True
         time.sleep(POLL_INTERVAL_S)
     voters = [server for server in servers if server["Voter"] and server["Healthy"]]
     if len(voters) > 1 and any(server["Leader"] and server["Name"] == options.node_name for server in voters):
@@ -149,9 +149,10 @@ def quorum_obstacle(servers: Sequence[Mapping[str, Any]] | None, name: str) -> s
     other_voters = [server for server in voters if server["Name"] != name]
     if len(voters) < REDUNDANT_VOTERS_MIN or len(other_voters) == len(voters):
         return None
-    unhealthy = sorted(server["Name"] for server in other_voters if not server["Healthy"])
-    if len(other_voters) - len(unhealthy) > len(voters) // 2:
+    unhealthy_names = sorted(server["Name"] for server in other_voters if not server["Healthy"])
+    if len(other_voters) - len(unhealthy_names) > len(voters) // 2:
         return None
     return (
-        f"the cluster would lose quorum without this server while these servers are unhealthy: {', '.join(unhealthy)}"
+        "the cluster would lose quorum without this server while these servers are unhealthy: "
+        f"{', '.join(unhealthy_names)}"
     )

@@ -59,16 +59,16 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Timeout must be positive")
     if context.number("monitor-retry") < 0:
         return context.print_error("Number for 'monitor-retry' must be >= 0")
-    prefix, words = arguments[0].removeprefix("/"), arguments[1:]
+    prefix, argv = arguments[0].removeprefix("/"), arguments[1:]
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
-    name = context.text("name") or f"Consul lock for '{' '.join(words)}' at '{prefix}'"
-    terms = LockSettings(
+    name = context.text("name") or f"Consul lock for '{' '.join(argv)}' at '{prefix}'"
+    settings = LockSettings(
         name, SESSION_TTL_S, timeout_s or None, KILL_GRACE_S + KILL_MARGIN_S, context.number("monitor-retry")
     )
     with fail_on_error("Lock setup failed", ValueError):
-        one_run = _LockRun(context, api, prefix, limit, terms)
-    return one_run.run(words)
+        lock_run = _LockRun(context, api, prefix, limit, settings)
+    return lock_run.run(argv)
 
 
 class _LockRun:
@@ -77,7 +77,7 @@ class _LockRun:
     A background thread keeps the lock alive, while the main thread monitors the lock, the child program and signals.
     """
 
-    def __init__(self, context: Context, api: API, prefix: str, limit: int, terms: LockSettings) -> None:
+    def __init__(self, context: Context, api: API, prefix: str, limit: int, settings: LockSettings) -> None:
         self._context = context
         self._api = api
         self._caller = BlockingCaller(api)
@@ -85,10 +85,10 @@ class _LockRun:
         self._hold: Hold
         if limit == 1:
             key = "/".join(part for part in (prefix.rstrip("/"), SEMAPHORE_KEY) if part)
-            self._hold = LockHold(self._caller, key, b"", terms)
+            self._hold = LockHold(self._caller, key, b"", settings)
             self._print_verbose(f"Setting up lock at path: {key}")
         else:
-            self._hold = SemaphoreHold(self._caller, prefix, limit, b"", terms)
+            self._hold = SemaphoreHold(self._caller, prefix, limit, b"", settings)
             self._print_verbose(f"Setting up semaphore (limit {limit}) at prefix: {prefix}")
 
     def _print_verbose(self, text: str) -> None:
@@ -103,7 +103,7 @@ class _LockRun:
             self._is_waiting = False
             raise _Interrupted
 
-    def run(self, words: Sequence[str]) -> int:
+    def run(self, argv: Sequence[str]) -> int:
         """Run the program under the lock, and return the exit code."""
         self._print_verbose("Attempting lock acquisition")
         try:
@@ -113,18 +113,18 @@ class _LockRun:
             return self._context.print_error("Shutdown triggered or timeout during lock acquisition")
         except ConsulError as error:
             return self._context.print_error(f"Lock acquisition failed: {self._explain_error(error)}")
-        keeper = BackgroundThread("lock", self._caller, self._hold.keep)
-        code = 0
+        renewal_thread = BackgroundThread("lock", self._caller, self._hold.keep)
+        exit_code = 0
         try:
             if self._is_stopped:
                 self._context.print_error("Shutdown triggered during lock acquisition")
-                code = self._signal_exit_code()
+                exit_code = self._signal_exit_code()
             else:
-                code = self._run_child(words)
+                exit_code = self._run_child(argv)
         finally:
-            keeper.stop()
+            renewal_thread.stop()
         release_code = self._release()
-        return code if code == EXIT_LOCK_LOST else release_code or code
+        return exit_code if exit_code == EXIT_LOCK_LOST else release_code or exit_code
 
     def _acquire(self) -> None:
         self._is_waiting = True
@@ -141,10 +141,10 @@ class _LockRun:
         except ConsulError as error:
             return self._context.print_error(f"Lock release failed: {self._explain_error(error)}")
         try:
-            is_gone = run_blocking(self._hold.clean_up())
+            is_cleaned_up = run_blocking(self._hold.clean_up())
         except ConsulError as error:
             return self._context.print_error(f"Lock cleanup failed: {self._explain_error(error)}")
-        self._print_verbose("Cleanup succeeded" if is_gone else "Cleanup aborted, lock in use")
+        self._print_verbose("Cleanup succeeded" if is_cleaned_up else "Cleanup aborted, lock in use")
         return 0
 
     def _explain_error(self, error: ConsulError) -> str:
@@ -156,13 +156,13 @@ class _LockRun:
 
     # --- the child -------------------------------------------------------------------------------------------------
 
-    def _run_child(self, words: Sequence[str]) -> int:
+    def _run_child(self, argv: Sequence[str]) -> int:
         """Run the child program, and return this command's exit code based on how the program ended."""
         context = self._context
         self._print_verbose("Starting handler")
         if context.on("pass-stdin"):
             self._print_verbose("Stdin passed to handler process")
-        arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
+        arguments = children.command_arguments(argv, shell=context.on("shell"), environ=context.environ)
         environ = {**context.environ, HELD_VARIABLE: "true"}
         stdin = context.stdin.fileno() if context.on("pass-stdin") else subprocess.DEVNULL
         if self._hold.lost:  # writing to a pipe with no reader may have blocked this process
@@ -170,12 +170,12 @@ class _LockRun:
         try:
             child = ProcessGroup(arguments, environ, stdin=stdin, out=context.out, err=context.err)
         except OSError as error:
-            context.print_error(f"Error starting handler: {children.could_not_start(arguments[0], error)}")
+            context.print_error(f"Error starting handler: {children.describe_start_error(arguments[0], error)}")
             self._print_verbose("Child terminated, releasing lock")
             return EXIT_CHILD_FAILED if context.on("child-exit-code") else 0
-        code = self._supervise(child)  # if this raises, the guard kills the program when we exit
+        exit_code = self._supervise(child)  # if this raises, the guard kills the program when we exit
         child.dismiss()
-        return code
+        return exit_code
 
     def _supervise(self, child: ProcessGroup) -> int:
         child.kill_at(self._hold.deadline - KILL_MARGIN_S)

@@ -18,11 +18,11 @@ from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
 from pyconsul_agent.state.migration import uncertain_features, unsupported_features
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
 CHUNK_BYTES = 64 * 1024
-NAMES_SHOWN = 8
+NAMES_SHOWN_MAX = 8
 ASSUMED_FLAGS = {"data_dir": "/opt/consul"}
 """Assumed values for required keys that are often passed as agent flags, which this check cannot see."""
 MANUAL_CHECKS_NOTICE = "A snapshot does not show the following, so check them yourself:"
@@ -32,8 +32,8 @@ EXIT_INCOMPATIBLE = 2
 
 def run_check(context: Context, paths: Sequence[str]) -> int:
     """Read the cluster state and the configuration files, and print any incompatibilities."""
-    if missing := [path for path in paths if not os.path.exists(path)]:
-        return context.print_error(f"Error reading configuration: {missing[0]} does not exist")
+    if missing_paths := [path for path in paths if not os.path.exists(path)]:
+        return context.print_error(f"Error reading configuration: {missing_paths[0]} does not exist")
     try:
         store = _read(context)
     except APIError as error:
@@ -49,25 +49,25 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             features = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
-    stops = [_format_finding(feature, names) for feature, names in features.items()] + refusals
-    if enabled_at(store.tables, VIRTUAL_IPS):
+    blockers = [_format_finding(feature, names) for feature, names in features.items()] + refusals
+    if feature_enabled_index(store.tables, VIRTUAL_IPS):
         notes.append(
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
         )
     if context.wants_json():
-        context.print_json({"WouldStop": stops, "Unknown": list(uncertain_features(store)), "Notes": notes})
-        return EXIT_INCOMPATIBLE if stops else 0
+        context.print_json({"WouldStop": blockers, "Unknown": list(uncertain_features(store)), "Notes": notes})
+        return EXIT_INCOMPATIBLE if blockers else 0
     for title, lines in (
-        ("Would stop working:", stops),
+        ("Would stop working:", blockers),
         (MANUAL_CHECKS_NOTICE, uncertain_features(store)),
         ("Notes:", notes),
     ):
         if lines:
             context.print_line("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
     context.print_line(
-        f"Things that would stop working: {len(stops)}" if stops else "Nothing found that would stop working."
+        f"Things that would stop working: {len(blockers)}" if blockers else "Nothing found that would stop working."
     )
-    return EXIT_INCOMPATIBLE if stops else 0
+    return EXIT_INCOMPATIBLE if blockers else 0
 
 
 def _read(context: Context) -> Store:
@@ -90,8 +90,8 @@ def _restore_state(archive: Iterable[bytes]) -> Store:
 
 
 def _format_finding(description: str, names: list[str]) -> str:
-    overflow = [f"{len(names) - NAMES_SHOWN} more"] if len(names) > NAMES_SHOWN else []
-    return f"{description} ({', '.join(names[:NAMES_SHOWN] + overflow)})" if names else description
+    overflow = [f"{len(names) - NAMES_SHOWN_MAX} more"] if len(names) > NAMES_SHOWN_MAX else []
+    return f"{description} ({', '.join(names[:NAMES_SHOWN_MAX] + overflow)})" if names else description
 
 
 def _printable(line: str) -> str:

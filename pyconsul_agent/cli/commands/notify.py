@@ -13,7 +13,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import fail_on_api_error
-from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
 from pyconsul_agent.error_codes import ErrorCode, has_code
 
 
@@ -84,7 +84,10 @@ DISMISS = Command(
     "consul notify dismiss [options] [SERVICE]",
     "Stops reporting a missing service that is not meant to return. It is reported again if it fails again.",
     dismiss,
-    (ADMIN_DATA_DIR, Flag("servers", "bool", "Instead of a service, accept that the cluster has only one server.")),
+    (
+        ADMIN_DATA_DIR_FLAG,
+        Flag("servers", "bool", "Instead of a service, accept that the cluster has only one server."),
+    ),
     shared_flags=(CONNECTION,),
     flags_follow=True,
 )
@@ -92,6 +95,6 @@ TEST = Command(
     "consul notify test [options]",
     "Makes the leader send a test message to each receiver in its `notifications`.",
     run,
-    (ADMIN_DATA_DIR, FORMAT_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION,),
 )

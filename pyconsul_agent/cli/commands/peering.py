@@ -15,7 +15,7 @@ from pyconsul_agent.cli.exports import add_exports, split_names
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
-from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError
@@ -24,12 +24,12 @@ from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.peering import TOKEN_CHARACTERS_MAX, decode_token
 
 Row = Mapping[str, Any]
-REACH_NOTICE = "The other cluster's servers must be able to reach"
+REACHABILITY_NOTICE = "The other cluster's servers must be able to reach"
 SAME_CLUSTER_ERROR = (
     "cannot create a peering within the same cluster. This cluster generated the token, "
     "so run `peering establish` with it in the other cluster."
 )
-NAMES_SHOWN = 10
+NAMES_SHOWN_MAX = 10
 TOKEN_PREFIX = "eyJ"  # noqa: S105  (the base64 of the start of a JSON object)
 FILE_NAME_CHARACTERS_MAX = 255
 
@@ -38,8 +38,8 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
     """Generate a peering token, and print only the token to standard output."""
     name, service_names = _peer_name(context, arguments), split_names(context.text("export"), "export")
     api, as_json = admin_client(context), context.wants_json()
-    external = split_names(context.text("server-external-addresses"), "server-external-addresses")
-    body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external}
+    external_addresses = split_names(context.text("server-external-addresses"), "server-external-addresses")
+    body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external_addresses}
     reply = api.read(f"Error generating peering token for {name}", command_calls.peering_write("token", body))
     if as_json:
         context.print_json(reply)
@@ -48,7 +48,7 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_error("The token cannot be read", ValueError):
         token = decode_token(reply["PeeringToken"])
     addresses = ", ".join(token.manual_server_addresses or token.server_addresses or ())
-    context.err.write(f"{REACH_NOTICE} {addresses}.\n")
+    context.err.write(f"{REACHABILITY_NOTICE} {addresses}.\n")
     _export_services(api, service_names, name)
     return 0
 
@@ -87,7 +87,7 @@ def _read_peering_token(context: Context) -> str:
     if not token.strip():
         raise Failure(f"The file {path} is empty" if path else "Missing the required -peering-token flag")
     # A token saved with 2>&1 or copied from a terminal also contains the notice that `generate-token` prints.
-    return "".join(re.sub(f"{REACH_NOTICE}.*", "", token).split())
+    return "".join(re.sub(f"{REACHABILITY_NOTICE}.*", "", token).split())
 
 
 def _describe_imports(name: str, peering: Row) -> str:
@@ -98,9 +98,9 @@ def _describe_imports(name: str, peering: Row) -> str:
         return f"The peering is not connected yet{cause}. See `peering list`."
     if not services:
         return f"{name} does not export any services to this cluster yet."
-    overflow = f" and {len(services) - NAMES_SHOWN} more" if len(services) > NAMES_SHOWN else ""
+    overflow = f" and {len(services) - NAMES_SHOWN_MAX} more" if len(services) > NAMES_SHOWN_MAX else ""
     return (
-        f"Imported services: {', '.join(services[:NAMES_SHOWN])}{overflow}. Try: dig "
+        f"Imported services: {', '.join(services[:NAMES_SHOWN_MAX])}{overflow}. Try: dig "
         f"{services[0]}.service.{name}.peer.consul"
     )
 
@@ -269,7 +269,7 @@ GENERATE_TOKEN = Command(
     "and expires after 24 hours.",
     run_generate,
     (
-        ADMIN_DATA_DIR,
+        ADMIN_DATA_DIR_FLAG,
         EXPORT_FLAG,
         FORMAT_FLAG,
         META_FLAG,
@@ -289,7 +289,7 @@ ESTABLISH = Command(
     "stored.",
     run_establish,
     (
-        ADMIN_DATA_DIR,
+        ADMIN_DATA_DIR_FLAG,
         EXPORT_FLAG,
         FORMAT_FLAG,
         META_FLAG,
@@ -308,21 +308,21 @@ LIST = Command(
     "consul peering list [options]",
     "Lists each peering with its state, how long the leader has observed that state, and the reason for it.",
     run_list,
-    (ADMIN_DATA_DIR, FORMAT_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 READ = Command(
     "consul peering read [options] -name <peer name>",
     "Shows a peering.",
     run_read,
-    (ADMIN_DATA_DIR, FORMAT_FLAG, NAME_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 DELETE = Command(
     "consul peering delete [options] -name <peer name>",
     "Deletes a peering. Both clusters then remove the data that they imported through it.",
     run_delete,
-    (ADMIN_DATA_DIR, NAME_FLAG),
+    (ADMIN_DATA_DIR_FLAG, NAME_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )
 EXPORT = Command(
@@ -330,7 +330,7 @@ EXPORT = Command(
     "Exports a service to cluster peers, by adding it to the exported-services config entry.",
     run_export,
     (
-        ADMIN_DATA_DIR,
+        ADMIN_DATA_DIR_FLAG,
         Flag("consumer-partitions", "string", "Not supported: admin partitions are a Consul Enterprise feature."),
         Flag("consumer-peers", "string", "Comma-separated list of peers to export the service to. Required."),
         Flag("name", "string", "Name of the service to export, or * for all services. Required."),
@@ -341,6 +341,6 @@ EXPORTS = Command(
     "consul services exported-services [options]",
     "Lists the exported services with their peers.",
     run_exports,
-    (ADMIN_DATA_DIR, FORMAT_FLAG),
+    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION, PARTITION),
 )

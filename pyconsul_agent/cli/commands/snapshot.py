@@ -13,7 +13,7 @@ from urllib.parse import quote, unquote
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Operator, Snapshots
 from pyconsul_agent.cli.archives import (
-    BACKUP_KEY_FILE,
+    BACKUP_KEY_FILE_FLAG,
     create_private_file,
     open_archive,
     open_state,
@@ -38,14 +38,16 @@ from pyconsul_agent.wire.snapshot import encode_meta
 from pyconsul_agent.wire.snapshot_records import RecordCount, RecordStats, count_records, records_as_json
 
 FILENAME_PARTS = ("version", "dc", "node", "status")
-CA_KEY_FILE = Flag(
+CA_KEY_FILE_FLAG = Flag(
     "ca-key-file",
     "string",
     "File with the key that encrypts the Connect CA in archives; saving creates it if it is missing. Default: "
     f"{SHARED_KEY_NAME} next to the archive.",
     shown="path",
 )
-CA_IN_CLEAR = Flag("ca-in-clear", "bool", "Leave the private key of the Connect CA unencrypted, as Consul does.")
+UNENCRYPTED_CA_FLAG = Flag(
+    "ca-in-clear", "bool", "Leave the private key of the Connect CA unencrypted, as Consul does."
+)
 CA_FLAGS_CONFLICT = "-ca-in-clear cannot be used with -ca-key-file"
 
 
@@ -55,9 +57,9 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
     if context.on("ca-in-clear") and context.text("ca-key-file"):
         return context.print_error(CA_FLAGS_CONFLICT)
     if parts := [part.strip() for part in context.text("append-filename").split(",") if part.strip()]:
-        if unknown := [part for part in parts if part not in FILENAME_PARTS]:
+        if unknown_parts := [part for part in parts if part not in FILENAME_PARTS]:
             return context.print_error(
-                f"-append-filename cannot contain {unknown[0]!r}: valid values are {', '.join(FILENAME_PARTS)}"
+                f"-append-filename cannot contain {unknown_parts[0]!r}: valid values are {', '.join(FILENAME_PARTS)}"
             )
         with fail_on_error("Error querying Consul agent for -append-filename", APIError):
             path = _append_to_filename(context.api(), path, parts, context.text("datacenter"))
@@ -87,7 +89,7 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
 def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: str) -> str:
     """Insert the leader's version and the queried agent's details before the path's extension. Raises APIError."""
     agent_info = api.json(call(LocalAgent.info))
-    facts = {
+    values_by_part = {
         "version": agent_info["Config"]["Version"],
         "dc": datacenter or agent_info["Config"]["Datacenter"],
         "node": agent_info["Config"]["NodeName"],
@@ -96,9 +98,12 @@ def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: s
     if "version" in parts:
         state = api.json(call(Operator.state))
         if leader := (state["Servers"] or {}).get(state["Leader"]):  # a new leader has not evaluated the servers yet
-            facts["version"] = leader["Version"]
+            values_by_part["version"] = leader["Version"]
     stem, extension = os.path.splitext(path)
-    return "-".join([stem, *(quote(facts[part], safe="+") for part in FILENAME_PARTS if part in parts)]) + extension
+    return (
+        "-".join([stem, *(quote(values_by_part[part], safe="+") for part in FILENAME_PARTS if part in parts)])
+        + extension
+    )
 
 
 def _verify_saved(context: Context, unverified_path: str, path: str, index: str, *, hints: bool) -> int:
@@ -128,9 +133,9 @@ def _verify_saved(context: Context, unverified_path: str, path: str, index: str,
 def run_restore(context: Context, arguments: Sequence[str]) -> int:
     """Upload an archive for the servers to restore."""
     path = _file_argument(arguments)
-    with open_archive(context, path) as file, ExitStack() as temporary:
+    with open_archive(context, path) as file, ExitStack() as exit_stack:
         try:
-            upload_file = _open_for_upload(context, file, path, temporary)
+            upload_file = _open_for_upload(context, file, path, exit_stack)
         except (OSError, ValueError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}")
@@ -139,10 +144,14 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             fail_on_api_error(api, "acl:write", "Error restoring snapshot"),
             Progress(context.err, "Sending", os.fstat(upload_file.fileno()).st_size) as progress,
         ):
-            restore = call(Snapshots.restore, b"")
+            restore_call = call(Snapshots.restore, b"")
             skips_backup = context.values.get("skip-backup") is True  # `snapshot agent` lacks the flag
-            restore.query = {**restore.query, "skip-backup": skips_backup, "name-backup": context.out.isatty()}
-            backup_location = api.upload(restore, ProgressReader(upload_file, progress))(BACKUP_HEADER) or ""
+            restore_call.query = {
+                **restore_call.query,
+                "skip-backup": skips_backup,
+                "name-backup": context.out.isatty(),
+            }
+            backup_location = api.upload(restore_call, ProgressReader(upload_file, progress))(BACKUP_HEADER) or ""
     if backup_location:
         node, _, saved_path = unquote(backup_location).partition(":")
         context.print_line(f"Saved the previous state on {node} as {saved_path}")
@@ -204,10 +213,10 @@ def _decode(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int
 def _inspect(context: Context, meta: SnapshotMeta, state: Iterator[bytes]) -> int:
     depth = context.number("kvdepth") if context.on("kvdetails") else None
     stats = count_records(state, key_depth=depth, key_prefix=context.text("kvfilter"))
-    style = context.text("format")
-    if style not in ("pretty", "json"):
-        return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {style}")
-    context.print_line(_format_pretty(meta, stats) if style == "pretty" else _format_json(meta, stats))
+    output_format = context.text("format")
+    if output_format not in ("pretty", "json"):
+        return context.print_error(f"Error outputting enhanced snapshot data: Unknown format: {output_format}")
+    context.print_line(_format_pretty(meta, stats) if output_format == "pretty" else _format_json(meta, stats))
     return 0
 
 
@@ -226,7 +235,7 @@ def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
     key_path = _ca_key_path(context, path)
     with open(path, "rb") as file:
         archived_ca = ArchivedCA(file)
-        if not archived_ca.has_clear_key:
+        if not archived_ca.has_plaintext_key:
             return
         if _create_key(key_path) and hints:
             context.err.write(
@@ -250,10 +259,10 @@ def _create_key(path: str) -> bool:
     return True
 
 
-def _open_for_upload(context: Context, file: IO[bytes], path: str, temporary: ExitStack) -> IO[bytes]:
+def _open_for_upload(context: Context, file: IO[bytes], path: str, exit_stack: ExitStack) -> IO[bytes]:
     """Return the file to upload for an archive, positioned at its start. Raises OSError, ValueError."""
     if not file.seekable():
-        pipe, file = file, temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        pipe, file = file, exit_stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         file.writelines(read_chunks(pipe))
     try:
         archived_ca = ArchivedCA(file)
@@ -262,7 +271,7 @@ def _open_for_upload(context: Context, file: IO[bytes], path: str, temporary: Ex
     if archived_ca is not None and archived_ca.is_sealed:
         key_path = _ca_key_path(context, path)
         if context.text("ca-key-file") or os.path.exists(key_path):
-            file = temporary.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+            file = exit_stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
             file.writelines(archived_ca.decrypted_archive(read_key(key_path)))
         else:
             context.err.write(
@@ -284,12 +293,12 @@ def _file_argument(arguments: Sequence[str]) -> str:
     return arguments[0]
 
 
-def _write(path: str, pieces: Iterator[bytes], progress: Progress) -> None:
+def _write(path: str, chunks: Iterator[bytes], progress: Progress) -> None:
     """Write a private file and sync it to disk. Raises OSError, or APIError if the download ends early."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with add_path_to_errors(path), open(descriptor, "wb") as file:
         os.fchmod(descriptor, 0o600)
-        for chunk in pieces:
+        for chunk in chunks:
             file.write(chunk)
             progress.add(len(chunk))
         file.flush()
@@ -320,9 +329,9 @@ def _largest_first(counts: dict[str, RecordCount]) -> list[tuple[str, RecordCoun
 
 
 def _format_pretty(meta: SnapshotMeta, stats: RecordStats) -> str:
-    facts = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
+    meta_fields = (("ID", meta.id), ("Size", meta.size), ("Index", meta.index), ("Term", meta.term), ("Version", 1))
     parts = [
-        align_to_tab_stops([[f" {name}", str(value)] for name, value in facts]),
+        align_to_tab_stops([[f" {name}", str(value)] for name, value in meta_fields]),
         _table("Type", stats.types, stats.size),
     ]
     if stats.keys:
@@ -373,8 +382,8 @@ SAVE = Command(
             "string",
             "Comma-separated list of details to append to the file name: version, dc, node, status.",
         ),
-        CA_IN_CLEAR,
-        CA_KEY_FILE,
+        UNENCRYPTED_CA_FLAG,
+        CA_KEY_FILE_FLAG,
     ),
     shared_flags=(CONNECTION, SERVERS),
 )
@@ -383,27 +392,31 @@ RESTORE = Command(
     "Replaces the state of all servers with the snapshot in FILE. "
     "The leader first saves a backup of the current state.",
     run_restore,
-    (BACKUP_KEY_FILE, CA_KEY_FILE, Flag("skip-backup", "bool", "Do not save a backup of the current state first.")),
+    (
+        BACKUP_KEY_FILE_FLAG,
+        CA_KEY_FILE_FLAG,
+        Flag("skip-backup", "bool", "Do not save a backup of the current state first."),
+    ),
     shared_flags=(CONNECTION, SERVERS),
 )
 DECODE = Command(
     "consul snapshot decode [options] FILE",
     "Prints each record of FILE as a line of JSON, without a server. Secrets in it, such as tokens, are printed too.",
     run_decode,
-    (BACKUP_KEY_FILE,),
+    (BACKUP_KEY_FILE_FLAG,),
 )
 DECRYPT = Command(
     "consul snapshot decrypt [options] FILE OUT",
     "Decrypts an enrolled server's backup FILE into the ordinary snapshot archive OUT, which Consul can also restore.",
     run_decrypt,
-    (BACKUP_KEY_FILE,),
+    (BACKUP_KEY_FILE_FLAG,),
 )
 INSPECT = Command(
     "consul snapshot inspect [options] FILE",
     "Shows the contents of the snapshot FILE. Does not need a server.",
     run_inspect,
     (
-        BACKUP_KEY_FILE,
+        BACKUP_KEY_FILE_FLAG,
         Flag("format", "string", "Output format: pretty or json.", default="pretty"),
         Flag("kvdepth", "int", "Number of key path segments to group by.", default=2),
         Flag("kvdetails", "bool", "Also count the keys by group."),

@@ -20,8 +20,8 @@ from pyconsul_agent.api.operator import Snapshots
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.snapshot import (
     CA_FLAGS_CONFLICT,
-    CA_IN_CLEAR,
-    CA_KEY_FILE,
+    CA_KEY_FILE_FLAG,
+    UNENCRYPTED_CA_FLAG,
     read_archive_meta,
     run_restore,
     save_to,
@@ -45,9 +45,9 @@ class _Terminated(Exception):
     """SIGTERM requested an orderly shutdown."""
 
 
-def list_archives(folder: str) -> list[str]:
+def list_archives(directory: str) -> list[str]:
     """Return the paths of this command's archives in a directory, oldest first. Raises OSError."""
-    return sorted(os.path.join(folder, name) for name in os.listdir(folder) if archive_time(name) is not None)
+    return sorted(os.path.join(directory, name) for name in os.listdir(directory) if archive_time(name) is not None)
 
 
 def archive_name(now: float) -> str:
@@ -58,39 +58,39 @@ def archive_name(now: float) -> str:
 def archive_time(name: str) -> float | None:
     """Return the time in an archive's name, or None for any other name."""
     try:
-        moment = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
+        timestamp = datetime.datetime.strptime(name, NAME_FORMAT).replace(tzinfo=datetime.UTC)
     except ValueError:
         return None
-    return moment.timestamp() if ARCHIVE_NAME_PATTERN.fullmatch(name) else None
+    return timestamp.timestamp() if ARCHIVE_NAME_PATTERN.fullmatch(name) else None
 
 
-def save(context: Context, folder: str, retain: int, now: float) -> bool:
+def save(context: Context, directory: str, retain_count: int, now: float) -> bool:
     """Save one archive and remove the oldest beyond the retention limit. Return True if it was saved."""
     try:
-        newest = max((archive_time(name) or 0 for name in os.listdir(folder)), default=0)
+        newest_time = max((archive_time(name) or 0 for name in os.listdir(directory)), default=0)
     except OSError as error:
-        context.print_error(f"Error reading {folder}: {error.strerror}")
+        context.print_error(f"Error reading {directory}: {error.strerror}")
         return False
-    if newest > now:  # retention and restore rely on the order of the file names
+    if newest_time > now:  # retention and restore rely on the order of the file names
         context.print_error(
-            f"The clock is behind {archive_name(newest)}, so the new archive is named with a timestamp "
+            f"The clock is behind {archive_name(newest_time)}, so the new archive is named with a timestamp "
             "one second after it"
         )
-        now = newest + 1
-    path = os.path.join(folder, archive_name(now))
+        now = newest_time + 1
+    path = os.path.join(directory, archive_name(now))
     if save_to(context, path) != 0:
         return False
-    for old in list_archives(folder)[: -max(retain, 1)]:
+    for old_archive in list_archives(directory)[: -max(retain_count, 1)]:
         try:
-            os.remove(old)
+            os.remove(old_archive)
         except OSError as error:
-            context.print_error(f"Error removing {old}: {error.strerror}")
+            context.print_error(f"Error removing {old_archive}: {error.strerror}")
     return True
 
 
-def restore_if_new(context: Context, folder: str) -> int:
+def restore_if_new(context: Context, directory: str) -> int:
     """Restore the newest intact archive if the cluster is empty. Return 0 unless a needed restore failed."""
-    for path in reversed(list_archives(folder)):
+    for path in reversed(list_archives(directory)):
         try:
             index = read_archive_meta(path).index
         except (DecodeError, OSError) as error:
@@ -107,7 +107,7 @@ def restore_if_new(context: Context, folder: str) -> int:
             return 0
         context.print_line(f"The cluster is new: restoring {path}")
         return run_restore(context, [path])
-    context.print_line(f"No archive in {folder} to restore")
+    context.print_line(f"No archive in {directory} to restore")
     return 0
 
 
@@ -154,7 +154,7 @@ def _has_full_access(context: Context) -> bool:
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Save archives until SIGTERM or SIGINT, or just once if the interval is 0."""
-    folder, retain = context.text("local-path"), context.number("retain")
+    directory, retain_count = context.text("local-path"), context.number("retain")
     interval_s = seconds(parse_duration(context.text("interval")))
     if arguments:
         return context.print_error("Too many arguments (expected 0)")
@@ -162,27 +162,27 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error(CA_FLAGS_CONFLICT)
     if interval_s < 0:
         return context.print_error("-interval must not be negative")
-    if retain < 1:
+    if retain_count < 1:
         return context.print_error("-retain must be at least 1")
-    if not os.path.isdir(folder):
-        return context.print_error(f"-local-path {folder} is not a directory")
-    undo = signal.signal(signal.SIGTERM, _on_sigterm)
+    if not os.path.isdir(directory):
+        return context.print_error(f"-local-path {directory} is not a directory")
+    previous_handler = signal.signal(signal.SIGTERM, _on_sigterm)
     try:
-        if context.on("restore") and (code := restore_if_new(context, folder)):
-            return code
-        return _repeat(lambda: save(context, folder, retain, time.time()), interval_s)
+        if context.on("restore") and (exit_code := restore_if_new(context, directory)):
+            return exit_code
+        return _repeat(lambda: save(context, directory, retain_count, time.time()), interval_s)
     except APIError as error:
         return context.print_error(f"Error querying the cluster: {error}")
     except _Terminated:
         return 0
     finally:
-        signal.signal(signal.SIGTERM, undo)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
-def _repeat(work: Callable[[], bool], interval_s: float) -> int:
+def _repeat(action: Callable[[], bool], interval_s: float) -> int:
     while True:
         started_at = time.monotonic()
-        is_done = work()
+        is_done = action()
         if not interval_s:
             return 0 if is_done else 1
         pause_s = interval_s if is_done else min(interval_s, RETRY_DELAY_S)
@@ -199,8 +199,8 @@ SNAPSHOT_AGENT = Command(
     "Runs until it is stopped.",
     run,
     (
-        CA_IN_CLEAR,
-        CA_KEY_FILE,
+        UNENCRYPTED_CA_FLAG,
+        CA_KEY_FILE_FLAG,
         Flag("interval", "duration", "Time between snapshots; 0 saves one snapshot and exits.", "1h0m0s"),
         Flag("local-path", "string", "Directory for the archives.", ".", shown="path"),
         Flag("retain", "int", "How many archives to keep.", 30),

@@ -15,14 +15,14 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
 from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, merge_absences, overview, problem_lines
-from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR, admin_client
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.hostport import endpoint
 
 RESPONSE_TIMEOUT_S = 20.0
 RATE_LIMITED_S = 3.0
 WATCH_INTERVAL_S = 2.0
-REASON_CHARACTERS = 120
+REASON_CHARACTERS_MAX = 120
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 
 
@@ -104,10 +104,10 @@ def _overview_lines(summary: Row) -> Iterator[str]:
 
 
 def _format_counts(summary: Row) -> str:
-    states = Counter(row["Status"] for row in summary["Failing"] if row["Service"])
+    status_counts = Counter(row["Status"] for row in summary["Failing"] if row["Service"])
     parts = [
-        f"{summary['Instances'] - states.total()} passing",
-        *(f"{states[s]} {s}" for s in STATUS_ORDER if states[s]),
+        f"{summary['Instances'] - status_counts.total()} passing",
+        *(f"{status_counts[s]} {s}" for s in STATUS_ORDER if status_counts[s]),
     ]
     return f"Nodes: {summary['Nodes']}  Services: {summary['Services']}  Instances: {', '.join(parts)}"
 
@@ -120,8 +120,8 @@ def _passing_row(row: Row) -> list[str]:
 def _failing_row(row: Row) -> list[str]:
     since_text = f"{datetime.fromisoformat(row['Since']).astimezone():%Y-%m-%d %H:%M:%S}" if row["Since"] else "unknown"
     reason = " ".join(row["Reason"].split())
-    if len(reason) > REASON_CHARACTERS:
-        reason = f"{reason[:REASON_CHARACTERS]}..."
+    if len(reason) > REASON_CHARACTERS_MAX:
+        reason = f"{reason[:REASON_CHARACTERS_MAX]}..."
     return [
         printable(cell)
         for cell in (row["Status"], row["Service"] or "-", row["ID"] or "-", row["Node"], since_text, reason)
@@ -134,7 +134,11 @@ STATUS = Command(
     "and start time. With SERVICE, it lists all instances of that service. The exit code is 1 if anything is critical. "
     "An instance in maintenance is listed, but does not count as critical.",
     run,
-    (ADMIN_DATA_DIR, FORMAT_FLAG, Flag("watch", "bool", "Keep running, and print the overview again when it changes.")),
+    (
+        ADMIN_DATA_DIR_FLAG,
+        FORMAT_FLAG,
+        Flag("watch", "bool", "Keep running, and print the overview again when it changes."),
+    ),
     shared_flags=(CONNECTION,),
     flags_follow=True,
 )

@@ -19,7 +19,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.key_errors import key_error
 from pyconsul_agent.version import PRESENTABLE_VERSIONS, first_version_with
 from pyconsul_agent.watch.handler import environment
-from pyconsul_agent.watch.plan import BadWatch, Failure, Plan, WatchUpdate, parse
+from pyconsul_agent.watch.plan import Failure, InvalidWatchError, Plan, WatchUpdate, parse
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_bool, quote
 
 STRING_FLAGS = ("key", "prefix", "service", "state", "name", "datacenter", "filter")
@@ -47,7 +47,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         definition["tag"] = tags
     try:
         plan = parse(definition)
-    except BadWatch as error:
+    except InvalidWatchError as error:
         return context.print_error(str(error))
     api = context.api()
     if context.text("filter") and (refusal := _unsupported_filter_error(api)):
@@ -89,9 +89,9 @@ def _unsupported_filter_error(api: API) -> str | None:
     return f"flag provided but not defined: -filter\nUsage:\n  {hint}"
 
 
-def _watch_with_handler(context: Context, api: API, plan: Plan, words: Sequence[str]) -> int:
+def _watch_with_handler(context: Context, api: API, plan: Plan, argv: Sequence[str]) -> int:
     while True:
-        problem = _run_handler(context, words, _wait_for_change(context, api, plan))
+        problem = _run_handler(context, argv, _wait_for_change(context, api, plan))
         if problem:
             return context.print_error(problem)
 
@@ -104,10 +104,10 @@ def _wait_for_change(context: Context, api: API, plan: Plan) -> WatchUpdate:
         query = {name: value or [""] for name, value in request.query.items()}
         # The shared flags (datacenter, stale) are already in the API client's query.
         try:
-            answer = api.reply(Call("GET", quote_name(Unchecked(request.path)), bytes, query))
-            outcome = plan.handle_response(answer.status, answer.index, answer.body)
+            response = api.reply(Call("GET", quote_name(Unchecked(request.path)), bytes, query))
+            outcome = plan.handle_response(response.status, response.index, response.body)
             if isinstance(outcome, Failure) and plan.kind in ("key", "keyprefix"):
-                outcome = Failure(key_error(api, answer.status, outcome.text), outcome.retry_s)
+                outcome = Failure(key_error(api, response.status, outcome.text), outcome.retry_s)
         except APIError as error:
             outcome = plan.handle_failure(str(error))
         if isinstance(outcome, WatchUpdate):
@@ -125,14 +125,14 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
     context.print_error(f"{now} [ERROR] watch.watch: Watch errored: type={kind} error={quote(text)} retry={wait}")
 
 
-def _run_handler(context: Context, words: Sequence[str], update: WatchUpdate) -> str | None:
+def _run_handler(context: Context, argv: Sequence[str], update: WatchUpdate) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
-    arguments = children.command_arguments(words, shell=context.on("shell"), environ=context.environ)
-    surroundings = environment(context.environ, update.index)
+    arguments = children.command_arguments(argv, shell=context.on("shell"), environ=context.environ)
+    handler_environ = environment(context.environ, update.index)
     try:
-        process = children.start(arguments, surroundings, stdin=subprocess.PIPE, out=context.out, err=context.err)
+        process = children.start(arguments, handler_environ, stdin=subprocess.PIPE, out=context.out, err=context.err)
     except OSError as error:
-        return f"Error starting handler: {children.could_not_start(arguments[0], error)}"
+        return f"Error starting handler: {children.describe_start_error(arguments[0], error)}"
     children.forward_signals(process)
     try:
         process.communicate(update.compact())

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.scope import Scope
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.structs.acl_builtin import RESERVED_ID_PREFIX
-from pyconsul_agent.structs.config_kinds import Rights, rights_for_kind
+from pyconsul_agent.structs.config_kinds import Rights, permissions_for_kind
 from pyconsul_agent.wire import runtime_keys
 
 Document = dict[str, Any]
@@ -52,11 +52,11 @@ def key_names(api: API, prefix: str) -> list[str]:
     return api.json(call(read_names, prefix, "/", {}), absent=404) or []
 
 
-def runtime_state_reason(pair: Document, expiring: set[str]) -> str | None:
+def runtime_state_reason(pair: Document, keys_with_expiry: set[str]) -> str | None:
     """Return why a stored key is runtime state, or None if it is a setting."""
     key = pair["Key"]
     return runtime_keys.runtime_state_reason(
-        key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in expiring
+        key, pair["Flags"], is_held=bool(pair.get("Session")), expires=key in keys_with_expiry
     )
 
 
@@ -76,12 +76,12 @@ def read_entries(api: API) -> list[Document]:
 
 def may_read_all_entries(api: API, kind: str) -> bool:
     """Return whether the token may read every config entry of a kind."""
-    rights = rights_for_kind(kind)
-    if rights is Rights.PUBLIC:
+    permissions = permissions_for_kind(kind)
+    if permissions is Rights.PUBLIC:
         return True
-    if rights is Rights.OF_INTENTIONS:
+    if permissions is Rights.OF_INTENTIONS:
         return may_read_all(api, "intention")
-    if rights in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
+    if permissions in (Rights.OF_SERVICE, Rights.OF_GATEWAY):
         return may_read_all(api, "service")
     return check_permissions(api, [("mesh", "", "read")])[0]
 

@@ -41,7 +41,7 @@ from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
-from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, rights_for_kind
+from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, permissions_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, CONFIG_ENTRY_DELETE
 from pyconsul_agent.wire.go import gojson
@@ -113,9 +113,9 @@ def read_files(directory: Directory, errors: list[str]) -> ParsedEntries:
             document["Name"] = "global"
         if not document["Name"] or not isinstance(document["Name"], str):
             errors.append(file.error('the entry needs a "Name"'))
-        elif (other := entries.get(identity(document))) is not None:
+        elif (duplicate := entries.get(identity(document))) is not None:
             errors.append(
-                file.error(f'{document["Kind"]} "{document["Name"]}" is also defined in {other[0].display_path}')
+                file.error(f'{document["Kind"]} "{document["Name"]}" is also defined in {duplicate[0].display_path}')
             )
         else:
             entries[identity(document)] = file, document
@@ -160,7 +160,7 @@ def plan_entries(
     if not (desired_entries or prune) or (is_stated and not scope.kinds):
         return
     stored_entries = {identity(entry): entry for entry in cluster.read_entries(api)}
-    errors_before = len(plan.errors)
+    prior_error_count = len(plan.errors)
     writes = [
         write
         for key, (file, document) in desired_entries.items()
@@ -168,13 +168,14 @@ def plan_entries(
     ]
     writes.sort(key=lambda write: (*KIND_WRITE_ORDER, write.document["Kind"]).index(write.document["Kind"]))
     if prune:
-        surplus = [document for key, document in stored_entries.items() if key not in desired_entries]
-        writes += _plan_deletions(api, scope, surplus, plan)
+        surplus_entries = [document for key, document in stored_entries.items() if key not in desired_entries]
+        writes += _plan_deletions(api, scope, surplus_entries, plan)
         if not is_stated:
             plan.record_unpruned(
-                "config entries", (_entry_label(entry) for entry in surplus if not scope.owns_kind(entry["Kind"]))
+                "config entries",
+                (_entry_label(entry) for entry in surplus_entries if not scope.owns_kind(entry["Kind"])),
             )
-    if not writes or len(plan.errors) > errors_before:
+    if not writes or len(plan.errors) > prior_error_count:
         return
     _check_permissions(api, writes, stored_entries, plan)
     ordered_writes, refusals = _in_valid_order(list(stored_entries.values()), writes)
@@ -185,8 +186,8 @@ def plan_entries(
     plan.writes += (Step([write.change], partial(_apply_change, api, write)) for write in ordered_writes)
 
 
-def _write(file: File, document: Document, stored: Document | None, plan: Plan) -> _EntryWrite | None:
-    if stored is not None and is_same(document, stored):
+def _write(file: File, document: Document, stored_entry: Document | None, plan: Plan) -> _EntryWrite | None:
+    if stored_entry is not None and is_same(document, stored_entry):
         plan.unchanged += 1
         return None
     document = to_exported_form(document)
@@ -195,24 +196,26 @@ def _write(file: File, document: Document, stored: Document | None, plan: Plan) 
     except (ValueError, RPCError) as error:
         plan.errors.append(file.error(error))
         return None
-    if stored is None:
+    if stored_entry is None:
         change = Change(CREATE, ENTRY, _entry_label(document), new=_comparable(document))
         return _EntryWrite(change, document, entry, file)
-    if any(source.get("LegacyID") for source in _intention_sources(stored)):
+    if any(source.get("LegacyID") for source in _intention_sources(stored_entry)):
         plan.notes.append(
-            f"Warning: writing {_entry_label(stored)} removes the IDs and Meta of its individual intentions"
+            f"Warning: writing {_entry_label(stored_entry)} removes the IDs and Meta of its individual intentions"
         )
-    old, new = _comparable(stored), _comparable(document)
-    change = Change(UPDATE, ENTRY, _entry_label(document), old, new, replaced_index=stored["ModifyIndex"])
+    old_content, new_content = _comparable(stored_entry), _comparable(document)
+    change = Change(
+        UPDATE, ENTRY, _entry_label(document), old_content, new_content, replaced_index=stored_entry["ModifyIndex"]
+    )
     return _EntryWrite(change, document, entry, file)
 
 
-def _plan_deletions(api: API, scope: Scope, surplus: list[Document], plan: Plan) -> list[_EntryWrite]:
+def _plan_deletions(api: API, scope: Scope, surplus_entries: list[Document], plan: Plan) -> list[_EntryWrite]:
     for kind in filter(scope.owns_kind, config_entries.KINDS):
         if not cluster.may_read_all_entries(api, kind):
             plan.deny(f"Cannot prune {kind}: the token may not read all entries of this kind", blocks_dry_run=True)
     writes = []
-    for stored_entry in surplus:
+    for stored_entry in surplus_entries:
         if scope.owns_kind(stored_entry["Kind"]):
             index = stored_entry["ModifyIndex"]
             change = Change(
@@ -249,7 +252,9 @@ def _check_permissions(
 
 
 def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
-    if rights_for_kind(kind) is Rights.MESH_OR_ANY_WRITER:  # the agent cannot say whether a token writes any service
+    if (
+        permissions_for_kind(kind) is Rights.MESH_OR_ANY_WRITER
+    ):  # the agent cannot say whether a token writes any service
         return authorizer.mesh_read()
     return can_read_config_entry(authorizer, kind, name)
 

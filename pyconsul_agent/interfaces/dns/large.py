@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext, ResolvedHosts
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps, in_slices
-from pyconsul_agent.wire.dns import SRV, UDP_BYTES, Query
+from pyconsul_agent.wire.dns import DEFAULT_UDP_BYTES, SRV, Query
 from pyconsul_agent.wire.dns_trim import TCP_ANSWERS_MAX, TCP_SRV_ANSWERS_MAX, UDP_ANSWERS_MAX
 
 RECORD_BYTES_MIN = 16
@@ -24,12 +24,12 @@ def distinct_instances(rows: Sequence[CheckServiceNode], context: RecordContext)
     If there are none, return the first instance that has a host name.
     """
     keys = yield from in_slices(rows, lambda part: [resolve.answer_key(row, context) for row in part])
-    first: dict[object, CheckServiceNode] = {}
+    first_row_by_key: dict[object, CheckServiceNode] = {}
     for key, row in zip(keys, rows, strict=True):
-        first.setdefault(key, row)
-    first.pop(None, None)
-    alias = first.pop(resolve.ALIAS_KEY, None)
-    return list(first.values()) or ([] if alias is None else [alias])
+        first_row_by_key.setdefault(key, row)
+    first_row_by_key.pop(None, None)
+    alias = first_row_by_key.pop(resolve.ALIAS_KEY, None)
+    return list(first_row_by_key.values()) or ([] if alias is None else [alias])
 
 
 def instances_needed(context: RecordContext) -> int:
@@ -43,7 +43,9 @@ def instances_needed(context: RecordContext) -> int:
 def instances_needed_for_udp(query: Query, context: RecordContext) -> int:
     """Return how many distinct instances fill the UDP reply to this query, like `instances_needed`."""
     size = query.edns.udp_size if query.edns is not None else 0
-    return min(instances_needed(context), 1 + (size // RECORD_BYTES_MIN if size > UDP_BYTES else UDP_ANSWERS_MAX))
+    return min(
+        instances_needed(context), 1 + (size // RECORD_BYTES_MIN if size > DEFAULT_UDP_BYTES else UDP_ANSWERS_MAX)
+    )
 
 
 def service_answer(

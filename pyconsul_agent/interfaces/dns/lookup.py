@@ -46,7 +46,7 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, in_slices
-from pyconsul_agent.telemetry.net_meters import STALE_S
+from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S
 from pyconsul_agent.wire.dns import AAAA, ANY, IN, NOERROR, NOTIMP, NXDOMAIN, SERVFAIL, SOA, TXT, A, Query, Record
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
@@ -92,12 +92,12 @@ class Failed(Exception):
 class Unanswered(Exception):
     """A reverse name is not in the catalog, but a recursor may know it.
 
-    `is_sure` is False if the catalog could not be queried.
+    `is_definitive` is False if the catalog could not be queried.
     """
 
-    def __init__(self, *, is_sure: bool = True) -> None:
+    def __init__(self, *, is_definitive: bool = True) -> None:
         super().__init__()
-        self.is_sure = is_sure
+        self.is_definitive = is_definitive
 
 
 class Recursor(Protocol):
@@ -160,8 +160,8 @@ class Lookups:
             outcome: Outcome = await handler(query, plan, peer, depth)
             return outcome
         except Failed as failure:
-            if failure.rcode == NXDOMAIN and not failure.by_catalog and (short := self._retry_as_peer(plan)):
-                return await self.answer(query, short, peer, depth)
+            if failure.rcode == NXDOMAIN and not failure.by_catalog and (peer_plan := self._retry_as_peer(plan)):
+                return await self.answer(query, peer_plan, peer, depth)
             outcome = Outcome(failure.rcode)
             if failure.rcode == NXDOMAIN:
                 self._add_soa(outcome, query)
@@ -203,7 +203,7 @@ class Lookups:
             if request.allow_stale and seconds(reply.last_contact) > config.max_stale_s:
                 self._log.warn("Query results too stale, re-requesting")
                 reply = await self._caller.call(method, replace(request, allow_stale=False))
-            elif request.allow_stale and seconds(reply.last_contact) > STALE_S:
+            elif request.allow_stale and seconds(reply.last_contact) > STALE_THRESHOLD_S:
                 self._on_stale_read()
             return reply
         except RPCError as error:
@@ -254,14 +254,14 @@ class Lookups:
             peer_name=peer_name,
         )
         config = self.config
-        if by_distance := plan.place == plans.NEAREST:
+        if sorts_by_distance := plan.place == plans.NEAREST:
             set_frozen_fields(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
-        reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not by_distance)
+        reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not sorts_by_distance)
         peer_rows = rows_of_peer(reply.nodes or (), peer_name)
         rows = [row for row in peer_rows if row.node is not None and row.service is not None]
         if plan.place == plans.LOCAL:
             rows = [row for row in rows if self._is_on_this_node(row)]
-        elif by_distance:
+        elif sorts_by_distance:
             # Put this node first, even if coordinates are inaccurate or not known yet.
             rows.sort(key=lambda row: not self._is_on_this_node(row))
         if plan.port:
@@ -436,11 +436,11 @@ class Lookups:
         node = reply.node_services.node if reply.node_services is not None else None
         if node is None or (peer_name and not node.peer_name):
             raise Failed(NXDOMAIN, by_catalog=True)
-        site = _peer_labels(peer_name) or plan.datacenter
-        host = resolve.node_host(node, query.type, site, self.config) if query.type != TXT else None
+        location_labels = _peer_labels(peer_name) or plan.datacenter
+        host = resolve.node_host(node, query.type, location_labels, self.config) if query.type != TXT else None
         resolved_hosts = await self._resolve_hosts([host] if host else [], query.type, depth)
         owner = query.name or "."
-        records = resolve.node_answer(node, owner, query.type, site, self.config, resolved_hosts)
+        records = resolve.node_answer(node, owner, query.type, location_labels, self.config, resolved_hosts)
         outcome = Outcome(NOERROR, records)
         outcome.is_fixed = host is None and self._is_cacheable(plan)
         return outcome
@@ -526,37 +526,37 @@ class Lookups:
 
     async def _answer_reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
         """Answer with the node that has this address or, failing that, the service. Raises Unanswered."""
-        record, is_sure = None, True
-        for find in (self._node_at, self._service_at):
+        record, is_definitive = None, True
+        for find in (self._find_node_ptr, self._find_service_ptr):
             try:
                 if record is None and plan.address is not None:
                     record = await find(query, plan.address)
             except Failed as failure:
-                is_sure = is_sure and failure.rcode != SERVFAIL
+                is_definitive = is_definitive and failure.rcode != SERVFAIL
         if record is None:
-            raise Unanswered(is_sure=is_sure)
+            raise Unanswered(is_definitive=is_definitive)
         outcome = Outcome(NOERROR, AnswerRecords([record], []))
         if query.type == SOA:
             self._add_soa(outcome, query)
         return outcome
 
-    async def _node_at(self, query: Query, address: str) -> Record | None:
+    async def _find_node_ptr(self, query: Query, address: str) -> Record | None:
         config = self.config
         reply = await self._call(CATALOG_LIST_NODES, DCSpecificRequest(datacenter=config.datacenter))
         node: Node
         for node in reply.nodes or ():
-            if resolve.same_address(node.address, address) and (
+            if resolve.is_same_address(node.address, address) and (
                 record := resolve.ptr_record(query.name or ".", node.node, "node", config.datacenter, config)
             ):
                 return record
         return None
 
-    async def _service_at(self, query: Query, address: str) -> Record | None:
+    async def _find_service_ptr(self, query: Query, address: str) -> Record | None:
         config = self.config
         request = ServiceSpecificRequest(datacenter=config.datacenter, service_address=address)
         reply = await self._call(CATALOG_SERVICE_NODES, request)
         for row in reply.service_nodes or ():
-            if resolve.same_address(row.service_address, address) and (
+            if resolve.is_same_address(row.service_address, address) and (
                 record := resolve.ptr_record(query.name or ".", row.service_name, "service", config.datacenter, config)
             ):
                 return record
@@ -582,8 +582,8 @@ class Lookups:
             return await self._recursor.addresses(host, AAAA if type_ == AAAA else A) if self.config.recursors else ()
         if depth < 1:
             return ()
-        inner = Query(0, 0, host, AAAA if type_ == AAAA else ANY, IN)
-        return (await self.answer(inner, plans.plan(name, inner.type, self.config), "", depth - 1)).answers
+        subquery = Query(0, 0, host, AAAA if type_ == AAAA else ANY, IN)
+        return (await self.answer(subquery, plans.plan(name, subquery.type, self.config), "", depth - 1)).answers
 
 
 def _subnet_address(subnet: tuple[int, int, bytes]) -> str:

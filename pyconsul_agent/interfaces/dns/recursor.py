@@ -19,6 +19,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import opt_section
 from pyconsul_agent.interfaces.dns.recursor_health import RecursorHealth
 from pyconsul_agent.wire.dns import (
+    DEFAULT_UDP_BYTES,
     IN,
     NOERROR,
     NXDOMAIN,
@@ -27,7 +28,6 @@ from pyconsul_agent.wire.dns import (
     RD,
     REFUSED,
     TC,
-    UDP_BYTES,
     CannotPack,
     Message,
     Query,
@@ -67,7 +67,7 @@ class Recursor:
             self._health.record_failure(looping_recursor, LOOP_ERROR)
             return None
         question = (query.name or ".", query.type, query.cls)
-        size = max(UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
+        size = max(DEFAULT_UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
         for server in self._ordered_recursors():
             reply = await self._exchange(server, data[2:], question, size, tcp=tcp)
             if reply is None or (reply.rcode not in (NOERROR, NXDOMAIN) and not reply.flags & TC):
@@ -89,7 +89,7 @@ class Recursor:
             self._log.debug("cannot build a DNS query for this host name", host=host, error=str(error))
             return ()
         for server in self._ordered_recursors():
-            reply = await self._exchange(server, body, (host, type_, IN), UDP_BYTES, tcp=False)
+            reply = await self._exchange(server, body, (host, type_, IN), DEFAULT_UDP_BYTES, tcp=False)
             if reply is not None:
                 return reply.answers
         return ()
@@ -158,8 +158,8 @@ class Recursor:
             if not reply_future.done():
                 reply_future.set_exception(error)
 
-        any_host = "::" if ":" in server[0] else "0.0.0.0"  # noqa: S104 - the connected socket hears `server` only
-        socket = await self._net.datagrams(receive, any_host, 0, connected=(server, failed))
+        bind_host = "::" if ":" in server[0] else "0.0.0.0"  # noqa: S104 - the connected socket hears `server` only
+        socket = await self._net.datagrams(receive, bind_host, 0, connected=(server, failed))
         try:
             with self._track_in_flight(server, message, socket.local[1]):
                 socket.send(message, server)

@@ -11,7 +11,7 @@ from pyconsul_agent.telemetry.log_limits import OnceLog
 
 FAILURE_THRESHOLD = 3
 """The number of consecutive failures before a recursor is reported, so that a single lost packet is ignored."""
-FAILURE_REMEMBERED_S = 120.0
+FAILURE_TTL_S = 120.0
 """How long a failure is remembered. Without new queries, there is no way to know if the recursor has recovered."""
 
 
@@ -40,8 +40,8 @@ class RecursorHealth:
 
     def record_failure(self, recursor: Address, error: str) -> None:
         """Record a failure of the recursor itself, as opposed to a failure to resolve one name."""
-        before = self._failures.get(recursor)
-        self._failures[recursor] = Failures(before.count + 1 if before else 1, self._now(), error)
+        previous_failures = self._failures.get(recursor)
+        self._failures[recursor] = Failures(previous_failures.count + 1 if previous_failures else 1, self._now(), error)
         self.log_failure(recursor, error)
 
     def log_failure(self, recursor: Address, error: str) -> None:
@@ -55,7 +55,7 @@ class RecursorHealth:
             failures = self._failures.get(recursor)
             if failures is None or failures.count < FAILURE_THRESHOLD:
                 continue
-            if self._now() - failures.last_at < FAILURE_REMEMBERED_S:
+            if self._now() - failures.last_at < FAILURE_TTL_S:
                 errors_by_address[_format_address(recursor)] = failures.error
         return errors_by_address
 

@@ -13,12 +13,12 @@ How a reply is assembled depends on the instances:
 
 * If each instance yields one address record of the same size, the reply is a fixed head, as many records as fit, and a
   fixed tail.
-* With up to PERMUTED_MAX instances, the reply for each permutation is built on first use and cached.
+* With up to PERMUTED_INSTANCES_MAX instances, the reply for each permutation is built on first use and cached.
 * If only the first few instances fit, the reply is built from just those.
 * Otherwise, the reply is built from all instances or, for a `large` service, from enough of them to fill it.
 
-When a query is first repeated, `_strategy` checks which method gives the exact reply. If in doubt, it picks a slower
-one.
+When a query is first repeated, `_choose_reply_strategy` checks which method gives the exact reply. If in doubt, it
+picks a slower one.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_udp_outcome
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
-from pyconsul_agent.telemetry.net_meters import STALE_S, CacheHits, DNSMeter
+from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S, CacheHits, DNSMeter
 from pyconsul_agent.wire.dns import (
     AAAA,
+    DEFAULT_UDP_BYTES,
     NOERROR,
     SRV,
-    UDP_BYTES,
     A,
     CannotPack,
     Message,
@@ -60,32 +60,34 @@ QUESTION_BYTES_MAX = 320
 BYTES_MAX = 32 * 1024 * 1024
 """The maximum combined size of cached replies and their keys."""
 
-PERMUTED_MAX = 4
+PERMUTED_INSTANCES_MAX = 4
 PREBUILT_INSTANCES_MAX = 64
 """Up to this many instances, their records are kept instead of their rows."""
 _SERIAL_STRUCT = Struct("!I")
-_PERMUTATIONS_BY_COUNT = {count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_MAX + 1)}
+_PERMUTATIONS_BY_COUNT = {
+    count: tuple(itertools.permutations(range(count))) for count in range(PERMUTED_INSTANCES_MAX + 1)
+}
 
 ENTRY_BYTES, ROW_BYTES, PIECE_BYTES, RECORD_BYTES = 1024, 160, 48, 256
 """The approximate memory overhead of an entry, of each instance in it, of each piece of a reply, and of a record."""
 
 
-def random_indexes(draw: random.Random, count: int, sample_size: int) -> Sequence[int]:
+def random_indexes(rng: random.Random, count: int, sample_size: int) -> Sequence[int]:
     """Return the first `sample_size` of `count` indexes in random order.
 
     A larger `sample_size` only appends indexes.
     """
     if count <= 1:
         return range(min(count, sample_size))
-    if count <= PERMUTED_MAX:
-        orders = _PERMUTATIONS_BY_COUNT[count]
-        return orders[int(draw.random() * len(orders))][:sample_size]
-    uniform = draw.random
-    places = list(range(count))
+    if count <= PERMUTED_INSTANCES_MAX:
+        permutations = _PERMUTATIONS_BY_COUNT[count]
+        return permutations[int(rng.random() * len(permutations))][:sample_size]
+    uniform = rng.random
+    indexes = list(range(count))
     for index in range(min(count, sample_size)):
-        other = index + int(uniform() * (count - index))
-        places[index], places[other] = places[other], places[index]
-    return places[:sample_size]
+        swap_index = index + int(uniform() * (count - index))
+        indexes[index], indexes[swap_index] = indexes[swap_index], indexes[index]
+    return indexes[:sample_size]
 
 
 class ValidityStamp:
@@ -140,26 +142,26 @@ def _prebuilt_builder(instances: Instances, query: Query, on_growth: Callable[[i
         return None
     on_growth(RECORD_BYTES * sum(len(part.answers) + len(part.additional) for part in parts))
 
-    def build(places: Sequence[int]) -> bytes:
-        answers = dict.fromkeys([record for index in places for record in parts[index].answers])
-        additional = [record for index in places for record in parts[index].additional]
+    def build(indexes: Sequence[int]) -> bytes:
+        answers = dict.fromkeys([record for index in indexes for record in parts[index].answers])
+        additional = [record for index in indexes for record in parts[index].additional]
         return pack_udp_outcome(query, NOERROR, resolve.AnswerRecords(list(answers), additional), (), context.config)
 
     return build
 
 
 def _permuted_builder(
-    build: ReplyBuilder, instances: int, draw: random.Random, on_growth: Callable[[int], None]
+    build: ReplyBuilder, instances: int, rng: random.Random, on_growth: Callable[[int], None]
 ) -> Reply:
-    orders = _PERMUTATIONS_BY_COUNT[instances]
-    cached_bodies: list[bytes | None] = [None] * len(orders)
-    uniform, count = draw.random, len(orders)
+    permutations = _PERMUTATIONS_BY_COUNT[instances]
+    cached_bodies: list[bytes | None] = [None] * len(permutations)
+    uniform, count = rng.random, len(permutations)
 
     def reply() -> bytes:
         index = int(uniform() * count) if count > 1 else 0
         body = cached_bodies[index]
         if body is None:
-            body = cached_bodies[index] = build(orders[index])[2:]
+            body = cached_bodies[index] = build(permutations[index])[2:]
             on_growth(len(body) + PIECE_BYTES)
         return body
 
@@ -167,7 +169,7 @@ def _permuted_builder(
 
 
 def _sampled_builder(
-    instances: Instances, query: Query, draw: random.Random, on_growth: Callable[[int], None]
+    instances: Instances, query: Query, rng: random.Random, on_growth: Callable[[int], None]
 ) -> Reply | None:
     """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
     count, context = len(instances.rows), instances.asked
@@ -181,47 +183,56 @@ def _sampled_builder(
         return None
     question = (query.name or ".", query.type, query.cls)
     compress = not context.config.disable_compression
-    bare = len(pack(Message(0, 0, question)))
+    question_end = len(pack(Message(0, 0, question)))
 
     def piece(record: Record) -> bytes:
-        return pack(Message(0, 0, question, [record]), compress=compress)[bare:]
+        return pack(Message(0, 0, question, [record]), compress=compress)[question_end:]
 
     packed_records = [piece(record) for record in records]
     sample_reply = instances.reply(query, range(len(sample)))
     answer_count = int.from_bytes(sample_reply[6:8], "big")
-    head, tail = sample_reply[2:bare], sample_reply[bare + answer_count * len(packed_records[0]) :]
-    if sample_reply[bare:] != b"".join(packed_records[:answer_count]) + tail:
+    head, tail = sample_reply[2:question_end], sample_reply[question_end + answer_count * len(packed_records[0]) :]
+    if sample_reply[question_end:] != b"".join(packed_records[:answer_count]) + tail:
         return None
     on_growth((len(packed_records[0]) + PIECE_BYTES) * count)
     join = b"".join
     if len(sample) == count:
         return lambda: (
-            head + join([packed_records[place] for place in random_indexes(draw, count, answer_count)]) + tail
+            head
+            + join([packed_records[record_index] for record_index in random_indexes(rng, count, answer_count)])
+            + tail
         )
     packed_records += [b""] * (count - len(sample))
 
-    def made(place: int) -> bytes:
-        packed_records[place] = piece(resolve.service_answer([instances.rows[place]], context, {}).answers[0])
-        return packed_records[place]
+    def made(record_index: int) -> bytes:
+        packed_records[record_index] = piece(
+            resolve.service_answer([instances.rows[record_index]], context, {}).answers[0]
+        )
+        return packed_records[record_index]
 
     def reply() -> bytes:
         return (
             head
-            + join([packed_records[place] or made(place) for place in random_indexes(draw, count, answer_count)])
+            + join(
+                [
+                    packed_records[record_index] or made(record_index)
+                    for record_index in random_indexes(rng, count, answer_count)
+                ]
+            )
             + tail
         )
 
     return reply
 
 
-def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, draw: random.Random) -> Reply | None:
+def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, rng: random.Random) -> Reply | None:
     """Return a reply builder that uses only the first few instances.
 
     Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
     """
     config, count = instances.asked.config, len(instances.rows)
     limit = min(UDP_ANSWERS_MAX, config.udp_answer_limit)
-    if (query.edns is not None and query.edns.udp_size > UDP_BYTES) or count <= limit + 1 or query.type != SRV:
+    if (query.edns is not None and query.edns.udp_size > DEFAULT_UDP_BYTES) or count <= limit + 1 or query.type != SRV:
         return None
     # Glue does not depend on the other instances: a target's first record comes from an instance of that target.
     if len(resolve.service_answer(instances.rows, instances.asked, {}).answers) != count:
@@ -229,27 +240,29 @@ def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, 
 
     def reply() -> bytes:
         # Pass one more instance than is kept, because exceeding the limit determines how sizes are calculated.
-        return build(random_indexes(draw, count, limit + 1))[2:]
+        return build(random_indexes(rng, count, limit + 1))[2:]
 
     return reply
 
 
-def _strategy(instances: Instances, query: Query, draw: random.Random, on_growth: Callable[[int], None]) -> Reply:
+def _choose_reply_strategy(
+    instances: Instances, query: Query, rng: random.Random, on_growth: Callable[[int], None]
+) -> Reply:
     count = len(instances.rows)
     if (
         query.name is not None
         and query.type in (A, AAAA)
-        and (sampled_reply := _sampled_builder(instances, query, draw, on_growth))
+        and (sampled_reply := _sampled_builder(instances, query, rng, on_growth))
     ):
         return sampled_reply
     if needed_count := instances.enough:
-        return lambda: instances.reply(query, random_indexes(draw, count, needed_count))[2:]
+        return lambda: instances.reply(query, random_indexes(rng, count, needed_count))[2:]
     build = (_prebuilt_builder(instances, query, on_growth) if count <= PREBUILT_INSTANCES_MAX else None) or partial(
         instances.reply, query
     )
-    if count <= PERMUTED_MAX:
-        return _permuted_builder(build, count, draw, on_growth)
-    return _shortened_builder(build, instances, query, draw) or (lambda: build(random_indexes(draw, count, count))[2:])
+    if count <= PERMUTED_INSTANCES_MAX:
+        return _permuted_builder(build, count, rng, on_growth)
+    return _shortened_builder(build, instances, query, rng) or (lambda: build(random_indexes(rng, count, count))[2:])
 
 
 class FixedReply:
@@ -263,12 +276,12 @@ class FixedReply:
 
     def reply(self, clock: Clock) -> Reply | None:
         """Return a builder for this reply, or None if the position of the serial is ambiguous."""
-        body, numbers = self.body, self.soa_numbers
-        if numbers is None:
+        body, soa_numbers = self.body, self.soa_numbers
+        if soa_numbers is None:
             return lambda: body
-        if body.count(numbers) != 1:
+        if body.count(soa_numbers) != 1:
             return None
-        offset = body.index(numbers)
+        offset = body.index(soa_numbers)
         head, tail, pack_serial, wall_ns = body[:offset], body[offset + 4 :], _SERIAL_STRUCT.pack, clock.wall_ns
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
@@ -283,11 +296,11 @@ def reply_source(outcome: Outcome, reply: bytes) -> Instances | FixedReply | Non
 
 
 def prepare_reply(
-    source: ReplySource, query: Query, draw: random.Random, clock: Clock, on_growth: Callable[[int], None]
+    source: ReplySource, query: Query, rng: random.Random, clock: Clock, on_growth: Callable[[int], None]
 ) -> Reply:
     """Return a reply builder, which calls `on_growth` with the number of bytes it retains. Raises CannotPack."""
     if isinstance(source, Instances):
-        return _strategy(source, query, draw, on_growth)
+        return _choose_reply_strategy(source, query, rng, on_growth)
     prepared_reply = source.reply(clock) if isinstance(source, FixedReply) else source
     if prepared_reply is None:
         raise CannotPack("cannot locate the SOA serial in the reply")
@@ -313,11 +326,11 @@ class _Entry:
 class PreparedReplies:
     """A bounded cache of replies by question. Entries that have not been used recently are evicted first."""
 
-    def __init__(self, local: LocalCatalog, draw: random.Random, clock: Clock, meter: DNSMeter) -> None:
+    def __init__(self, local: LocalCatalog, rng: random.Random, clock: Clock, meter: DNSMeter) -> None:
         self._meter = meter
         self._local_catalog = local
         self._catalog_age_s = local.catalog_age_s
-        self._random = draw
+        self._random = rng
         self._clock = clock
         self._stamp = ValidityStamp()
         self._distance_stamp = ValidityStamp()
@@ -334,7 +347,7 @@ class PreparedReplies:
         return len(self._entries)
 
     @property
-    def kept_bytes(self) -> int:
+    def cached_bytes(self) -> int:
         """Return the approximate memory usage."""
         return self._bytes
 
@@ -367,16 +380,16 @@ class PreparedReplies:
         self._distance_keys.clear()
 
     def _is_catalog_fresh(self) -> bool:
-        age = self._catalog_age_s()
-        return age is not None and age <= self._max_stale_s
+        age_s = self._catalog_age_s()
+        return age_s is not None and age_s <= self._max_stale_s
 
     def get(self, data: bytes) -> bytes | None:
         """Return the cached reply to a datagram, or None if the caller must build it."""
         entry = self._entries.get(data[2:])
         if entry is None:
             return None
-        age = self._catalog_age_s()
-        if age is None or age > self._max_stale_s:
+        age_s = self._catalog_age_s()
+        if age_s is None or age_s > self._max_stale_s:
             return None
         entry.used = True
         reply = entry.reply
@@ -387,18 +400,18 @@ class PreparedReplies:
         except CannotPack:
             return None  # the general path reports the error
         entry.hits.count += 1
-        if age > STALE_S:
+        if age_s > STALE_THRESHOLD_S:
             self._meter.stale_hits.count += 1
         return message
 
     def _prepare(self, entry: _Entry) -> Reply:
-        def grown(size: int) -> None:
+        def on_entry_growth(size: int) -> None:
             if entry.stamp.valid:
                 entry.bytes += size
                 self._bytes += size
                 self._evict()
 
-        entry.reply = prepare_reply(entry.source, entry.query, self._random, self._clock, grown)
+        entry.reply = prepare_reply(entry.source, entry.query, self._random, self._clock, on_entry_growth)
         return entry.reply
 
     def put(

@@ -43,13 +43,13 @@ ANY_FAMILY_TYPES = frozenset({ANY, SRV, NS, TXT})
 TYPE_BY_SIZE = {4: A, 16: AAAA}
 
 NAME_SERVERS_MAX = 3
-CHASED_WITHOUT_EDNS_MAX = 5
-OUT_OF_SERVICE = ("critical", "maintenance")
+NON_EDNS_HOST_RECORDS_MAX = 5
+UNHEALTHY_STATUSES = ("critical", "maintenance")
 """The check statuses that exclude an instance. A Consul leader stores "maintenance" for imported instances."""
 ADDRESS_CACHE_MAX = 4096
 ALIAS_KEY = "alias"
 
-_UNFIT_FOR_DNS = patterns.pattern(r"[^A-Za-z0-9\-]")
+_INVALID_LABEL_CHARACTER = patterns.pattern(r"[^A-Za-z0-9\-]")
 _IPV4_PATTERN = patterns.pattern(r"\.".join(["(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"] * 4))
 _SRV_FIELDS = Struct("!3H")
 _SOA_FIELDS = Struct("!5I")
@@ -203,7 +203,7 @@ def healthy_instances(rows: Iterable[CheckServiceNode], *, only_passing: bool) -
     healthy_rows: list[CheckServiceNode] = []
     for row in rows:
         for check in row.checks or ():
-            if check.status in OUT_OF_SERVICE or (only_passing and check.status != "passing"):
+            if check.status in UNHEALTHY_STATUSES or (only_passing and check.status != "passing"):
                 break
         else:
             healthy_rows.append(row)
@@ -248,15 +248,15 @@ def weight(row: CheckServiceNode) -> int:
 
 def _worst_status(checks: Sequence[HealthCheck]) -> str:
     """Return the worst status of the checks. Maintenance counts as critical, and a nonstandard status as ""."""
-    worst = "passing"
+    worst_status = "passing"
     for check in checks:
         if check.check_id == "_node_maintenance" or check.check_id.startswith("_service_maintenance:"):
             return "critical"
         if check.status not in ("passing", "warning", "critical"):
             return ""
-        if check.status == "critical" or (check.status == "warning" and worst == "passing"):
-            worst = check.status
-    return worst
+        if check.status == "critical" or (check.status == "warning" and worst_status == "passing"):
+            worst_status = check.status
+    return worst_status
 
 
 class RecordContext(MutableRecord):
@@ -289,24 +289,24 @@ def _locate_instance(row: CheckServiceNode, context: RecordContext) -> _Location
     node, config = row.node, context.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
     service_host, _ = service_address(row, context.type, context.datacenter, config)
-    at_node = node_address(node, context.type, context.datacenter, config)
-    address = service_host or at_node
+    node_addr = node_address(node, context.type, context.datacenter, config)
+    address = service_host or node_addr
     packed_ip = packed_address(address)
     if packed_ip is None:
         host = fqdn(address)
-        node_packed = packed_address(at_node)
+        packed_node_address = packed_address(node_addr)
         if (
             service_host
             and host == context.name
-            and node_packed is not None
+            and packed_node_address is not None
             and is_encodable_name(_node_fqdn(node, context))
         ):
-            return _Location(_node_fqdn(node, context), node_packed)
+            return _Location(_node_fqdn(node, context), packed_node_address)
         if is_encodable_name(host):
             return _Location(host, None)
         context.omitted = row, address
         return _Location("", None)
-    if not service_host and at_node == node.address and is_encodable_name(name := _node_fqdn(node, context)):
+    if not service_host and node_addr == node.address and is_encodable_name(name := _node_fqdn(node, context)):
         return _Location(name, packed_ip)
     return _Location(f"{packed_ip.hex()}.addr.{context.datacenter}.{config.domain}", packed_ip)
 
@@ -317,14 +317,14 @@ def _node_fqdn(node: Node, context: RecordContext) -> str:
 
 def hosts_to_resolve(rows: Iterable[CheckServiceNode], context: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
-    places = (_locate_instance(row, context) for row in rows)
-    return list(dict.fromkeys(location.target for location in places if location.packed is None))
+    locations = (_locate_instance(row, context) for row in rows)
+    return list(dict.fromkeys(location.target for location in locations if location.packed is None))
 
 
 def _resolved_host_records(host: str, context: RecordContext, resolved_hosts: ResolvedHosts) -> list[Record]:
     """Return the records a host name resolves to, for a service reply. Each record keeps its own TTL."""
     records = [record for record in resolved_hosts.get(host, ()) if record.type in (CNAME, A, AAAA)]
-    return records if context.has_edns else records[:CHASED_WITHOUT_EDNS_MAX]
+    return records if context.has_edns else records[:NON_EDNS_HOST_RECORDS_MAX]
 
 
 def answer_key(row: CheckServiceNode, context: RecordContext) -> object:
@@ -356,15 +356,15 @@ def _address_answer(
     rows: Sequence[CheckServiceNode], context: RecordContext, resolved_hosts: ResolvedHosts
 ) -> AnswerRecords:
     answers: list[Record] = []
-    alias: list[Record] = []
+    alias_records: list[Record] = []
     seen_records: set[Record] = set()
     record_count = 0
     for row in rows:
         location = _locate_instance(row, context)
         if location.packed is None:
-            if location.target and not alias:
-                first = Record(context.name, CNAME, context.ttl, (location.target,))
-                alias = [first, *_resolved_host_records(location.target, context, resolved_hosts)]
+            if location.target and not alias_records:
+                cname_record = Record(context.name, CNAME, context.ttl, (location.target,))
+                alias_records = [cname_record, *_resolved_host_records(location.target, context, resolved_hosts)]
             continue
         for record in address_records(context.name, location.packed, context.type, context.ttl):
             if record in seen_records:
@@ -374,7 +374,7 @@ def _address_answer(
             record_count += 1
         if record_count and record_count == context.config.a_record_limit:
             break
-    return AnswerRecords(answers or alias, [])
+    return AnswerRecords(answers or alias_records, [])
 
 
 def _srv_answer(
@@ -410,20 +410,20 @@ def _srv_answer(
 
 def soa(zone: str, config: DNSConfig, unix_seconds: int) -> Record:
     """Return the SOA record of `zone`, one of the agent's domains. Its serial is the current time."""
-    numbers = _SOA_FIELDS.pack(
+    soa_numbers = _SOA_FIELDS.pack(
         unix_seconds & 0xFFFFFFFF,
         config.soa_refresh_s,
         config.soa_retry_s,
         config.soa_expire_s,
         config.soa_min_ttl_s,
     )
-    data = (f"ns.{zone}", f"hostmaster.{zone}", numbers)
+    data = (f"ns.{zone}", f"hostmaster.{zone}", soa_numbers)
     return Record(zone, SOA, config.soa_min_ttl_s, data)
 
 
 def name_servers(rows: Iterable[CheckServiceNode]) -> list[Node]:
     """Return up to NAME_SERVERS_MAX servers whose node names are valid in DNS."""
-    nodes = [row.node for row in rows if row.node is not None and not _UNFIT_FOR_DNS.search(row.node.node)]
+    nodes = [row.node for row in rows if row.node is not None and not _INVALID_LABEL_CHARACTER.search(row.node.node)]
     return nodes[:NAME_SERVERS_MAX]
 
 
@@ -445,7 +445,7 @@ def ptr_record(owner: str, name: str, kind: str, datacenter: str, config: DNSCon
     return Record(owner, PTR, config.node_ttl_s, (target,)) if is_encodable_name(target) else None
 
 
-def same_address(text: str, address: str) -> bool:
+def is_same_address(text: str, address: str) -> bool:
     """Return True if both strings denote the same numeric address."""
     packed_ip = packed_address(text)
     return packed_ip is not None and packed_ip == packed_address(address)

@@ -34,7 +34,7 @@ from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedRepl
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts, Send
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import DNSMeter
-from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_usual_query
+from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, parse_query, parse_simple_query
 
 QUERIES_MAX = 2048
 """The maximum number of concurrent queries. Further queries get SERVFAIL immediately."""
@@ -42,10 +42,10 @@ QUERIES_MAX = 2048
 QUERY_DEADLINE_S = 30.0
 """The deadline for a query. It outlasts two lookups that wait for a leader, or a few unresponsive recursors."""
 
-TCP_FIRST_S = 2.0
-TCP_IDLE_S = 8.0
-TCP_WRITE_S = 2.0
-TCP_AT_ONCE_MAX = 16
+TCP_FIRST_QUERY_TIMEOUT_S = 2.0
+TCP_IDLE_TIMEOUT_S = 8.0
+TCP_WRITE_TIMEOUT_S = 2.0
+TCP_PIPELINED_MAX = 16
 TCP_CLIENTS_MAX = 2048
 TCP_CLIENTS_PER_ADDRESS_MAX = 100
 TCP_BUFFER_BYTES = 64 * 1024 + 2
@@ -165,13 +165,13 @@ class DNSServer:
     def _on_datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """Handle one datagram without blocking."""
         shortcuts = self._shortcuts if self._has_room else None
-        query = parse_usual_query(data) or parse_query(data)
+        query = parse_simple_query(data) or parse_query(data)
         if shortcuts is None or not isinstance(query, Query) or not shortcuts.try_handle(query, data, from_, send):
             self._answer(query, data, from_, partial(_send_if_any, send), tcp=False)
 
     @property
     def _has_room(self) -> bool:
-        return len(self._in_flight) + (0 if self._shortcuts is None else self._shortcuts.in_work) < QUERIES_MAX
+        return len(self._in_flight) + (0 if self._shortcuts is None else self._shortcuts.in_flight_count) < QUERIES_MAX
 
     def _answer_on_general_path(self, data: bytes, from_: Address, send: Send) -> None:
         """Answer a datagram on the general path after the fast path forwarded it without success."""
@@ -204,28 +204,28 @@ class DNSServer:
 
     async def _serve_queries(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Answer queries on a connection. Raises OSError, EOFError or TimeoutError when the connection ends."""
-        loop, unread, patience_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_S
+        loop, buffer, timeout_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_QUERY_TIMEOUT_S
         while True:  # compat: Consul closes the connection after 128 queries, even if more are pending
-            async with timeout(patience_s):
-                while not (queries := _take_messages(unread, TCP_AT_ONCE_MAX)):
+            async with timeout(timeout_s):
+                while not (queries := _take_messages(buffer, TCP_PIPELINED_MAX)):
                     if not (data := await reader.read(TCP_BUFFER_BYTES)):
                         raise EOFError
-                    unread += data
-            patience_s = TCP_IDLE_S
+                    buffer += data
+            timeout_s = TCP_IDLE_TIMEOUT_S
             replies: list[inline.PendingResult[bytes | None]] = [inline.PendingResult(loop) for _ in queries]
             # Start the queries from a callback, because jobs can only start immediately outside a task.
             loop.call_soon(self._answer_stream, queries, replies, peer)
             for pending in replies:
                 if (reply := await pending) is not None:
                     writer.write(len(reply).to_bytes(2, "big") + reply)
-            async with timeout(TCP_WRITE_S):
+            async with timeout(TCP_WRITE_TIMEOUT_S):
                 await writer.drain()
 
     def _answer_stream(
         self, queries: list[bytes], replies: list[inline.PendingResult[bytes | None]], peer: Address
     ) -> None:
         for data, pending in zip(queries, replies, strict=True):
-            query = (parse_usual_query(data) or parse_query(data)) if self._sockets else None
+            query = (parse_simple_query(data) or parse_query(data)) if self._sockets else None
             self._answer(query, data, peer, pending.set, tcp=True)
 
     # --- answering ------------------------------------------------------------------------------------------------
@@ -238,21 +238,21 @@ class DNSServer:
         elif not self._has_room:
             on_reply(servfail_reply(query))
         else:
-            self._in_flight[work := _PendingQuery()] = None
-            work.job = inline.start(
-                asyncio.get_running_loop(), self._reply_before_deadline(work, query, data, peer, on_reply, tcp)
+            self._in_flight[pending_query := _PendingQuery()] = None
+            pending_query.job = inline.start(
+                asyncio.get_running_loop(), self._reply_before_deadline(pending_query, query, data, peer, on_reply, tcp)
             )
 
     async def _reply_before_deadline(
-        self, work: _PendingQuery, query: Query, data: bytes, peer: Address, on_reply: ReplyCallback, tcp: bool
+        self, pending_query: _PendingQuery, query: Query, data: bytes, peer: Address, on_reply: ReplyCallback, tcp: bool
     ) -> None:
         """Deliver the reply before the deadline, or SERVFAIL if the deadline passes."""
         reply = None
-        instant = self._deadlines.add(work, asyncio.get_running_loop().time() + QUERY_DEADLINE_S)
+        deadline_slot = self._deadlines.add(pending_query, asyncio.get_running_loop().time() + QUERY_DEADLINE_S)
         try:
             reply = await self._build_reply(query, data, peer, tcp=tcp)
         except asyncio.CancelledError:
-            if not work.is_late:
+            if not pending_query.is_late:
                 raise
             self._log.warn("DNS query took too long", peer=peer[0], name=query.name)
             reply = servfail_reply(query)
@@ -262,8 +262,8 @@ class DNSServer:
         except Exception as error:  # last-resort handler for this query
             self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
         finally:
-            del self._in_flight[work]
-            self._deadlines.remove(work, instant)
+            del self._in_flight[pending_query]
+            self._deadlines.remove(pending_query, deadline_slot)
         on_reply(reply)
 
     async def _build_reply(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes | None:
@@ -279,20 +279,22 @@ class DNSServer:
         # Take the stamp before the lookup. A commit after the catalog is read, but before the reply is cached, then
         # invalidates it. A stamp taken afterwards would mark the outdated reply as current.
         stamp = self._prepared.stamp(by_distance=by_distance) if self._prepared is not None and not tcp else None
-        reverse, started_at = isinstance(plan, plans.Reverse), self._now()
+        is_reverse, started_at = isinstance(plan, plans.Reverse), self._now()
         try:
             outcome = await self._lookups.answer(query, plan, peer[0])
         except Unanswered as unanswered:
             recursor_reply = await self._recurse(query, data, peer, tcp=tcp)
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
             return (
-                recursor_reply if unanswered.is_sure or recursor_reply[3] & 0x0F != NXDOMAIN else servfail_reply(query)
+                recursor_reply
+                if unanswered.is_definitive or recursor_reply[3] & 0x0F != NXDOMAIN
+                else servfail_reply(query)
             )
         finally:
-            self._meter.record_query(self._now() - started_at, reverse=reverse)
-        reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not reverse))
+            self._meter.record_query(self._now() - started_at, reverse=is_reverse)
+        reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not is_reverse))
         if self._prepared is not None and stamp is not None and (source := reply_source(outcome, reply)) is not None:
-            self._prepared.put(data, stamp, query, source, reverse=reverse)
+            self._prepared.put(data, stamp, query, source, reverse=is_reverse)
         return reply
 
     async def _recurse(self, query: Query, data: bytes, peer: Address, *, tcp: bool) -> bytes:
@@ -311,12 +313,12 @@ def may_recurse(host: str, config: DNSConfig) -> bool:
     return any(address in network for network in config.recursion_for)
 
 
-def _take_messages(unread: bytearray, limit: int) -> list[bytes]:
+def _take_messages(buffer: bytearray, limit: int) -> list[bytes]:
     """Remove and return up to `limit` complete messages from the start of a TCP buffer."""
     messages: list[bytes] = []
-    while len(messages) < limit and len(unread) >= (end := 2 + int.from_bytes(unread[:2], "big")):
-        messages.append(bytes(unread[2:end]))
-        del unread[:end]
+    while len(messages) < limit and len(buffer) >= (end := 2 + int.from_bytes(buffer[:2], "big")):
+        messages.append(bytes(buffer[2:end]))
+        del buffer[:end]
     return messages
 
 

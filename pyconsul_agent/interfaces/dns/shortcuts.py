@@ -43,14 +43,14 @@ from pyconsul_agent.structs.catalog import NodeServices
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
-from pyconsul_agent.telemetry.net_meters import STALE_S, DNSMeter
+from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S, DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import CachedReply
 
 CACHE_BYTES_MAX = 64 * MIB
 QUESTIONS_MAX = 16
 """The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
-EAGER_QUESTIONS = 4
+EAGER_QUESTIONS_MAX = 4
 """This many are prepared without waiting for a repeat. Resolvers that randomize letter case cannot use up the rest."""
 REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
@@ -105,29 +105,29 @@ class DNSShortcuts:
         rows: CatalogReader | None,
         config: DNSConfig,
         clock: Clock,
-        draw: random.Random,
+        rng: random.Random,
         log: Log,
         meter: DNSMeter,
         prepared_replies: PreparedReplies | None,
-        general: Callable[[bytes, Address, Send], None],
+        general_path: Callable[[bytes, Address, Send], None],
     ) -> None:
         self._reads = fast_path
         self._rows = rows
         self._clock = clock
-        self._random = draw
+        self._random = rng
         self._meter = meter
         self._prepared = prepared_replies
-        self._general_path = general
-        self._lookups = Lookups(SUSPENDING_CALLER, config, clock, draw, _NoRecursion(), log, stale=meter.record_stale)
+        self._general_path = general_path
+        self._lookups = Lookups(SUSPENDING_CALLER, config, clock, rng, _NoRecursion(), log, stale=meter.record_stale)
         self._known_lookups = ReadCache[Hashable, _KnownLookup](CACHE_BYTES_MAX)
-        self.in_work = 0
+        self.in_flight_count = 0
         self.set_config(config)
 
     def set_config(self, config: DNSConfig) -> None:
         """Switch to a new configuration."""
         self._config = self._lookups.config = config
-        self._direct = DirectAnswers(config, self._clock, self._random)
-        self._fresh_max = duration(min(config.max_stale_s, STALE_S))
+        self._direct_answers = DirectAnswers(config, self._clock, self._random)
+        self._last_contact_max = duration(min(config.max_stale_s, STALE_THRESHOLD_S))
         self.clear()
 
     def clear(self) -> None:
@@ -139,7 +139,7 @@ class DNSShortcuts:
         config, started_at = self._config, self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
             return False
-        plan = self._direct.plan(query.name.lower(), query.type)
+        plan = self._direct_answers.plan(query.name.lower(), query.type)
         try:
             if isinstance(plan, Lookup) and self._reads.forwards(config.allow_stale):
                 lookup = self._get_or_create_lookup(plan, query)
@@ -151,7 +151,7 @@ class DNSShortcuts:
                 method, body = lookup.call
                 on_reply = partial(self._on_rpc_reply, lookup, config, query, data, from_, send, started_at)
                 self._reads.forward(method.name, body, config.allow_stale, on_reply)
-                self.in_work += 1
+                self.in_flight_count += 1
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
             answer = self._answer_locally(query, plan)
@@ -170,17 +170,21 @@ class DNSShortcuts:
 
     def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
         """Answer a query from this agent's own data if possible. Raises NeedsGeneralPath or CannotPack."""
-        config, direct, rows = self._config, self._direct, self._rows
+        config, direct_answers, rows = self._config, self._direct_answers, self._rows
         if not isinstance(plan, Lookup):
-            return direct.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
-        if rows is None or not direct.covers(plan, query.type) or self._reads.last_contact() > self._fresh_max:
+            return direct_answers.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
+        if (
+            rows is None
+            or not direct_answers.covers(plan, query.type)
+            or self._reads.last_contact() > self._last_contact_max
+        ):
             read = self._read(query, plan)
             reply = self._reads.answer(read.method, read.request)
             return None if reply is None else self._answer_by_handler(query, read, reply)
         if isinstance(plan, plans.NodeLookup):
             if (nodes := rows.node(plan.node, config.token, config.allow_stale)) is None:
                 return None
-            if (answer := direct.node(query, nodes[0] if nodes else None)) is not None:
+            if (answer := direct_answers.node(query, nodes[0] if nodes else None)) is not None:
                 return answer
             reply = IndexedNodeServices(node_services=NodeServices(node=nodes[0]))
         else:
@@ -199,7 +203,7 @@ class DNSShortcuts:
             lookup.reset(None, instances)
         elif (reply := lookup.replies.get(_question_key(query))) is not None:
             return query.id.to_bytes(2, "big") + reply(), reply
-        answer = self._direct.service(query, plan.service, instances)
+        answer = self._direct_answers.service(query, plan.service, instances)
         return answer and (answer[0], self._prepare_replies(lookup, query, answer[1]) or answer[1])
 
     # --- by the handlers of the general path ----------------------------------------------------------------------
@@ -229,10 +233,10 @@ class DNSShortcuts:
         data: bytes,
         from_: Address,
         send: Send,
-        began: float,
+        started_at: float,
         outcome: CallOutcome,
     ) -> None:
-        self.in_work -= 1
+        self.in_flight_count -= 1
         reply = None
         # A reload may have changed the token while the call was in flight. The lookup must not return to the cache
         # then, because later queries would repeat its call with the old token.
@@ -246,7 +250,7 @@ class DNSShortcuts:
         if reply is None:
             self._general_path(data, from_, send)
             return
-        self._meter.record_query(self._clock.monotonic() - began, reverse=False)
+        self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
         send(data[:2] + reply)
 
     def _reply_from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
@@ -256,7 +260,7 @@ class DNSShortcuts:
             if len(outcome) > REPLY_BYTES_MAX:
                 raise NeedsGeneralPath
             last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
-            is_usable = last_contact is not None and last_contact <= self._fresh_max
+            is_usable = last_contact is not None and last_contact <= self._last_contact_max
             if is_usable and (build_reply := lookup.replies.get(_question_key(query))) is not None:
                 return build_reply()
         assert lookup.call is not None, "the call was sent"
@@ -273,16 +277,16 @@ class DNSShortcuts:
 
     def _answer_directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
         """Build the answer without the handler, or return None if the result is unusual. Raises CannotPack."""
-        if not lookup.is_direct or isinstance(result, RPCError) or result.last_contact > self._fresh_max:
+        if not lookup.is_direct or isinstance(result, RPCError) or result.last_contact > self._last_contact_max:
             return None
         if isinstance(lookup.plan, plans.NodeLookup):
-            return self._direct.node(query, result.node_services and result.node_services.node)
-        return self._direct.service(query, lookup.plan.service, result.nodes or ())
+            return self._direct_answers.node(query, result.node_services and result.node_services.node)
+        return self._direct_answers.service(query, lookup.plan.service, result.nodes or ())
 
     # --- the cache ------------------------------------------------------------------------------------------------
 
     def _get_or_create_lookup(self, plan: Lookup, query: Query) -> _KnownLookup:
-        key = plan, self._direct.covers(plan, query.type)
+        key = plan, self._direct_answers.covers(plan, query.type)
         return self._known_lookups.get(key) or _KnownLookup(*key, is_repeated=self._known_lookups.admits(key))
 
     def _prepare_replies(self, lookup: _KnownLookup, query: Query, source: ReplySource | None) -> Reply | None:
@@ -291,7 +295,9 @@ class DNSShortcuts:
         question = _question_key(query)
         if source is None or len(lookup.replies) >= QUESTIONS_MAX:
             return None
-        if not (self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS)):
+        if not (
+            self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS_MAX)
+        ):
             return None
         # Pass the key, because the lookup itself would form a reference cycle.
         add_bytes = partial(self._add_lookup_bytes, (lookup.plan, lookup.is_direct))

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE, needs
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.agent_view import AgentMember, member_json
 from pyconsul_agent.interfaces.http.filters import filter_rows
 from pyconsul_agent.interfaces.http.handlers import Handlers
@@ -71,7 +71,7 @@ class AgentEndpoints(Handlers):
 
     def routes(self) -> list[Route]:
         node = self._defaults.node_name
-        read, write = needs_on_node("agent:read", node), needs_on_node("agent:write", node)
+        read, write = needs_node_permission("agent:read", node), needs_node_permission("agent:write", node)
         return [
             Route("/v1/agent/self", (("GET", self.self_),), read),
             Route("/v1/agent/version", (("GET", self.version),), ANYONE),
@@ -136,11 +136,11 @@ class AgentEndpoints(Handlers):
             raise HTTPError(500, "Network segments are not supported in this version of Consul")
         if wan and not self._delegate.is_server:
             return self._json(None, request)
-        rights, members = request.rights, list[Member]()
+        authorizer, members = request.rights, list[Member]()
         total = 1  # this agent itself, at least
-        if rights.nodes.highest >= READ:
+        if authorizer.nodes.highest >= READ:
             all_members = self._delegate.wan_members() if wan else self._delegate.lan_members()
-            members, total = [member for member in all_members if rights.node_read(member.name)], len(all_members)
+            members, total = [member for member in all_members if authorizer.node_read(member.name)], len(all_members)
         # compat: Consul's order is random. Here, members that are not alive come first, and otherwise the pool's order
         # is kept.
         sorted_members = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)

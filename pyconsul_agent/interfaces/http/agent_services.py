@@ -16,7 +16,7 @@ from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import format_os_error, multi_error
 from pyconsul_agent.interfaces.http.agent_rights import (
     can_see_local_check,
-    needs_on_node,
+    needs_node_permission,
     require_check_definition,
     require_check_write,
     require_known_check,
@@ -47,8 +47,8 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.catalog import NodeService, ServiceDefinition
 from pyconsul_agent.structs.checks import STATUSES, CheckDefinition, CheckType
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE
-from pyconsul_agent.structs.proxy_rules import NATIVE_WITHOUT_PORT
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID
+from pyconsul_agent.structs.proxy_rules import NATIVE_WITHOUT_PORT_ERROR
 from pyconsul_agent.structs.requests import WAIT_DEFAULT
 from pyconsul_agent.structs.service_rules import FaultSubject, definition_checks, definition_faults, to_node_service
 from pyconsul_agent.structs.sidecars import NoSidecarPort
@@ -85,8 +85,8 @@ class AgentServices(Handlers):
             ANY_VALID_TOKEN.with_endpoint_check("service:write"),
             ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write"),
         )
-        node = needs_on_node("node:write", self._defaults.node_name)
-        services_access, checks_seen = (
+        node = needs_node_permission("node:write", self._defaults.node_name)
+        services_access, checks_access = (
             ANY_VALID_TOKEN.with_endpoint_check("service:read"),
             ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read"),
         )
@@ -105,7 +105,7 @@ class AgentServices(Handlers):
             Route(
                 "/v1/agent/checks",
                 (("GET", self.checks),),
-                checks_seen,
+                checks_access,
                 shows=self._live_checks,
             ),
             Route("/v1/agent/check/register", (("PUT", self.register_check),), check),
@@ -129,16 +129,19 @@ class AgentServices(Handlers):
     async def services(self, request: Request) -> Response:
         """List the local services by ID."""
         refuse_namespaces(request)
-        rights, state = request.rights, self._registry.state
-        if rights.services.highest < READ:
+        authorizer, state = request.rights, self._registry.state
+        if authorizer.services.highest < READ:
             return self._empty_list_response(state.services.values(), request, filtered_services)
         all_services = state.live_services()
-        live = [service for service in all_services.values() if rights.service_read(service.service)]
+        visible_services = [service for service in all_services.values() if authorizer.service_read(service.service)]
         document = {
-            service.id: service_json(service, self._defaults.datacenter) for service in filtered_services(request, live)
+            service.id: service_json(service, self._defaults.datacenter)
+            for service in filtered_services(request, visible_services)
         }
         return self._json(
-            document, request, headers=filtered_headers(request, self._defaults, len(live), len(all_services))
+            document,
+            request,
+            headers=filtered_headers(request, self._defaults, len(visible_services), len(all_services)),
         )
 
     async def service(self, request: Request) -> Response:
@@ -198,23 +201,23 @@ class AgentServices(Handlers):
         return Response()
 
     async def _require_registration(
-        self, rights: Authorizer, service: NodeService, checks: Sequence[CheckType], token: str
+        self, authorizer: Authorizer, service: NodeService, checks: Sequence[CheckType], token: str
     ) -> None:
         """Authorize the service and its sidecar, which may have its own token."""
         state = self._registry.state
         try:
             service = complete_service(service)
             # Authorize first, because allocating a sidecar port inspects the other services.
-            require_service_write(rights, service.service)
+            require_service_write(authorizer, service.service)
             sidecar = self._registry.sidecar_of(service, token)
         except ValueError as error:
             raise _rejection_error(error, self._defaults) from None
-        sidecar_rights = rights
+        sidecar_authorizer = authorizer
         if sidecar is not None and sidecar.token != token:
-            sidecar_rights = (await self._tokens.resolve(sidecar.token)).authorizer
-        require_registration(rights, state, service, checks)
+            sidecar_authorizer = (await self._tokens.resolve(sidecar.token)).authorizer
+        require_registration(authorizer, state, service, checks)
         if sidecar is not None:
-            require_registration(sidecar_rights, state, sidecar.service, sidecar.checks, parent=service.id)
+            require_registration(sidecar_authorizer, state, sidecar.service, sidecar.checks, parent=service.id)
 
     async def deregister(self, request: Request) -> Response:
         """Remove a service; as in Consul 1.10, an unknown ID also succeeds."""
@@ -254,14 +257,14 @@ class AgentServices(Handlers):
     async def checks(self, request: Request) -> Response:
         """List the local checks by ID."""
         refuse_namespaces(request)
-        rights, state = request.rights, self._registry.state
-        if max(rights.services.highest, rights.nodes.highest) < READ:
+        authorizer, state = request.rights, self._registry.state
+        if max(authorizer.services.highest, authorizer.nodes.highest) < READ:
             return self._empty_list_response(state.checks.values(), request, filtered_checks)
         all_checks = state.live_checks()
-        live = [service for service in all_checks.values() if can_see_local_check(rights, service)]
-        document = {check.check_id: check_json(check) for check in filtered_checks(request, live)}
+        visible_checks = [service for service in all_checks.values() if can_see_local_check(authorizer, service)]
+        document = {check.check_id: check_json(check) for check in filtered_checks(request, visible_checks)}
         return self._json(
-            document, request, headers=filtered_headers(request, self._defaults, len(live), len(all_checks))
+            document, request, headers=filtered_headers(request, self._defaults, len(visible_checks), len(all_checks))
         )
 
     async def register_check(self, request: Request) -> Response:
@@ -351,8 +354,8 @@ class AgentServices(Handlers):
                 return Response(404, reason.encode("utf-8", "surrogateescape"), "text/plain", headers)
             if _wants_text(request):
                 return self._json(reason, request, status=404, headers=headers)
-            missing = Ordered(AggregatedStatus="critical", Service=None, Checks=None)
-            return self._json(missing, request, status=404, headers=headers)
+            not_found_body = Ordered(AggregatedStatus="critical", Service=None, Checks=None)
+            return self._json(not_found_body, request, status=404, headers=headers)
         require_allowed(request.rights.service_read(service.service), "service:read", identity)
         status, document = self._health_of(service)
         return self._health_response(request, status, document)
@@ -373,13 +376,13 @@ class AgentServices(Handlers):
                 return Response(404, reason.encode("utf-8", "surrogateescape"), "text/plain", headers)
             return self._json([], request, status=404, headers=headers)
         order = ("passing", "warning", "critical", "maintenance")
-        worst = max((status for status, _ in results), key=order.index)
-        return self._health_response(request, worst, [document for _, document in results])
+        worst_status = max((status for status, _ in results), key=order.index)
+        return self._health_response(request, worst_status, [document for _, document in results])
 
     def _health_of(self, service: NodeService) -> tuple[str, Ordered]:
         state = self._registry.state
         service_checks = state.checks_of(service.id)
-        node = state.check(NODE_MAINTENANCE)
+        node = state.check(NODE_MAINTENANCE_CHECK_ID)
         checks: Sequence[HealthCheck] = [*service_checks, node] if node is not None else service_checks
         status = aggregate_status(checks)
         document = Ordered(
@@ -398,13 +401,13 @@ class AgentServices(Handlers):
         return self._json(payload, request, status=HTTP_STATUS_BY_HEALTH[status], headers=headers)
 
     def _empty_list_response(
-        self, entries: Iterable[Any], request: Request, keep: Callable[[Request, Any], object]
+        self, entries: Iterable[Any], request: Request, apply_filter: Callable[[Request, Any], object]
     ) -> Response:
         """Return an empty list to a caller who may read no entries, without filtering them.
 
-        `keep` rejects an invalid filter.
+        `apply_filter` rejects an invalid filter.
         """
-        keep(request, [])
+        apply_filter(request, [])
         has_any = any(not entry.deleted for entry in entries)
         return self._json({}, request, headers=filtered_headers(request, self._defaults, 0, int(has_any)))
 
@@ -418,23 +421,23 @@ class AgentServices(Handlers):
             raise _not_found_error("check", identity)
         require_known_check(request, self._registry.state, self._defaults.node_name, identity)
 
-    async def _apply_and_persist(self, work: Callable[[], object]) -> None:
+    async def _apply_and_persist(self, operation: Callable[[], object]) -> None:
         """Apply a change and return once it is saved to disk."""
         try:
-            await self._registry.run_durably(work)
+            await self._registry.run_durably(operation)
         except OSError as error:
             raise HTTPError(500, f"cannot save the change to disk: {format_os_error(error)}") from None
 
-    async def _run(self, work: Callable[[], None]) -> None:
+    async def _run(self, operation: Callable[[], None]) -> None:
         try:
-            await self._apply_and_persist(work)
+            await self._apply_and_persist(operation)
         except ValueError as error:
             raise _rejection_error(error, self._defaults) from None
 
 
 def _refuse_native_without_port(body: ServiceDefinition) -> None:
     if body.connect is not None and body.connect.native and not (body.port or body.ports or body.socket_path):
-        raise HTTPError(400, f"Validation failed: {multi_error([NATIVE_WITHOUT_PORT])}")
+        raise HTTPError(400, f"Validation failed: {multi_error([NATIVE_WITHOUT_PORT_ERROR])}")
 
 
 def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:

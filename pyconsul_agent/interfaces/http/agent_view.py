@@ -18,7 +18,7 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -174,13 +174,13 @@ def health_check_json(check: HealthCheck, *, extended: bool = False) -> Ordered:
 
 def aggregate_status(checks: Sequence[HealthCheck]) -> str:
     """Return the worst status of the checks. Maintenance takes precedence over all others."""
-    worst = "passing"
+    worst_status = "passing"
     for check in checks:
-        if check.check_id == NODE_MAINTENANCE or check.check_id.startswith(SERVICE_MAINTENANCE):
+        if check.check_id == NODE_MAINTENANCE_CHECK_ID or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
             return "maintenance"
-        if check.status == "critical" or (check.status == "warning" and worst == "passing"):
-            worst = check.status
-    return worst
+        if check.status == "critical" or (check.status == "warning" and worst_status == "passing"):
+            worst_status = check.status
+    return worst_status
 
 
 HTTP_STATUS_BY_HEALTH = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}

@@ -12,7 +12,7 @@ from pyconsul_agent.interfaces.http.empty_fields import full_service_json, full_
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_read,
+    datacenter_read_request,
     meta_headers,
     parse_node_meta,
     parse_source,
@@ -22,7 +22,7 @@ from pyconsul_agent.interfaces.http.params import (
     reject_unsupported_fields,
     request_peer,
     request_token,
-    require_of_servers,
+    require_server_support,
 )
 from pyconsul_agent.interfaces.http.reads import read, read_cached, translate_addresses, translation_datacenter
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response, text_response
@@ -91,7 +91,7 @@ def parse_peer(request: Request, defaults: Defaults) -> str:
     """Return the value of `?peer=`. Raises HTTPError if a server would ignore it and return local data instead."""
     peer = request_peer(request, defaults)
     if peer:
-        require_of_servers("peer_parameter", "peer", defaults)
+        require_server_support("peer_parameter", "peer", defaults)
     return peer
 
 
@@ -139,18 +139,18 @@ class Catalog(CachingHandlers):
         await self._caller.call(CATALOG_DEREGISTER, body)
         return self._json(True, request)
 
-    def _decode_write_request(self, form: type[BodyT], request: Request, *, ignored_field: str = "") -> BodyT:
+    def _decode_write_request(self, body_type: type[BodyT], request: Request, *, ignored_field: str = "") -> BodyT:
         refuse_namespaces(request)
         try:
             value = parse(request.body)
             if isinstance(value, dict):
                 value = {name: item for name, item in value.items() if name.lower() != ignored_field}
-            body = decode(form, value)
+            body = decode(body_type, value)
         except ValueError as error:
-            enterprise = (
+            enterprise_hint = (
                 ENTERPRISE_ERROR_SUFFIX if isinstance(error, UnknownField) and error.name == "Namespace" else ""
             )
-            raise HTTPError(400, f"Request decode failed: {error}{enterprise}") from None
+            raise HTTPError(400, f"Request decode failed: {error}{enterprise_hint}") from None
         return replace(
             body,
             datacenter=body.datacenter or self._defaults.datacenter,
@@ -161,20 +161,20 @@ class Catalog(CachingHandlers):
         """List the known datacenters, nearest first. compat: an error in the parameters precedes the list, as in
         Consul.
         """
-        complaint = b""
+        error_body = b""
         rpc_request = DatacentersRequest()
         try:
-            rpc_request = convert_struct(datacenter_read(request, self._defaults), DatacentersRequest)
+            rpc_request = convert_struct(datacenter_read_request(request, self._defaults), DatacentersRequest)
         except HTTPError as error:
-            complaint = error.text.encode("utf-8", "surrogateescape")
+            error_body = error.text.encode("utf-8", "surrogateescape")
         if rpc_request.use_cache:
             cache_result = await self._cache.get(cache.DATACENTERS, rpc_request)
             reply, headers = cache_result.value, cache_result.headers
         else:
             reply, headers = await self._caller.call(CATALOG_LIST_DATACENTERS, rpc_request), {}
         response = self._json(reply, request, headers)
-        if complaint:
-            response = text_response((complaint + response.body).decode("utf-8", "surrogateescape"), status=400)
+        if error_body:
+            response = text_response((error_body + response.body).decode("utf-8", "surrogateescape"), status=400)
         return response
 
     async def nodes(self, request: Request) -> Response:
@@ -191,7 +191,7 @@ class Catalog(CachingHandlers):
         """List the service names with their tags."""
         rpc_request = self._datacenter_request(request)
         if rpc_request.filter and self._defaults.presented.filters_service_names:
-            require_of_servers("filters_service_names", "filter", self._defaults)
+            require_server_support("filters_service_names", "filter", self._defaults)
         reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICES, rpc_request)
         services = {name: tags or () for name, tags in (reply.services or {}).items()}
         response = self._respond(request, services, reply, rpc_request, headers)

@@ -6,7 +6,7 @@ from typing import Any
 
 from pyconsul_agent.errors import multi_error
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
-from pyconsul_agent.interfaces.http.params import meta_headers, refuse_namespaces, require_of_servers
+from pyconsul_agent.interfaces.http.params import meta_headers, refuse_namespaces, require_server_support
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -15,10 +15,10 @@ from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.structs.config_entry import MeshConfigEntry, ProxyConfigEntry, ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
     API_GATEWAY,
+    CONSUL_1_10_KINDS,
     HTTP_ROUTE,
     KINDS,
     MESH,
-    REFERENCE_KINDS,
     ConfigEntry,
     entry_kind,
     struct_for_kind,
@@ -46,7 +46,7 @@ from pyconsul_agent.wire.go.gotypes import parse_uint, quote
 PREFIX = "/v1/config/"
 BODY_BYTES_MAX = 1024 * 1024
 INDEX_FIELDS = ("createindex", "modifyindex")
-WITHOUT_KIND = tuple(kind for kind, row in KINDS.items() if not row.has_kind_field)
+KINDS_WITHOUT_KIND_FIELD = tuple(kind for kind, row in KINDS.items() if not row.has_kind_field)
 """The entry kinds whose struct has no `Kind` field."""
 UNSET_GATEWAY_KEYS: dict[str, Any] = {
     **dict.fromkeys(("ExtAuthz", "ExtProc", "JWT", "RetryFilter", "TimeoutFilter")),
@@ -61,7 +61,7 @@ def _struct_for_kind(kind: str, presented_version: Presented) -> type[ConfigEntr
 
     Newer kinds are decoded under 1.16 too, so the error can name the version they need.
     """
-    return struct_for_kind(kind) if presented_version.later_entries or kind in REFERENCE_KINDS else None
+    return struct_for_kind(kind) if presented_version.later_entries or kind in CONSUL_1_10_KINDS else None
 
 
 def _is_hidden_kind(kind: str, presented_version: Presented) -> bool:
@@ -79,25 +79,25 @@ def decode_entry(value: Any, presented_version: Presented = DEFAULT) -> ConfigEn
         raise ValueError("Payload does not contain a kind/Kind key at the top level")
     if not isinstance(kind, str):
         raise ValueError("Kind value in payload is not a string")
-    form = _struct_for_kind(kind, presented_version)
-    if form is None:
+    entry_type = _struct_for_kind(kind, presented_version)
+    if entry_type is None:
         raise ValueError(f"invalid config entry kind: {kind}")
     derived_fields = ["hash"]
-    if kind in WITHOUT_KIND:
+    if kind in KINDS_WITHOUT_KIND_FIELD:
         derived_fields.append("kind")
     if kind == MESH:
         derived_fields.append("name")
-    if form is ProxyConfigEntry and presented_version.ignores_proxy_protocol_key:
+    if entry_type is ProxyConfigEntry and presented_version.ignores_proxy_protocol_key:
         derived_fields.append("protocol")
     value = {name: item for name, item in value.items() if name.lower() not in derived_fields}
     if presented_version.unset_gateway_keys and kind in (API_GATEWAY, HTTP_ROUTE):
         value = _without_unset(value)
-    entry, unused_keys = mapstructure.decode(form, value, newer_fields=presented_version.later_entries)
-    foreign = sorted(name for name in unused_keys if name.replace("_", "").lower() not in INDEX_FIELDS)
+    entry, unused_keys = mapstructure.decode(entry_type, value, newer_fields=presented_version.later_entries)
+    invalid_keys = sorted(name for name in unused_keys if name.replace("_", "").lower() not in INDEX_FIELDS)
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
-        foreign += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
-    if foreign:
-        raise ValueError(multi_error([_invalid_key_message(name, presented_version) for name in foreign]))
+        invalid_keys += [name for name in value if name.lower() == "protocol"]  # it belongs in `Config`
+    if invalid_keys:
+        raise ValueError(multi_error([_invalid_key_message(name, presented_version) for name in invalid_keys]))
     # compat: a null in `Config` crashes every Consul 1.10 server in the cluster, and again on each restart.
     if isinstance(entry, ProxyConfigEntry) and _has_null(entry.config or {}):
         raise ValueError("Config may not contain null")
@@ -126,7 +126,7 @@ def _has_null(value: Any) -> bool:
 
 def entry_json(entry: ConfigEntry, presented_version: Presented = DEFAULT) -> Any:
     """Return the JSON form of an entry. Consul 1.16 shows two of its newer fields even when they are empty."""
-    if entry_kind(entry) in WITHOUT_KIND:
+    if entry_kind(entry) in KINDS_WITHOUT_KIND_FIELD:
         return Ordered({"Kind": entry_kind(entry), **_preserve_order(render(entry))})
     if not presented_version.empty_entry_fields or not isinstance(entry, ProxyConfigEntry | ServiceConfigEntry):
         return entry
@@ -150,10 +150,10 @@ def _preserve_order(value: Any) -> Any:
     return [_preserve_order(item) for item in value] if isinstance(value, list) else value
 
 
-def _with_json_field(document: Ordered, name: str, empty: Any, *, after: str) -> Ordered:
+def _with_json_field(document: Ordered, name: str, empty_value: Any, *, after: str) -> Ordered:
     members = list(document.items())
     if name not in document:
-        members.insert(list(document).index(after) + 1 if after in document else 0, (name, empty))
+        members.insert(list(document).index(after) + 1 if after in document else 0, (name, empty_value))
     return Ordered(members)
 
 
@@ -181,15 +181,15 @@ class ConfigEntries(ServerHandlers):
             entry = replace(entry, modify_index=parse_parameter(parse_uint, text, 500))
             op = "upsert-cas"
         rpc_request = ConfigEntryRequest(op=op, entry=entry, **self._write_fields(request))
-        done = await self._caller.call(CONFIG_ENTRY_APPLY, rpc_request)
-        return self._json(done, request)
+        was_applied = await self._caller.call(CONFIG_ENTRY_APPLY, rpc_request)
+        return self._json(was_applied, request)
 
     def _require_storable(self, entry: ConfigEntry) -> None:
         """Raise HTTPError for a kind or field that a server would drop, or reject with a less helpful error."""
         from pyconsul_agent.structs.config_effect import required_feature
 
         if feature := required_feature(entry):
-            require_of_servers(*feature, self._defaults)
+            require_server_support(*feature, self._defaults)
 
     async def read(self, request: Request) -> Response:
         """Read an entry, or list the entries of one kind or of all kinds."""
@@ -205,8 +205,8 @@ class ConfigEntries(ServerHandlers):
             return self._json(rows, request, meta_headers(list_reply))
         reply = await read(self._caller, CONFIG_ENTRY_GET, rpc_request, error_headers=False)
         if reply.entry is None:
-            words = f"Config entry not found for {quote(kind)} / {quote(name)}"
-            return text_response(words, status=404, headers=meta_headers(reply))
+            message = f"Config entry not found for {quote(kind)} / {quote(name)}"
+            return text_response(message, status=404, headers=meta_headers(reply))
         return self._json(entry_json(reply.entry, presented), request, meta_headers(reply))
 
     async def _list(self, query: ConfigEntryQuery) -> IndexedConfigEntries | IndexedGenericConfigEntries:
@@ -215,13 +215,13 @@ class ConfigEntries(ServerHandlers):
         Listing all kinds uses a different RPC, because a `ConfigEntry.List` reply holds only one kind.
         """
         if query.filter and self._defaults.presented.entry_filter:
-            require_of_servers("entry_filter", "filter", self._defaults)
+            require_server_support("entry_filter", "filter", self._defaults)
         if query.kind or (query.filter and self._defaults.presented.entry_filter):
             return await read(self._caller, CONFIG_ENTRY_LIST, query, error_headers=False)
         gate = self._defaults.gate
         kinds = tuple(kind for kind, row in KINDS.items() if not (row.needs and gate.refusal(row.needs, "")))
-        of_all = convert_struct(query, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
-        return await read(self._caller, CONFIG_ENTRY_LIST_ALL, of_all, error_headers=False)
+        list_all_request = convert_struct(query, ConfigEntryListAllRequest, kinds=kinds, knows_header_fields=True)
+        return await read(self._caller, CONFIG_ENTRY_LIST_ALL, list_all_request, error_headers=False)
 
     async def delete(self, request: Request) -> Response:
         """Delete an entry; it need not exist."""
@@ -229,12 +229,12 @@ class ConfigEntries(ServerHandlers):
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
         if not slash:
             raise HTTPError(404, "Must provide both a kind and name to delete")
-        form = _struct_for_kind(kind, self._defaults.presented)
-        if form is None:
+        entry_type = _struct_for_kind(kind, self._defaults.presented)
+        if entry_type is None:
             raise HTTPError(400, f"invalid config entry kind: {kind}")
-        entry: ConfigEntry = MeshConfigEntry() if form is MeshConfigEntry else _entry_with_name(form, name)
+        entry: ConfigEntry = MeshConfigEntry() if entry_type is MeshConfigEntry else _entry_with_name(entry_type, name)
         if cas := self._defaults.presented.config_delete_cas and request.query.get("cas"):
-            require_of_servers("config_delete_cas", "deleting with cas", self._defaults)
+            require_server_support("config_delete_cas", "deleting with cas", self._defaults)
             entry = replace(entry, modify_index=parse_parameter(parse_uint, cas, 500))
         rpc_request = ConfigEntryRequest(
             op="delete-cas" if cas else "delete", entry=entry, **self._write_fields(request)
@@ -243,6 +243,6 @@ class ConfigEntries(ServerHandlers):
         return self._json(reply.deleted if cas else {}, request)
 
 
-def _entry_with_name(form: Any, name: str) -> ConfigEntry:
-    entry: ConfigEntry = form(name=name)
+def _entry_with_name(entry_type: Any, name: str) -> ConfigEntry:
+    entry: ConfigEntry = entry_type(name=name)
     return entry

@@ -6,7 +6,7 @@ Servers on which Connect is disabled respond with an error.
 from __future__ import annotations
 
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import ReadFields, datacenter_read, meta_headers, read_fields
+from pyconsul_agent.interfaces.http.params import ReadFields, datacenter_read_request, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -72,12 +72,14 @@ class Connect(ServerHandlers):
 
     async def federation_states(self, request: Request) -> Response:
         """List the federation state of every datacenter."""
-        reply = await read(self._caller, FEDERATION_STATE_LIST, datacenter_read(request, self._defaults))
+        reply = await read(self._caller, FEDERATION_STATE_LIST, datacenter_read_request(request, self._defaults))
         return self._json(reply.states or (), request, meta_headers(reply))
 
     async def mesh_gateways(self, request: Request) -> Response:
         """List the mesh gateways of every datacenter."""
-        reply = await read(self._caller, FEDERATION_STATE_LIST_MESH_GATEWAYS, datacenter_read(request, self._defaults))
+        reply = await read(
+            self._caller, FEDERATION_STATE_LIST_MESH_GATEWAYS, datacenter_read_request(request, self._defaults)
+        )
         return self._json(reply.datacenter_nodes or {}, request, meta_headers(reply))
 
     async def federation_state(self, request: Request) -> Response:

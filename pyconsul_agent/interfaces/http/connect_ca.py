@@ -12,7 +12,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decode_body
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_read,
+    datacenter_read_request,
     meta_headers,
     request_datacenter,
     request_token,
@@ -41,9 +41,9 @@ class LeafSource(Protocol):
 class CAEndpoints(CachingHandlers):
     """Serves roots and leaf certificates, and reads and sets the CA's configuration."""
 
-    def __init__(self, caller: Caller, defaults: Defaults, cache: Cache, leaves: LeafSource) -> None:
+    def __init__(self, caller: Caller, defaults: Defaults, cache: Cache, leaf_source: LeafSource) -> None:
         super().__init__(caller, defaults, cache)
-        self._leaf_source = leaves
+        self._leaf_source = leaf_source
 
     def routes(self) -> list[Route]:
         configuration = (("GET", self.configuration), ("PUT", self.set_configuration))
@@ -62,7 +62,7 @@ class CAEndpoints(CachingHandlers):
             as_pem = "pem" in request.query and parse_bool(request.query.get("pem") or "true")
         except ValueError:
             raise bad_request("The 'pem' query parameter must be a boolean value") from None
-        reply = await read(self._caller, CONNECT_CA_ROOTS, datacenter_read(request, self._defaults))
+        reply = await read(self._caller, CONNECT_CA_ROOTS, datacenter_read_request(request, self._defaults))
         if not as_pem:
             return self._json(_roots_json(reply), request, meta_headers(reply))
         pems = [pem for root in reply.roots or () for pem in (root.root_cert, *(root.intermediate_certs or ()))]
@@ -74,7 +74,7 @@ class CAEndpoints(CachingHandlers):
     async def agent_roots(self, request: Request) -> Response:
         """List the CA roots, from the agent's cache."""
         cache_result = await self._cache.get(
-            CA_ROOTS, replace(datacenter_read(request, self._defaults), token="")
+            CA_ROOTS, replace(datacenter_read_request(request, self._defaults), token="")
         )  # the roots are the same for every token
         return self._json(
             _roots_json(cache_result.value), request, meta_headers(cache_result.value) | cache_result.headers
@@ -82,7 +82,7 @@ class CAEndpoints(CachingHandlers):
 
     async def configuration(self, request: Request) -> Response:
         """Read the CA configuration."""
-        config = await self._caller.call(CONNECT_CA_CONFIGURATION_GET, datacenter_read(request, self._defaults))
+        config = await self._caller.call(CONNECT_CA_CONFIGURATION_GET, datacenter_read_request(request, self._defaults))
         return self._json(config, request)
 
     async def set_configuration(self, request: Request) -> Response:
@@ -96,7 +96,7 @@ class CAEndpoints(CachingHandlers):
 
     async def leaf(self, request: Request) -> Response:
         """Return a service's certificate and private key."""
-        name, rpc_request = request.path.removeprefix(LEAF_PATH), datacenter_read(request, self._defaults)
+        name, rpc_request = request.path.removeprefix(LEAF_PATH), datacenter_read_request(request, self._defaults)
         if not name:
             raise HTTPError(500, "URI must be either service or agent")
         try:

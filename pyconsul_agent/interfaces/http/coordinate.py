@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read, meta_headers, read_fields
+from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read_request, meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -52,7 +52,7 @@ class Coordinates(ServerHandlers):
     async def nodes(self, request: Request) -> Response:
         """List the coordinates of every node, or of those in a segment."""
         self._refuse_if_disabled()
-        rpc_request = datacenter_read(request, self._defaults)
+        rpc_request = datacenter_read_request(request, self._defaults)
         reply = await read(self._caller, COORDINATE_LIST_NODES, rpc_request)
         rows = self._filter_by_segment(request, reply.coordinates or ())
         return self._json(rows, request, meta_headers(reply))

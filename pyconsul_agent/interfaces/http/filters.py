@@ -27,7 +27,7 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
     return filter_rows(request, NodeService, weighted_services)
 
 
-def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[RowT]:
+def filter_rows(request: Request, row_type: type, rows: list[RowT]) -> Collection[RowT]:
     """Return the rows that match the request's filter. Raises HTTPError."""
     text = request.query.get("filter")
     if not text:
@@ -35,7 +35,7 @@ def filter_rows(request: Request, form: type, rows: list[RowT]) -> Collection[Ro
     from pyconsul_agent.query.bexpr.expression import compile_filter
 
     try:
-        row_filter = compile_filter(text, form)
+        row_filter = compile_filter(text, row_type)
     except ValueError as error:
         raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     try:
@@ -52,12 +52,12 @@ def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collec
     text = request.query.get("filter")
     if not text:
         return checks
-    from pyconsul_agent.query.bexpr.expression import SyntaxProblem, compile_filter, parse_filter
+    from pyconsul_agent.query.bexpr.expression import FilterSyntaxError, compile_filter, parse_filter
 
     try:
         parse_filter(text)
         return compile_filter(text, HealthCheck).select(checks) if checks else checks
-    except SyntaxProblem as error:
+    except FilterSyntaxError as error:
         raise HTTPError(500, f"{ERROR_PREFIX}{error}") from None
     except ValueError as error:
         raise HTTPError(500, str(error)) from None

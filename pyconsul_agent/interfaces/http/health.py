@@ -39,7 +39,7 @@ from pyconsul_agent.wire.go.gotypes import parse_bool
 
 NODE_READ = checked_by_servers("node:read")
 SERVICE_READ = checked_by_servers("service:read")
-NO_EXTERNAL_CHECKS = (
+NO_EXTERNAL_CHECKS_ERROR = (
     "the server that responded does not know which agents run checks: it runs Consul or an older pyconsul"
 )
 STREAMING_BACKEND = 1
@@ -67,7 +67,7 @@ class Health(CachingHandlers):
             reply = await read(self._caller, HEALTH_EXTERNAL_CHECKS, rpc_request)
         except HTTPError as error:
             if isinstance(error.__cause__, UnknownMethod):
-                raise HTTPError(501, NO_EXTERNAL_CHECKS) from None
+                raise HTTPError(501, NO_EXTERNAL_CHECKS_ERROR) from None
             raise
         return json_response(reply.checks or (), request, headers=meta_headers(reply), pretty=self._defaults.pretty)
 
@@ -147,7 +147,7 @@ class Health(CachingHandlers):
         compat: a client agent does the same. A server uses a blocking query, with an identical response.
         """
         can_wait = rpc_request.use_cache or rpc_request.min_query_index > 0
-        return self._defaults.use_streaming and can_wait and cache.can_be_followed(rpc_request)
+        return self._defaults.use_streaming and can_wait and cache.can_be_streamed(rpc_request)
 
     def _checks_response(self, request: Request, reply: IndexedHealthChecks, options: QueryOptions) -> Response:
         checks, headers = reply.health_checks or (), meta_headers(reply, options)
@@ -183,13 +183,13 @@ def _parse_passing(request: Request, headers: dict[str, str]) -> bool:
 
 def only_passing(nodes: Sequence[CheckServiceNode]) -> Steps[list[CheckServiceNode]]:
     """Return the instances whose checks all pass. As in Consul, the last instance takes the place of a dropped one."""
-    is_passing = yield from map_in_slices(
+    passing_flags = yield from map_in_slices(
         nodes, lambda node: all(check.status == "passing" for check in node.checks or ())
     )
     kept_indexes = list(range(len(nodes)))
     position = 0
     while position < len(kept_indexes):
-        if is_passing[kept_indexes[position]]:
+        if passing_flags[kept_indexes[position]]:
             position += 1
         else:
             kept_indexes[position] = kept_indexes[-1]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import ConsulError, PermissionDenied
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces, require_of_servers
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces, require_server_support
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -33,7 +33,7 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 PREFIX = "/v1/connect/intentions/"
 NAMESPACE = "default"
-SET_BY_SERVERS = ("createdat", "updatedat", "hash")
+SERVER_SET_FIELDS = ("createdat", "updatedat", "hash")
 NOT_FOUND = "Intention not found"
 
 
@@ -125,15 +125,16 @@ class Intentions(ServerHandlers):
         rpc_request = IntentionQueryRequest(intention_id=identity, **fields)
         # compat: 1.16 compares the whole text, so an error that another server has passed on stays a 500.
         return self._single_response(
-            request, await self._get(rpc_request, whole_text=self._defaults.presented.forwarded_unknown_intention_500)
+            request,
+            await self._get(rpc_request, exact_error_match=self._defaults.presented.forwarded_unknown_intention_500),
         )
 
-    async def _get(self, rpc_request: IntentionQueryRequest, *, whole_text: bool = False) -> IndexedIntentions:
+    async def _get(self, rpc_request: IntentionQueryRequest, *, exact_error_match: bool = False) -> IndexedIntentions:
         try:
             return await read(self._caller, INTENTION_GET, rpc_request, error_headers=False)
         except ConsulError as error:
             text = str(error)
-            if text == NOT_FOUND or (NOT_FOUND in text and not whole_text):
+            if text == NOT_FOUND or (NOT_FOUND in text and not exact_error_match):
                 raise HTTPError(404, text) from error
             if "UUID" in text:
                 raise bad_request(text) from error
@@ -192,7 +193,7 @@ class Intentions(ServerHandlers):
     async def _apply(self, request: Request, op: str, row: Intention) -> str:
         refuse_namespaces(request)
         if field := newer_header_field(row.permissions or ()):
-            require_of_servers("later_mesh_fields", field, self._defaults)
+            require_server_support("later_mesh_fields", field, self._defaults)
         rpc_request = IntentionRequest(op=op, intention=row, **self._write_fields(request))
         return await self._caller.call(INTENTION_APPLY, rpc_request)
 
@@ -200,7 +201,7 @@ class Intentions(ServerHandlers):
 def _parse_body(request: Request) -> Intention:
     value = parse(request.body)
     if isinstance(value, dict):
-        value = {name: item for name, item in value.items() if name.lower() not in SET_BY_SERVERS}
+        value = {name: item for name, item in value.items() if name.lower() not in SERVER_SET_FIELDS}
     return decode(Intention, value)
 
 

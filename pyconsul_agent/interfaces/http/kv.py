@@ -35,7 +35,7 @@ from pyconsul_agent.structs.key_expiry import (
     KeyExpiry,
     KeyExpiryRequest,
 )
-from pyconsul_agent.structs.key_pages import PAGE_MAX, KeyPage, KeyPageRequest
+from pyconsul_agent.structs.key_pages import PAGE_SIZE_MAX, KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import (
     KVS_APPLY,
@@ -149,7 +149,7 @@ class KV:
             page_request,
             names_only="keys" in request.query,
             seperator=_separator(request),
-            limit=parse_limit(request, PAGE_MAX),
+            limit=parse_limit(request, PAGE_SIZE_MAX),
             after=request.query.get("after").encode("utf-8", "surrogateescape"),
         )
         reply = await read_page(self._caller, page_request)
@@ -235,8 +235,8 @@ class KV:
                 token=request_token(request, self._defaults),
             ),
         )
-        answer = was_changed if operation in ("cas", "lock", "unlock", "delete-cas") else True
-        return json_response(answer, request, pretty=self._defaults.pretty)
+        result = was_changed if operation in ("cas", "lock", "unlock", "delete-cas") else True
+        return json_response(result, request, pretty=self._defaults.pretty)
 
 
 def _parse_expire_after(request: Request) -> Duration:
@@ -245,12 +245,12 @@ def _parse_expire_after(request: Request) -> Duration:
         raise HTTPError(400, "expire-after is given more than once")
     text = request.query.get("expire-after")
     try:
-        after = Duration(parse_duration(text))
+        expire_after = Duration(parse_duration(text))
     except ValueError:
         raise HTTPError(400, f"expire-after must be a duration such as 30s or 12h, not {quote(text)}") from None
-    if not EXPIRE_AFTER_MIN <= after <= EXPIRE_AFTER_MAX:
+    if not EXPIRE_AFTER_MIN <= expire_after <= EXPIRE_AFTER_MAX:
         raise HTTPError(400, f"{OUT_OF_RANGE}, not {quote(text)}")
-    return after
+    return expire_after
 
 
 def _expiry_json(expiry: KeyExpiry) -> Ordered:
@@ -303,8 +303,10 @@ async def read_page(caller: Caller, page_request: KeyPageRequest) -> KeyPage:
         keys = _paginate(names.keys, page_request, lambda name: name.encode("utf-8", "surrogateescape"))
         return convert_struct(names, KeyPage, keys=keys)
     list_request = convert_struct(page_request, KeyRequest, key=page_request.prefix)
-    tree = await read(caller, KVS_LIST, list_request, error_headers=False)
-    return convert_struct(tree, KeyPage, entries=_paginate(tree.entries, page_request, lambda entry: entry.key))
+    list_reply = await read(caller, KVS_LIST, list_request, error_headers=False)
+    return convert_struct(
+        list_reply, KeyPage, entries=_paginate(list_reply.entries, page_request, lambda entry: entry.key)
+    )
 
 
 def _paginate(

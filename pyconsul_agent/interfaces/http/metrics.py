@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any, Protocol
 
-from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -14,7 +14,7 @@ from pyconsul_agent.telemetry.registry import Interval, Registry, interval_json
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
 
-PROMETHEUS_OFF = "Prometheus is not enabled since its retention time is not positive"
+PROMETHEUS_OFF_ERROR = "Prometheus is not enabled since its retention time is not positive"
 PROMETHEUS_CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
@@ -56,7 +56,7 @@ class MetricsEndpoints:
         self._defaults = defaults
 
     def routes(self) -> list[Route]:
-        read = needs_on_node("agent:read", self._defaults.node_name)
+        read = needs_node_permission("agent:read", self._defaults.node_name)
         return [
             Route("/v1/agent/metrics", (("GET", self.metrics),), read),
             Route("/v1/agent/metrics/stream", (("GET", self.stream),), read),
@@ -70,8 +70,8 @@ class MetricsEndpoints:
             return json_response(to_ordered(registry.display()), request, pretty=self._defaults.pretty)
         if registry.retention_s <= 0:
             if self._defaults.presented.complete_empty_answers:
-                return Response(headers={"X-Consul-Reason": PROMETHEUS_OFF})
-            raise HTTPError(415, PROMETHEUS_OFF)
+                return Response(headers={"X-Consul-Reason": PROMETHEUS_OFF_ERROR})
+            raise HTTPError(415, PROMETHEUS_OFF_ERROR)
         return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_CONTENT_TYPE)
 
     async def history(self, request: Request) -> Response:

@@ -8,7 +8,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import NothingToDismiss, UnknownMethod, Unsupported
-from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
@@ -29,12 +29,14 @@ class Notifications(ServerHandlers):
         self._tokens = tokens
 
     def routes(self) -> list[Route]:
-        dismissing = checked_by_servers("service:write, or operator:write for `servers`")
+        dismiss_access = checked_by_servers("service:write, or operator:write for `servers`")
         return [
             Route("/v1/operator/notifications/test", (("POST", self.test),), checked_by_servers("operator:write")),
-            Route("/v1/operator/notifications/dismiss", (("PUT", self.dismiss),), dismissing),
+            Route("/v1/operator/notifications/dismiss", (("PUT", self.dismiss),), dismiss_access),
             Route(
-                "/v1/status/problems", (("GET", self.problems),), needs_on_node("agent:read", self._defaults.node_name)
+                "/v1/status/problems",
+                (("GET", self.problems),),
+                needs_node_permission("agent:read", self._defaults.node_name),
             ),
         ]
 
@@ -65,7 +67,7 @@ class Notifications(ServerHandlers):
     async def problems(self, request: Request) -> Response:
         """List the failing and missing services, machines and gateways. Specific to pyconsul."""
         fields = self._write_fields(request)
-        if self._tokens.is_recovery(fields["token"]):  # the servers do not know this token
+        if self._tokens.is_recovery_secret(fields["token"]):  # the servers do not know this token
             fields["token"] = self._tokens.agent
         rpc_request = NodeSpecificRequest(node=self._defaults.node_name, allow_stale=True, **fields)
         try:

@@ -6,7 +6,7 @@ from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_read,
+    datacenter_read_request,
     effective_consistency,
     meta_headers,
     read_fields,
@@ -50,7 +50,7 @@ class Operator(ServerHandlers):
         self._delegate = caller
 
     def routes(self) -> list[Route]:
-        autopilot = (("GET", self.autopilot), ("PUT", self.set_autopilot))
+        autopilot_methods = (("GET", self.autopilot), ("PUT", self.set_autopilot))
         return [
             Route("/v1/operator/raft/configuration", (("GET", self.raft),), OPERATOR_READ),
             Route("/v1/operator/raft/peer", (("DELETE", self.remove_peer),), checked_by_servers("operator:write")),
@@ -61,7 +61,9 @@ class Operator(ServerHandlers):
             ),
             Route(USAGE_PATH, (("GET", self.usage),), OPERATOR_READ, blocking=True),
             Route(
-                "/v1/operator/autopilot/configuration", autopilot, checked_by_servers("operator:read, operator:write")
+                "/v1/operator/autopilot/configuration",
+                autopilot_methods,
+                checked_by_servers("operator:read, operator:write"),
             ),
             Route("/v1/operator/autopilot/health", (("GET", self.health),), OPERATOR_READ),
             Route("/v1/operator/autopilot/state", (("GET", self.state),), OPERATOR_READ),
@@ -69,7 +71,9 @@ class Operator(ServerHandlers):
 
     async def raft(self, request: Request) -> Response:
         """List the servers in the Raft configuration."""
-        reply = await self._caller.call(OPERATOR_RAFT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
+        reply = await self._caller.call(
+            OPERATOR_RAFT_GET_CONFIGURATION, datacenter_read_request(request, self._defaults)
+        )
         return self._json(reply, request)
 
     async def remove_peer(self, request: Request) -> Response:
@@ -106,16 +110,16 @@ class Operator(ServerHandlers):
 
     async def autopilot(self, request: Request) -> Response:
         """Read autopilot's configuration."""
-        reply = await self._caller.call(OPERATOR_AUTOPILOT_GET_CONFIGURATION, datacenter_read(request, self._defaults))
+        reply = await self._caller.call(
+            OPERATOR_AUTOPILOT_GET_CONFIGURATION, datacenter_read_request(request, self._defaults)
+        )
         return self._json(autopilot_json(reply), request)
 
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
-        conditional, error_prefix = "cas" in request.query, "Error parsing cas value: "
+        is_cas, error_prefix = "cas" in request.query, "Error parsing cas value: "
         index = (
-            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True)
-            if conditional
-            else 0
+            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True) if is_cas else 0
         )
         try:
             config = decode(AutopilotConfig, parse(request.body))
@@ -127,20 +131,20 @@ class Operator(ServerHandlers):
         except ValueError as error:
             raise bad_request(f"Error parsing autopilot config: {error}") from None
         rpc_request = AutopilotSetConfigRequest(
-            config=replace(config, create_index=0, modify_index=index), cas=conditional, **self._write_fields(request)
+            config=replace(config, create_index=0, modify_index=index), cas=is_cas, **self._write_fields(request)
         )
         was_stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, rpc_request)
-        return self._json(was_stored if conditional else True, request)
+        return self._json(was_stored if is_cas else True, request)
 
     async def health(self, request: Request) -> Response:
         """Return the servers' health; 429 unless all are healthy."""
-        reply = await self._caller.call(OPERATOR_SERVER_HEALTH, datacenter_read(request, self._defaults))
-        answer = self._json(health_json(reply), request)
-        return answer if reply.healthy else replace(answer, status=TOO_MANY_REQUESTS)
+        reply = await self._caller.call(OPERATOR_SERVER_HEALTH, datacenter_read_request(request, self._defaults))
+        response = self._json(health_json(reply), request)
+        return response if reply.healthy else replace(response, status=TOO_MANY_REQUESTS)
 
     async def state(self, request: Request) -> Response:
         """Return autopilot's full view of the servers."""
-        reply = await self._caller.call(OPERATOR_AUTOPILOT_STATE, datacenter_read(request, self._defaults))
+        reply = await self._caller.call(OPERATOR_AUTOPILOT_STATE, datacenter_read_request(request, self._defaults))
         return self._json(state_json(reply), request)
 
 

@@ -118,7 +118,7 @@ def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: st
             raise HTTPError(400, f"Expect cannot be forwarded to another datacenter: use an agent in {datacenter}")
 
 
-def require_of_servers(row: str, feature: str, defaults: Defaults) -> None:
+def require_server_support(row: str, feature: str, defaults: Defaults) -> None:
     """Raise HTTPError if a server in this datacenter would ignore the parameter `feature`."""
     if problem := defaults.gate.refusal(row, feature):
         raise bad_request(problem)
@@ -154,7 +154,7 @@ def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False
     return fields
 
 
-def datacenter_read(request: Request, defaults: Defaults) -> DCSpecificRequest:
+def datacenter_read_request(request: Request, defaults: Defaults) -> DCSpecificRequest:
     """Build a read request that has no arguments other than the datacenter and query options."""
     return DCSpecificRequest(**read_fields(request, defaults))
 

@@ -10,7 +10,7 @@ from pyconsul_agent.interfaces.http.empty_fields import full_instance_json, full
 from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decode_body, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
-    datacenter_read,
+    datacenter_read_request,
     effective_consistency,
     meta_headers,
     parse_source,
@@ -74,7 +74,7 @@ class PreparedQueries(CachingHandlers):
 
     async def list(self, request: Request) -> Response:
         """List the prepared queries of the datacenter."""
-        rpc_request = datacenter_read(request, self._defaults)
+        rpc_request = datacenter_read_request(request, self._defaults)
         reply = await read(self._caller, PREPARED_QUERY_LIST, rpc_request)
         return self._respond(request, [self._query_json(query) for query in reply.queries or ()], reply, rpc_request)
 

@@ -7,8 +7,8 @@ from typing import Protocol
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
-from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read
+from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
+from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read_request
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import replace
@@ -43,7 +43,7 @@ class Status:
             Route(
                 "/v1/status/diagnosis",
                 (("GET", self.diagnosis),),
-                needs_on_node("agent:read", self._defaults.node_name),
+                needs_node_permission("agent:read", self._defaults.node_name),
             ),
         ]
 
@@ -52,12 +52,12 @@ class Status:
 
     async def leader(self, request: Request) -> Response:
         """Return the Raft leader's `ip:port`, empty if there is none."""
-        reply = await self._caller.call(STATUS_LEADER, datacenter_read(request, self._defaults))
+        reply = await self._caller.call(STATUS_LEADER, datacenter_read_request(request, self._defaults))
         return json_response(reply, request, pretty=self._defaults.pretty)
 
     async def peers(self, request: Request) -> Response:
         """List the addresses in the Raft configuration."""
-        reply = await self._caller.call(STATUS_PEERS, datacenter_read(request, self._defaults))
+        reply = await self._caller.call(STATUS_PEERS, datacenter_read_request(request, self._defaults))
         return json_response(reply or [], request, pretty=self._defaults.pretty)
 
     async def diagnosis(self, request: Request) -> Response:

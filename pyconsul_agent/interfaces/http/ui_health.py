@@ -82,23 +82,25 @@ class _SummaryBuilder:
 
     def evaluate_health(self, instance: Instance) -> None:
         node, service, checks = instance
-        name, sidecars = service.service, self._sidecar_checks
-        of_sidecar = sidecars.get((node, name, service.id)) or sidecars.get((node, name, "")) or ()
-        if checks or of_sidecar:
-            service_checks = [check_json(check) for check in (*checks, *of_sidecar) if check.service_id]
+        name, checks_by_sidecar = service.service, self._sidecar_checks
+        sidecar_checks = (
+            checks_by_sidecar.get((node, name, service.id)) or checks_by_sidecar.get((node, name, "")) or ()
+        )
+        if checks or sidecar_checks:
+            service_checks = [check_json(check) for check in (*checks, *sidecar_checks) if check.service_id]
             self.failing.append(Ordered(Service=name, Node=node, ID=service.id, Checks=service_checks))
 
 
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     """Return `Services`, sorted by name, and the `Failing` instances without their node checks."""
-    catalog = _SummaryBuilder()
-    yield from map_in_slices(rows, catalog.gather)
-    yield from map_in_slices(catalog.proxies, catalog.attach)
-    yield from map_in_slices(catalog.instances, catalog.evaluate_health)
+    builder = _SummaryBuilder()
+    yield from map_in_slices(rows, builder.gather)
+    yield from map_in_slices(builder.proxies, builder.attach)
+    yield from map_in_slices(builder.instances, builder.evaluate_health)
     services = yield from map_in_slices(
-        sorted(catalog.services), lambda name: _summary_row(name, catalog.services[name])
+        sorted(builder.services), lambda name: _summary_row(name, builder.services[name])
     )
-    return Ordered(Services=services, Failing=catalog.failing)
+    return Ordered(Services=services, Failing=builder.failing)
 
 
 def _upstream_type(upstream: Upstream) -> str:
@@ -106,31 +108,31 @@ def _upstream_type(upstream: Upstream) -> str:
     return "peer" if upstream.destination_peer else upstream.destination_type or "service"
 
 
-def rights_json(rights: Authorizer, intention_policy: str) -> Ordered:
+def permissions_json(authorizer: Authorizer, intention_policy: str) -> Ordered:
     """Return the summary fields that depend on the caller's permissions."""
     return Ordered(
-        SeesAllServices=rights.service_read_all(),
-        SeesAllNodes=rights.node_read_all(),
-        Writes=_writable_resources(rights),
-        AllowsByDefault=intention_policy == "allow" if intention_policy else rights.default_allow,
+        SeesAllServices=authorizer.service_read_all(),
+        SeesAllNodes=authorizer.node_read_all(),
+        Writes=_writable_resources(authorizer),
+        AllowsByDefault=intention_policy == "allow" if intention_policy else authorizer.default_allow,
     )
 
 
-def rights_hash(rights: Ordered) -> str:
-    """Return a short hash that changes when the result of `rights_json` does."""
-    return f"{zlib.crc32(repr(list(rights.values())).encode()):08x}"
+def permissions_hash(permissions: Ordered) -> str:
+    """Return a short hash that changes when the result of `permissions_json` does."""
+    return f"{zlib.crc32(repr(list(permissions.values())).encode()):08x}"
 
 
-def _writable_resources(rights: Authorizer) -> list[str]:
+def _writable_resources(authorizer: Authorizer) -> list[str]:
     """Return the resource types in which the token may write at least one name."""
-    highest = {
-        "intention": rights.intentions.highest,
-        "key": rights.keys.highest,
-        "query": rights.queries.highest,
-        "service": rights.services.highest,
-        "mesh": rights.mesh,
+    highest_levels = {
+        "intention": authorizer.intentions.highest,
+        "key": authorizer.keys.highest,
+        "query": authorizer.queries.highest,
+        "service": authorizer.services.highest,
+        "mesh": authorizer.mesh,
     }
-    return [resource for resource, level in highest.items() if level >= WRITE]
+    return [resource for resource, level in highest_levels.items() if level >= WRITE]
 
 
 def _summary_row(name: str, service: _ServiceSummary) -> Ordered:

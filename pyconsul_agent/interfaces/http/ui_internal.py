@@ -122,12 +122,17 @@ class InternalUI(ServerHandlers):
 
     async def health_summary(self, request: Request) -> Response:
         """List all services with their failing instances, failing node checks, and whether ACLs hide any."""
-        from pyconsul_agent.interfaces.http.ui_health import check_json, rights_hash, rights_json, service_health
+        from pyconsul_agent.interfaces.http.ui_health import (
+            check_json,
+            permissions_hash,
+            permissions_json,
+            service_health,
+        )
 
         # The index comes from the servers, and this agent may learn of changed rights later. The hash covers those.
         # It is not sent as X-Consul-Contenthash, because clients would then block on it without an index.
-        rights = rights_json(request.rights, self._defaults.intention_policy)
-        current = rights_hash(rights)
+        permissions = permissions_json(request.rights, self._defaults.intention_policy)
+        current = permissions_hash(permissions)
         fields = self._fields(request)
         fields["filter"] = ""
         if request.query.get("rights") not in ("", current):
@@ -143,7 +148,7 @@ class InternalUI(ServerHandlers):
             checks_reply = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
             node_checks += await run_paced(map_in_slices(checks_reply.health_checks or (), check_json))
         document = Ordered(await _cached_summary(request, service_health, reply.nodes or ()))
-        document.update(NodeChecks=node_checks, **rights)
+        document.update(NodeChecks=node_checks, **permissions)
         return self._json(document, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
 
     async def leader_history(self, request: Request) -> Response:

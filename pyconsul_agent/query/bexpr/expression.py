@@ -21,7 +21,7 @@ from pyconsul_agent.wire.go.regexp import SIZE_MAX, Budget, compile_regexp
 EXPRESSION_CHARACTERS_MAX = 4096
 COMPARISONS_MAX = 256
 """The maximum number of comparisons in one expression. go-bexpr declares 32 but does not enforce it."""
-COMPILED_KEPT_MAX = 256
+FILTER_CACHE_MAX = 256
 
 SEARCH_STEPS_MAX = 1 << 26
 """The budget for all of a filter's searches in one response: about a second with worst-case rows."""
@@ -34,31 +34,31 @@ class FilterError(ValueError):
     """Raised when an expression is not a valid filter for the row type. The message is shown to the user."""
 
 
-class SyntaxProblem(FilterError):
+class FilterSyntaxError(FilterError):
     """An expression cannot be parsed."""
 
 
-@lru_cache(maxsize=COMPILED_KEPT_MAX)
+@lru_cache(maxsize=FILTER_CACHE_MAX)
 def parse_filter(text: str) -> Expression:
     """Parse an expression into a tree. Raises SyntaxProblem."""
     if len(text) > EXPRESSION_CHARACTERS_MAX:
-        raise SyntaxProblem(f"the expression is longer than {EXPRESSION_CHARACTERS_MAX} characters")
+        raise FilterSyntaxError(f"the expression is longer than {EXPRESSION_CHARACTERS_MAX} characters")
     try:
         tree = parse(text)
     except ValueError as error:
-        raise SyntaxProblem(str(error)) from None
+        raise FilterSyntaxError(str(error)) from None
     count = sum(1 for _ in _iter_comparisons(tree))
     if count > COMPARISONS_MAX:
-        raise SyntaxProblem(f"Number of match expressions ({count}) exceeds the limit ({COMPARISONS_MAX})")
+        raise FilterSyntaxError(f"Number of match expressions ({count}) exceeds the limit ({COMPARISONS_MAX})")
     return tree
 
 
 class Filter:
     """A compiled expression for rows of one type."""
 
-    def __init__(self, tree: Expression, form: type) -> None:
+    def __init__(self, tree: Expression, row_type: type) -> None:
         self._regex_budget = _RegexBudget()
-        self._predicate = _compile(tree, fields_of(form), self._regex_budget)
+        self._predicate = _compile(tree, fields_of(row_type), self._regex_budget)
 
     def select(self, rows: Iterable[RowT]) -> list[RowT]:
         """Return the rows that match. Raises ValueError if the regular expression searches could take too long."""
@@ -77,15 +77,15 @@ class _RegexBudget(Budget):
     size = 0
 
 
-def compile_filter(text: str, form: type) -> Filter:
-    """Compile an expression into a filter for rows of type `form`. Raises FilterError."""
+def compile_filter(text: str, row_type: type) -> Filter:
+    """Compile an expression into a filter for rows of type `row_type`. Raises FilterError."""
     # Caching the filter would keep its regular expressions alive, bypassing their separate memory limit.
-    return Filter(parse_filter(text), form) if "matches" in text else _cached_filter(text, form)
+    return Filter(parse_filter(text), row_type) if "matches" in text else _cached_filter(text, row_type)
 
 
-@lru_cache(maxsize=COMPILED_KEPT_MAX)
-def _cached_filter(text: str, form: type) -> Filter:
-    return Filter(parse_filter(text), form)
+@lru_cache(maxsize=FILTER_CACHE_MAX)
+def _cached_filter(text: str, row_type: type) -> Filter:
+    return Filter(parse_filter(text), row_type)
 
 
 def _iter_comparisons(tree: Expression) -> Iterator[Match]:
@@ -98,13 +98,13 @@ def _iter_comparisons(tree: Expression) -> Iterator[Match]:
             yield from _iter_comparisons(part)
 
 
-def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
+def _compile(tree: Expression, known_fields: Mapping[str, Field], regex_budget: _RegexBudget) -> Predicate:
     if isinstance(tree, Match):
-        return _compile_comparison(tree, known, meter)
+        return _compile_comparison(tree, known_fields, regex_budget)
     if isinstance(tree, Not):
-        part = _compile(tree.part, known, meter)
+        part = _compile(tree.part, known_fields, regex_budget)
         return lambda row: not part(row)
-    parts = tuple(_compile(part, known, meter) for part in tree.parts)
+    parts = tuple(_compile(part, known_fields, regex_budget) for part in tree.parts)
     if isinstance(tree, And):
         return lambda row: all(part(row) for part in parts)
     assert isinstance(tree, Or)
@@ -114,26 +114,26 @@ def _compile(tree: Expression, known: Mapping[str, Field], meter: _RegexBudget) 
 # --- one comparison -------------------------------------------------------------------------------------------------
 
 
-def _compile_comparison(match: Match, fields: Mapping[str, Field], meter: _RegexBudget) -> Predicate:
+def _compile_comparison(match: Match, fields: Mapping[str, Field], regex_budget: _RegexBudget) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
     path = _selector_fields(match.selector, fields)
-    last, selector_text = path[-1], quote(".".join(match.selector))
-    if match.operator not in last.operators:
+    last_field, selector_text = path[-1], quote(".".join(match.selector))
+    if match.operator not in last_field.operators:
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {selector_text}")
-    operand = None if match.value is None else _coerce(last, match.value, selector_text)
-    test = _value_predicate(match.operator, operand, meter)
+    operand = None if match.value is None else _coerce(last_field, match.value, selector_text)
+    predicate = _value_predicate(match.operator, operand, regex_budget)
     # compat: if a map lacks the key, Consul 1.10 returns true for all other operators, including "matches".
     result_if_absent = match.operator not in ("Equal", "Is Not Empty", "In")
     for index in range(len(path) - 1, -1, -1):
-        reach = path[index].attribute
-        test = (
-            _field_predicate(reach, test, result_if_absent)
-            if reach
-            else _map_predicate(match.selector[index], test, result_if_absent)
+        attribute = path[index].attribute
+        predicate = (
+            _field_predicate(attribute, predicate, result_if_absent)
+            if attribute
+            else _map_predicate(match.selector[index], predicate, result_if_absent)
         )
         if index and path[index - 1].kind == "list":
-            test = _any_item_predicate(test)
-    return test
+            predicate = _any_item_predicate(predicate)
+    return predicate
 
 
 def _selector_fields(selector: tuple[str, ...], known_fields: Mapping[str, Field]) -> list[Field]:
@@ -177,7 +177,7 @@ def _coerce(field: Field, text: str, selector_text: str) -> object:
         raise FilterError(f"Failed to coerce value {quote(text)} for selector {selector_text}: {error}") from None
 
 
-def _value_predicate(operator: str, operand: Any, meter: _RegexBudget) -> Predicate:
+def _value_predicate(operator: str, operand: Any, regex_budget: _RegexBudget) -> Predicate:
     """Return the predicate for the selected value. A list or map may be None, which counts as empty."""
     if operator == "Equal":
         return lambda value: bool(value == operand)
@@ -191,40 +191,40 @@ def _value_predicate(operator: str, operand: Any, meter: _RegexBudget) -> Predic
         return lambda value: value is not None and operand in value
     if operator == "Not In":
         return lambda value: value is None or operand not in value
-    return _regex_predicate(operator, operand, meter)
+    return _regex_predicate(operator, operand, regex_budget)
 
 
-def _regex_predicate(operator: str, pattern: str, meter: _RegexBudget) -> Predicate:
+def _regex_predicate(operator: str, pattern: str, regex_budget: _RegexBudget) -> Predicate:
     try:
         expression = compile_regexp(pattern)
     except ValueError as error:
         raise FilterError(f"Failed to compile regular expression {quote(pattern)}: {error}") from None
-    meter.size += expression.size
-    if meter.size > SIZE_MAX:
+    regex_budget.size += expression.size
+    if regex_budget.size > SIZE_MAX:
         raise FilterError(f"The regular expressions are too large: over {SIZE_MAX} characters in total when expanded")
-    positive = operator == "Matches"
-    return lambda value: expression.matches(value, meter) is positive
+    should_match = operator == "Matches"
+    return lambda value: expression.matches(value, regex_budget) is should_match
 
 
 # --- the way to the value -------------------------------------------------------------------------------------------
 
 
-def _field_predicate(attribute: str, test: Predicate, absent: bool) -> Predicate:
-    """Return a predicate that applies `test` to a struct's field."""
+def _field_predicate(attribute: str, predicate: Predicate, result_if_absent: bool) -> Predicate:
+    """Return a predicate that applies `predicate` to a struct's field."""
     # compat: Consul 1.10 drops the connection on a nil pointer. pyconsul treats it as a missing key.
-    return lambda row: absent if row is None else test(getattr(row, attribute))
+    return lambda row: result_if_absent if row is None else predicate(getattr(row, attribute))
 
 
-def _any_item_predicate(test: Predicate) -> Predicate:
-    """Return a predicate that is true if any item of a list passes `test`."""
-    return lambda items: items is not None and any(test(item) for item in items)
+def _any_item_predicate(predicate: Predicate) -> Predicate:
+    """Return a predicate that is true if any item of a list passes `predicate`."""
+    return lambda items: items is not None and any(predicate(item) for item in items)
 
 
-def _map_predicate(key: str, test: Predicate, absent: bool) -> Predicate:
-    """Return a predicate that applies `test` to a map's value for `key`."""
+def _map_predicate(key: str, predicate: Predicate, result_if_absent: bool) -> Predicate:
+    """Return a predicate that applies `predicate` to a map's value for `key`."""
 
     def look_up(row: Any) -> bool:
         value = None if row is None else row.get(key)
-        return absent if value is None else test(value)
+        return result_if_absent if value is None else predicate(value)
 
     return look_up

@@ -27,12 +27,12 @@ RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
 GREETING_TIMEOUT_S = 5.0
-ANSWER_TIMEOUT_S = 20.0
+RESPONSE_TIMEOUT_S = 20.0
 RECOVERY_TIMEOUT_S = 120.0
 """The time limit for a step of a recovery, in which a server reads its logs and its newest backup."""
 WAIT_S = 30.0
 """The maximum time that a server blocks a request while waiting for the trust record to change."""
-CLOCKS_APART_S_MAX = 600
+CLOCK_SKEW_S_MAX = 600
 READ_BYTES = 64 * 1024
 REPLY_BYTES_MAX = 1024 * 1024
 
@@ -41,7 +41,7 @@ class Unfit(ConsulError):
     """This machine cannot enroll with the server, and retrying will not help. No secret was sent."""
 
 
-class Foreign(Unfit):
+class ForeignServer(Unfit):
     """The server belongs to another cluster."""
 
 
@@ -106,46 +106,46 @@ class EnrollmentClient:
                 raise Unfit("the server has been removed from the cluster")
             if 0 < request.generation < greeting.restored != restored:
                 raise Unfit("the server was restored or recovered, and this machine has not joined it")
-            if abs(ahead_s := handshake.ahead_ms // 1000) > CLOCKS_APART_S_MAX:
-                side = "ahead of" if ahead_s > 0 else "behind"
+            if abs(ahead_s := handshake.ahead_ms // 1000) > CLOCK_SKEW_S_MAX:
+                direction = "ahead of" if ahead_s > 0 else "behind"
                 wrong_clock(
-                    f"the clock of this machine is {abs(ahead_s)} s {side} that of the server at {host}: "
+                    f"the clock of this machine is {abs(ahead_s)} s {direction} that of the server at {host}: "
                     "check both clocks, and correct the one that is wrong"
                 )
-            proof = certificates.create_signing_request(
+            signing_request = certificates.create_signing_request(
                 self._key, certificates.audience(handshake.fingerprint, greeting.nonce)
             )
-            async with timeout(ANSWER_TIMEOUT_S + request.wait_ms / 1000):
-                reply = await _call(*streams, GRANT, replace(request, csr=proof))
+            async with timeout(RESPONSE_TIMEOUT_S + request.wait_ms / 1000):
+                reply = await _call(*streams, GRANT, replace(request, csr=signing_request))
         if reply.grant is not None and reply.grant.trust.format > FORMAT_VERSION:
             raise Unfit(NewerFormat("the server's trust record", reply.grant.trust.format).reason)
         return reply
 
     async def recover(self, host: str, port: int, request: RecoveryRequest, trust: Trust) -> ServerReport:
         """Send a step of `cluster recover` to a server of the cluster with this trust record. Raises ConsulError."""
-        authorities = certificates.ca_fingerprints(trust.succession)
-        async with self._connect_and_greet(host, port, authorities, trust.servers) as (streams, handshake):
+        trusted_fingerprints = certificates.ca_fingerprints(trust.succession)
+        async with self._connect_and_greet(host, port, trusted_fingerprints, trust.servers) as (streams, handshake):
             greeting = handshake.greeting
             if handshake.fingerprint in trust.removed or greeting.begins != trust.begins:
-                raise Foreign("the server has been removed, or belongs to another cluster")
+                raise ForeignServer("the server has been removed, or belongs to another cluster")
             if not greeting.can_recover:
                 raise OlderServer(greeting.has_leader)
-            proof = certificates.create_signing_request(
+            signing_request = certificates.create_signing_request(
                 self._key, certificates.audience(handshake.fingerprint, greeting.nonce)
             )
             async with timeout(RECOVERY_TIMEOUT_S):
-                return await _call(*streams, RECOVER, replace(request, csr=proof))
+                return await _call(*streams, RECOVER, replace(request, csr=signing_request))
 
     async def greet(
-        self, host: str, port: int, authorities: Collection[str], pinned: Collection[str] = ()
+        self, host: str, port: int, trusted_fingerprints: Collection[str], pinned: Collection[str] = ()
     ) -> ServerGreeting:
         """Return a server's greeting without sending a request. Verifies the server and raises like `ask`."""
-        async with self._connect_and_greet(host, port, authorities, pinned) as (_, handshake):
+        async with self._connect_and_greet(host, port, trusted_fingerprints, pinned) as (_, handshake):
             return handshake
 
     @asynccontextmanager
     async def _connect_and_greet(
-        self, host: str, port: int, authorities: Collection[str], pinned_fingerprints: Collection[str]
+        self, host: str, port: int, trusted_fingerprints: Collection[str], pinned_fingerprints: Collection[str]
     ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], ServerGreeting]]:
         """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
         reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
@@ -154,7 +154,7 @@ class EnrollmentClient:
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
                 reader, writer = await upgrade_to_tls((reader, writer), self._context, server_name=self._server_name)
                 greeting = await _call(reader, writer, GREET, Empty())
-            yield (reader, writer), self._verify(writer, greeting, authorities, pinned_fingerprints)
+            yield (reader, writer), self._verify(writer, greeting, trusted_fingerprints, pinned_fingerprints)
         except TimeoutError:
             raise NetError("i/o timeout") from None
         except OSError as error:
@@ -166,19 +166,19 @@ class EnrollmentClient:
         self,
         writer: asyncio.StreamWriter,
         greeting: Greeting,
-        authorities: Collection[str],
+        trusted_fingerprints: Collection[str],
         pinned_fingerprints: Collection[str],
     ) -> ServerGreeting:
         """Verify the server's certificate. Raises Unfit."""
         der = writer.get_extra_info("ssl_object").getpeercert(binary_form=True) or b""
         try:
             server, names = certificates.read_peer_identity(der)
-            is_vouched = certificates.is_signed_by_known_ca(der, greeting.succession, authorities)
+            is_signed_by_ca = certificates.is_signed_by_known_ca(der, greeting.succession, trusted_fingerprints)
         except ValueError as error:
             raise Unfit(str(error)) from None
-        is_trusted = is_vouched or server in pinned_fingerprints
+        is_trusted = is_signed_by_ca or server in pinned_fingerprints
         if not is_trusted:
-            raise Foreign(
+            raise ForeignServer(
                 "the server belongs to another cluster: check -retry-join, and which cluster issued the join token"
             )
         if self._server_name not in names:
@@ -186,7 +186,7 @@ class EnrollmentClient:
             raise Unfit(
                 f"the server's certificate is for {peer_name}, not {self._server_name}: check -datacenter and -domain"
             )
-        return ServerGreeting(greeting, server, is_vouched, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
+        return ServerGreeting(greeting, server, is_signed_by_ca, self._clock.wall_ns() // 10**6 - greeting.now * 1000)
 
 
 async def _call(
@@ -194,11 +194,11 @@ async def _call(
 ) -> ReplyT:
     writer.write(netrpc.encode_request(1, method.name, msgpack.encode(request)))
     messages = MessageReader(ResponseHeader, body_bytes_max=REPLY_BYTES_MAX)
-    while (answer := messages.next()) is None:
+    while (response := messages.next()) is None:
         if not (data := await reader.read(READ_BYTES)):
             raise DecodeError("EOF")
         messages.feed(data)
-    header, reply = answer
+    header, reply = response
     if not header.error:
         return msgpack.decode(method.reply, reply)
     if isinstance(error := received_error(header.error, header.code), UnknownMethod):

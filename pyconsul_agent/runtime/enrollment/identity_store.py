@@ -34,11 +34,13 @@ def load_machine_key(files: Files, data_dir: str, *, make: bool) -> issuing.Key:
 
 def write_identity(files: Files, path: str, identity: Identity) -> None:
     """Write the identity atomically and durably. Raises OSError."""
-    data, terms = encode_identity(identity)
+    data, takeover_terms = encode_identity(identity)
     # The identity file is the commit point, so it is written last. If it came first, a crash between the writes would
     # leave an identity whose takeover terms are missing.
-    if terms:
-        files.write_atomic(posixpath.join(posixpath.dirname(path), takeover_file(identity.grant.trust.restored)), terms)
+    if takeover_terms:
+        files.write_atomic(
+            posixpath.join(posixpath.dirname(path), takeover_file(identity.grant.trust.restored)), takeover_terms
+        )
     extras, extras_path = encode_extras(identity.grant), posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
     if extras or files.exists(extras_path):
         files.write_atomic(extras_path, extras)
@@ -59,7 +61,7 @@ class IdentityStore:
         files: Files,
         blocking: Blocking,
         clock: Clock,
-        use: Callable[[Grant], None],
+        apply_grant: Callable[[Grant], None],
     ) -> None:
         self.identity = self.stored = identity
         self.key = key
@@ -69,7 +71,7 @@ class IdentityStore:
         self._files = files
         self._blocking = blocking
         self._clock = clock
-        self._use = use
+        self._apply_grant = apply_grant
         self._store_lock = asyncio.Lock()
 
     @property
@@ -105,7 +107,7 @@ class IdentityStore:
         # The machine may have received a newer grant while this response was in transit. Going back would make it trust
         # a removed machine again, or drop a key that others already use.
         if grant.trust.generation >= self.trust.generation:
-            self._use(grant)
+            self._apply_grant(grant)
             self.set_identity(replace(self.identity, grant=grant))
 
     def renew_own_certificate(self, trust: Trust, lifetime_s: int, https_names: Sequence[str] = ()) -> None:

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.enrollment import (
     AUTHORITY_TAG,
     AUTHORITY_TAG_CHARACTERS,
     GENERATION_TAG,
-    GENERATIONS_SKIPPED,
+    RESTORE_GENERATION_GAP,
     Grant,
     GrantReply,
     Trust,
@@ -80,25 +80,25 @@ class Seeds:
         joins: Sequence[str],
         port: int,
         resolver: Resolver,
-        find: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
+        resolve_cloud_joins: Callable[[Sequence[str]], Awaitable[Sequence[str]]],
     ) -> None:
         self._joins = joins
         self._port = port
         self._resolver = resolver
-        self._resolve_cloud_joins = find
+        self._resolve_cloud_joins = resolve_cloud_joins
 
-    async def addresses(self, failed: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
+    async def addresses(self, on_failure: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
         """Yield the servers' addresses with this machine's server port, since a join address has the gossip port."""
         try:
             join_addresses = await self._resolve_cloud_joins(self._joins)
         except NetError as error:
-            failed("retry_join", error)
+            on_failure("retry_join", error)
             return
         for text in dict.fromkeys(join_addresses):
             try:
                 hosts = await self._resolver.resolve(parse_join_address(text, self._port).host)
             except NetError as error:
-                failed(text, error)
+                on_failure(text, error)
                 continue
             for host in hosts:
                 yield host, self._port
@@ -115,7 +115,7 @@ class Renewal:
         lan: GossipPool,
         env: Env,
         log: Log,
-        take: Callable[[Grant], None],
+        on_grant: Callable[[Grant], None],
         on_removed: Callable[[ConsulError], None],
     ) -> None:
         self._identity_store = identity_store
@@ -127,7 +127,7 @@ class Renewal:
         self._log = log
         self._throttled_log = ThrottledLog(env.clock.monotonic)
         self._removed = on_removed
-        self._on_grant = take
+        self._on_grant = on_grant
         self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""
         self.error = ""
@@ -147,8 +147,8 @@ class Renewal:
     async def _wait_for_takeover(self) -> None:
         store = self._identity_store
         # A client's trust record has no `restored` field, so detect a restore by the jump in generations.
-        before = store.trust.generation
-        await store.changed.until(lambda: is_after_restore(store.trust.generation, before))
+        old_generation = store.trust.generation
+        await store.changed.until(lambda: is_after_restore(store.trust.generation, old_generation))
 
     async def _follow_servers(self) -> None:
         failures, is_fresh = 0, False
@@ -180,14 +180,14 @@ class Renewal:
         async def asked() -> None:
             replies.append(await self.ask(wait_s))
 
-        async def overtaken() -> None:
+        async def wait_until_behind() -> None:
             is_behind = False
             while not is_behind:
-                newest = max((member_generation(self._lan.member(name)) for name in servers), default=0)
-                is_behind = newest > self._identity_store.trust.generation
+                newest_generation = max((member_generation(self._lan.member(name)) for name in servers), default=0)
+                is_behind = newest_generation > self._identity_store.trust.generation
                 await sleep(PAUSE_S)
 
-        await run_until_first_done(asked(), overtaken())
+        await run_until_first_done(asked(), wait_until_behind())
         return replies[0] if replies else await self.ask()
 
     async def ask(self, wait_s: float = 0.0) -> GrantReply | None:
@@ -197,26 +197,26 @@ class Renewal:
 
         Servers whose clock disagrees are asked last, because a slow clock signs certificates that have already expired.
         """
-        complaints: list[str] = []
+        clock_errors: list[str] = []
 
-        def pass_over(cause: str) -> None:
-            complaints.append(cause)
+        def record_clock_error(cause: str) -> None:
+            clock_errors.append(cause)
             raise Unfit(cause)
 
-        reply = await self._request_grant(wait_s, pass_over)
-        if reply is None and complaints:
+        reply = await self._request_grant(wait_s, record_clock_error)
+        if reply is None and clock_errors:
             return await self._request_grant(wait_s, partial(self._throttled_log.emit, self._log.error))
         return reply
 
-    async def ask_all(self) -> None:
+    async def poll_all_servers(self) -> None:
         """Ask each server until one has a newer trust record.
 
         The first to respond may itself be outdated or removed.
         """
-        await self._request_grant(0.0, partial(self._throttled_log.emit, self._log.error), only_later=True)
+        await self._request_grant(0.0, partial(self._throttled_log.emit, self._log.error), only_newer=True)
 
     async def _request_grant(
-        self, wait_s: float, wrong_clock: Callable[[str], object], *, only_later: bool = False
+        self, wait_s: float, on_clock_skew: Callable[[str], object], *, only_newer: bool = False
     ) -> GrantReply | None:
         identity_store = self._identity_store
         self._errors_by_server = {}
@@ -230,7 +230,7 @@ class Renewal:
                         port,
                         request,
                         authorities=[certificates.ca_fingerprint(authority) for authority in trust.authorities],
-                        wrong_clock=wrong_clock,
+                        wrong_clock=on_clock_skew,
                         accepts=partial(accepts_server, trust),
                     )
                 except ConsulError as error:
@@ -246,7 +246,7 @@ class Renewal:
                     record_failure(ConsulError(reply.refusal))
                     continue
                 if reply.grant is not None:
-                    if only_later and reply.grant.trust.generation <= trust.generation:
+                    if only_newer and reply.grant.trust.generation <= trust.generation:
                         continue
                     self._on_grant(reply.grant)
                 return reply
@@ -257,9 +257,9 @@ class Renewal:
         identity_store = self._identity_store
         while True:
             if live_servers := tuple(sorted(endpoint(*server) for server in self._live_servers())):
-                before = (server for server in identity_store.identity.servers if server not in live_servers)
+                stored_servers = (server for server in identity_store.identity.servers if server not in live_servers)
                 identity_store.set_identity(
-                    replace(identity_store.identity, servers=(*live_servers, *before)[:SERVERS_KEPT_MAX])
+                    replace(identity_store.identity, servers=(*live_servers, *stored_servers)[:SERVERS_KEPT_MAX])
                 )
             try:
                 await identity_store.store()
@@ -279,7 +279,7 @@ class Renewal:
 
     async def _publish_tags(self, trust: Trust) -> None:
         tags, new_tags = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
-        if trust.generation >= GENERATIONS_SKIPPED:
+        if trust.generation >= RESTORE_GENERATION_GAP:
             new_tags[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
         if not new_tags.items() <= tags.items():
             try:

@@ -32,7 +32,7 @@ from pyconsul_agent.serf.effects import (
     QueryReceived,
     Reconnect,
     ReplaceSnapshot,
-    SendUser,
+    SendUserMessage,
     SerfEffect,
 )
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
@@ -58,7 +58,7 @@ EFFECT_ROUNDS_MAX = 10_000
 """The maximum number of rounds of cascading effects after one input. Reaching it indicates a bug."""
 RESPONSE_TIMEOUT_S = 2.0
 """How long another agent has to respond to a direct ping or a request for its member list."""
-AFTER_ERROR_S = 1.0
+ERROR_RETRY_DELAY_S = 1.0
 """The delay before the timer fires again after an internal error."""
 
 
@@ -103,7 +103,7 @@ class GossipDriver:
         self.duplicate_watch = DuplicateWatch(
             options.tags.get("id", ""),
             own_endpoint=lambda: self.swim.endpoint,
-            members_at=self._fetch_members,
+            fetch_members=self._fetch_members,
             answers=self.name_responds_at,
         )
         self._env = env
@@ -119,8 +119,8 @@ class GossipDriver:
         self._on_report = report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._lag_reported = 0.0  # the lag already reported for the current timer
-        self._timer_due = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
+        self._reported_lag_s = 0.0  # the lag already reported for the current timer
+        self._timer_due_at = 0.0  # tracked here because uvloop's handle lacks `when()` if the time has passed
         self._is_performing_effects = False
         self._is_stopped = False  # once set, no more input is read and no timer is started
 
@@ -161,7 +161,7 @@ class GossipDriver:
                 self._log.debug("packet ignored", from_=endpoint(*source), error=error.reason)
         now = self._env.clock.monotonic()
         try:
-            self._report_lag(now, self._timer_due)
+            self._report_lag(now, self._timer_due_at)
             self.swim.receive(unpacked_packets, now)
             self.perform(now)
         except Exception as error:  # no input from a peer may stop the pool
@@ -172,10 +172,10 @@ class GossipDriver:
     def _answer_stream(self, message: StreamMessage, peer: Address) -> bytes | None:
         now = self._env.clock.monotonic()
         if isinstance(message, PushPull):
-            self.duplicate_watch.inspect(message.states, we_asked=False)
-        answer = self.swim.stream_requested(message, peer, now)
+            self.duplicate_watch.inspect(message.states, is_initiator=False)
+        response = self.swim.handle_stream_request(message, peer, now)
         self.perform(now)
-        return answer
+        return response
 
     async def _open_stream(self, order: OpenStream) -> None:
         started_at = self._env.clock.monotonic()
@@ -189,37 +189,39 @@ class GossipDriver:
             if order.purpose is StreamPurpose.PUSH_PULL:
                 self._meter.push_pull(now - started_at)
             if isinstance(message, PushPull):
-                self.duplicate_watch.inspect(message.states, we_asked=True)
-            self.swim.stream_answered(order.id, message, now)
+                self.duplicate_watch.inspect(message.states, is_initiator=True)
+            self.swim.handle_stream_response(order.id, message, now)
         self.perform(now)
 
-    async def name_responds_at(self, name: str, to: Address) -> bool:
+    async def name_responds_at(self, name: str, address: Address) -> bool:
         """Return whether another agent with that name responds at that address."""
-        if to == self.swim.endpoint:
+        if address == self.swim.endpoint:
             return False
         deadline = self._env.clock.monotonic() + RESPONSE_TIMEOUT_S
-        order = OpenStream(0, StreamPurpose.PING, to, name, self.swim.ping_request(name), deadline)
+        order = OpenStream(0, StreamPurpose.PING, address, name, self.swim.ping_request(name), deadline)
         try:
             return isinstance(await self.streams.exchange(order), Ack)
         except (NetError, DecodeError) as error:
-            self._log.debug("no member with that name responded", node=name, address=endpoint(*to), error=str(error))
+            self._log.debug(
+                "no member with that name responded", node=name, address=endpoint(*address), error=str(error)
+            )
             return False
 
-    async def _fetch_members(self, to: Address) -> Sequence[PushNodeState]:
+    async def _fetch_members(self, address: Address) -> Sequence[PushNodeState]:
         """Fetch an agent's member list with a push/pull that pushes nothing.
 
         Return an empty list if it does not respond.
         """
         request = encode_stream(PushPull(False, (), b""))
         order = OpenStream(
-            0, StreamPurpose.PUSH_PULL, to, "", request, self._env.clock.monotonic() + RESPONSE_TIMEOUT_S
+            0, StreamPurpose.PUSH_PULL, address, "", request, self._env.clock.monotonic() + RESPONSE_TIMEOUT_S
         )
         try:
-            answer = await self.streams.exchange(order)
+            response = await self.streams.exchange(order)
         except (NetError, DecodeError) as error:
-            self._log.debug("failed to fetch the member list", address=endpoint(*to), error=str(error))
+            self._log.debug("failed to fetch the member list", address=endpoint(*address), error=str(error))
             return ()
-        return answer.states if isinstance(answer, PushPull) else ()
+        return response.states if isinstance(response, PushPull) else ()
 
     def _on_timer(self, due_at: float) -> None:
         now = self._env.clock.monotonic()
@@ -233,15 +235,15 @@ class GossipDriver:
             self._meter.record_round(self._env.clock.monotonic() - now)
         except Exception as error:  # keep running: a node that stopped gossiping would be declared dead
             self._log.error("gossip: error while handling a timer", error=repr(error))
-            self._arm(now + AFTER_ERROR_S)
+            self._arm(now + ERROR_RETRY_DELAY_S)
 
     def _report_lag(self, now: float, due_at: float) -> None:
         """Report an event loop stall to Swim, before it suspects members whose packets are still unread."""
         if self._timer is None:
             return
-        new_lag_s = self._env.clock.lag(due_at) - self._lag_reported
+        new_lag_s = self._env.clock.lag(due_at) - self._reported_lag_s
         if new_lag_s > 0 and self.swim.note_lag(new_lag_s, now):
-            self._lag_reported += new_lag_s
+            self._reported_lag_s += new_lag_s
             self._log.debug("gossip: the event loop stalled", seconds=round(new_lag_s, 3))
 
     # --- effects --------------------------------------------------------------------------------------------------
@@ -297,8 +299,8 @@ class GossipDriver:
         match effect:
             case MemberEvent() | UserEvent() | QueryReceived():
                 self._publish(effect)
-            case SendUser(to, data):
-                self.swim.send_user(to, data)
+            case SendUserMessage(to, data):
+                self.swim.send_user_message(to, data)
             case Reconnect():
                 self._reconnect(effect)
             case AppendSnapshot() | ReplaceSnapshot():
@@ -355,9 +357,9 @@ class GossipDriver:
 
     def _arm(self, due_at: float) -> None:
         if self._timer is not None:
-            if self._timer_due == due_at:
+            if self._timer_due_at == due_at:
                 return
             self._timer.cancel()
-        self._timer_due = due_at
-        self._lag_reported = 0.0
+        self._timer_due_at = due_at
+        self._reported_lag_s = 0.0
         self._timer = asyncio.get_running_loop().call_at(due_at, self._on_timer, due_at)

@@ -36,16 +36,16 @@ class DuplicateWatch:
         node_id: str,
         *,
         own_endpoint: Callable[[], Address],
-        members_at: Callable[[Address], Awaitable[Sequence[PushNodeState]]],
+        fetch_members: Callable[[Address], Awaitable[Sequence[PushNodeState]]],
         answers: Callable[[str, Address], Awaitable[bool]],
     ) -> None:
         """Set up detection.
 
-        `members_at` fetches an agent's member list (empty on failure); `answers` pings it by name.
+        `fetch_members` fetches an agent's member list (empty on failure); `answers` pings it by name.
         """
         self._node_id = node_id
         self._own_endpoint = own_endpoint
-        self._fetch_members = members_at
+        self._fetch_members = fetch_members
         self._answers = answers
         self._is_established = not node_id
         self._suspected_duplicates: asyncio.Queue[Duplicate] = asyncio.Queue(1)
@@ -66,14 +66,14 @@ class DuplicateWatch:
         while self.is_contested:
             await self._cleared_event.wait()
 
-    def inspect(self, members: Sequence[PushNodeState], *, we_asked: bool) -> None:
+    def inspect(self, members: Sequence[PushNodeState], *, is_initiator: bool) -> None:
         """Check a peer's push/pull member list for another member with this node's ID."""
         if self._is_established:
             return
         duplicate = self._find_duplicate(members)
         if duplicate is None:
             self._is_established = not all(map(self._has_our_id, members))
-        elif we_asked and not self._suspected_duplicates.full():
+        elif is_initiator and not self._suspected_duplicates.full():
             self._suspected_duplicates.put_nowait(duplicate)
             self._cleared_event.clear()
 

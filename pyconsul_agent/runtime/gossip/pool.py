@@ -37,7 +37,7 @@ from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import GossipMeter
 from pyconsul_agent.wire.gossip import Address
-from pyconsul_agent.wire.gossip_crypto import OVERHEAD
+from pyconsul_agent.wire.gossip_crypto import OVERHEAD_BY_VERSION
 from pyconsul_agent.wire.serf import KeyRequest, encode
 
 JOIN_PARALLEL_MAX = 16
@@ -110,7 +110,7 @@ class GossipPool:
         )
         self._driver.serf.set_keyring(options.keyring)
         await self._bind()
-        overhead = OVERHEAD[1] if self._encryption.is_on else 0
+        overhead = OVERHEAD_BY_VERSION[1] if self._encryption.is_on else 0
         self._driver.swim = Swim(
             replace(options.swim, packet_overhead=overhead),
             name=options.name,
@@ -172,11 +172,11 @@ class GossipPool:
         await owner
         self._driver.streams.close()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         if self._task_group is None or self._stopping.is_set():
-            work.close()
+            coroutine.close()
             return
-        task = self._task_group.create_task(work)
+        task = self._task_group.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -198,9 +198,9 @@ class GossipPool:
         }
         self._driver.serf.begin_join()
         try:
-            for patience_s in LOOKUP_TIMEOUTS_S:
+            for timeout_s in LOOKUP_TIMEOUTS_S:
                 if lookups:
-                    await asyncio.wait(lookups, timeout=patience_s)
+                    await asyncio.wait(lookups, timeout=timeout_s)
                 targets: list[tuple[str, Address]] = []
                 for task in [task for task in lookups if task.done()]:
                     address = lookups.pop(task)
@@ -218,11 +218,11 @@ class GossipPool:
             self._driver.perform(now)
         if not count and errors:
             duplicate = self._driver.serf.duplicate_member
-            is_copy = duplicate is not None and await self._driver.name_responds_at(*duplicate)
-            raise (IDTaken if is_copy else NetError)(errors_text(errors))
+            is_duplicate_alive = duplicate is not None and await self._driver.name_responds_at(*duplicate)
+            raise (IDTaken if is_duplicate_alive else NetError)(errors_text(errors))
         owner = self._driver.serf.name_taken_by
         if owner is not None and not await self._driver.name_responds_at(self._options.name, owner):
-            self._driver.serf.name_is_free()
+            self._driver.serf.mark_name_free()
         self._has_joined |= count > 0
         return count
 
@@ -263,18 +263,18 @@ class GossipPool:
             future.cancel()
         return ["i/o timeout" if future in late_futures else future.result() for future in futures]
 
-    async def _rejoin(self, alive: Mapping[str, str]) -> None:
+    async def _rejoin(self, alive_members: Mapping[str, str]) -> None:
         """Rejoin the pool through the members in the snapshot."""
-        serf = self._options.serf
+        serf_config = self._options.serf
         await rejoin(
-            alive,
+            alive_members,
             lambda name, address: self.contact(address, name),
             lambda: len(self._driver.serf.members()) > 1,
             self._env.random,
             self._log,
-            pool=serf.pool,
+            pool=serf_config.pool,
             own_name=self._options.name,
-            interval_s=serf.reconnect_interval_s,
+            interval_s=serf_config.reconnect_interval_s,
         )
 
     async def contact(self, address: str, name: str = "", *, is_news: bool = False) -> bool:
@@ -310,10 +310,10 @@ class GossipPool:
         if self._has_left:
             return False
         self._has_left = True
-        serf = self._options.serf
+        serf_config = self._options.serf
         if await self._wait_intent_sent(self._driver.serf.begin_leave(self._now())):
             self._log.warn("timeout while waiting for graceful leave")
-        ticket = self._driver.swim.leave(self._now(), serf.broadcast_timeout_s)
+        ticket = self._driver.swim.leave(self._now(), serf_config.broadcast_timeout_s)
         if await self._wait_for_broadcast(self._futures.broadcasts, ticket):
             self._log.warn("timeout waiting for leave broadcast")
         return True
@@ -348,8 +348,8 @@ class GossipPool:
         self._driver.perform(now)
         return was_answered
 
-    def _send_report(self, to: Address, data: bytes) -> None:
-        self._driver.swim.send_user(to, data)
+    def _send_report(self, address: Address, data: bytes) -> None:
+        self._driver.swim.send_user_message(address, data)
         self._driver.perform(self._now())
 
     def set_keyring(self, keyring: Keyring) -> None:
@@ -368,9 +368,11 @@ class GossipPool:
         assert keys.KEY_QUERY_PREFIX + operation in keys.KEY_QUERIES, operation
         outcome = KeyOutcome(self._driver.swim.alive_count())
         payload = encode(KeyRequest(key=key))
-        async with aclosing(self.ask(keys.KEY_QUERY_PREFIX + operation, payload, relay_factor=relay_factor)) as answers:
-            async for node, answer in answers:
-                outcome.count(node, answer)
+        async with aclosing(
+            self.ask(keys.KEY_QUERY_PREFIX + operation, payload, relay_factor=relay_factor)
+        ) as responses:
+            async for node, response in responses:
+                outcome.count(node, response)
                 if outcome.is_complete:
                     break
         return outcome
@@ -383,11 +385,11 @@ class GossipPool:
         now = self._now()
         timeout_s = self._driver.serf.query_timeout_s(self._driver.swim.alive_count())
         number = self._driver.serf.ask(name, payload, now, timeout_s=timeout_s, relay_factor=relay_factor)
-        answers = self._futures.answers[number] = asyncio.Queue()
+        response_queue = self._futures.answers[number] = asyncio.Queue()
         self._driver.perform(now)
         try:
-            while (answer := await answers.get()) is not None:
-                yield answer
+            while (response := await response_queue.get()) is not None:
+                yield response
         finally:
             del self._futures.answers[number]
             self._driver.serf.end_query(number)
@@ -395,14 +397,14 @@ class GossipPool:
     async def _wait_intent_sent(self, ticket: int) -> bool:
         return await self._wait_for_broadcast(self._futures.intents, ticket)
 
-    async def _wait_for_broadcast(self, book: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
+    async def _wait_for_broadcast(self, futures_by_ticket: dict[int, asyncio.Future[bool]], ticket: int) -> bool:
         """Perform the pending effects and wait for the ticket's broadcast. Return True if it timed out."""
-        book[ticket] = asyncio.get_running_loop().create_future()
+        futures_by_ticket[ticket] = asyncio.get_running_loop().create_future()
         self._driver.perform(self._now())
         try:
-            return await book[ticket]
+            return await futures_by_ticket[ticket]
         finally:
-            del book[ticket]
+            del futures_by_ticket[ticket]
 
     # --- views ----------------------------------------------------------------------------------------------------
 
@@ -422,9 +424,9 @@ class GossipPool:
         """The keys in use."""
         return self._encryption.keyring
 
-    def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
-        return self._driver.streams.wrong_keys(lasting_s)
+    def wrong_keys(self, min_duration_s: float) -> dict[str, str]:
+        """Return the hosts that have been using a wrong gossip key for at least `min_duration_s`, with their errors."""
+        return self._driver.streams.wrong_keys(min_duration_s)
 
     def forget_wrong_key(self, host: str) -> None:
         """Drop a host from `wrong_keys`, until it tries again."""

@@ -56,10 +56,10 @@ Outcome = tuple[TicketResult, object]
 
 def index_or_raise(outcome: Outcome) -> int:
     """Return the log index of a successful outcome, or raise the outcome's error."""
-    answer, _ = outcome
-    if answer.error is not None:
-        raise answer.error
-    return answer.index
+    ticket_result, _ = outcome
+    if ticket_result.error is not None:
+        raise ticket_result.error
+    return ticket_result.index
 
 
 class _Batch(MutableRecord):
@@ -72,18 +72,18 @@ class AppliedBytes:
 
     def __init__(self) -> None:
         self.total = 0
-        self.next_mark = SIZE_CHECKPOINT_BYTES
+        self.next_checkpoint_bytes = SIZE_CHECKPOINT_BYTES
         self.mark_reached = asyncio.Event()
         """Set at each mark."""
         self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=SIZE_CHECKPOINTS_MAX)
 
     def mark(self, index: int) -> None:
-        """Record the total at `index`, which has reached `next_mark`."""
+        """Record the total at `index`, which has reached `next_checkpoint_bytes`."""
         self._size_checkpoints.append((index, self.total))
-        self.next_mark = self.total + SIZE_CHECKPOINT_BYTES
+        self.next_checkpoint_bytes = self.total + SIZE_CHECKPOINT_BYTES
         self.mark_reached.set()
 
-    def forget_marks(self) -> None:
+    def clear_checkpoints(self) -> None:
         """Forget the indexes, because a snapshot has replaced the log."""
         self._size_checkpoints.clear()
 
@@ -123,7 +123,7 @@ class Applier:
     def expect(self, ticket: int, *, proposal: bool = False) -> PendingResult[Outcome]:
         """Return an awaitable for the ticket's Answer and, for a proposal, the state machine's result."""
         pending: PendingResult[Outcome] = PendingResult(self._loop)
-        self.on_end(ticket, lambda answer, result: pending.set((answer, result)), proposal=proposal)
+        self.on_end(ticket, lambda ticket_result, result: pending.set((ticket_result, result)), proposal=proposal)
         return pending
 
     def on_end(self, ticket: int, callback: Callable[[TicketResult, object], None], *, proposal: bool = True) -> None:
@@ -132,11 +132,11 @@ class Applier:
         if proposal:
             self._proposals.add(ticket)
 
-    def put(self, committed: tuple[LogEntry, ...], answers: tuple[TicketResult, ...]) -> None:
-        """Queue a batch: `committed` is applied first, then the tickets in `answers` are resolved."""
+    def put(self, committed: tuple[LogEntry, ...], ticket_results: tuple[TicketResult, ...]) -> None:
+        """Queue a batch: `committed` is applied first, then the tickets in `ticket_results` are resolved."""
         self.put_count += 1
         self.backlog += len(committed)
-        self._queue.append(_Batch(committed, answers))
+        self._queue.append(_Batch(committed, ticket_results))
         self._wake.set()
 
     async def wait_drained(self, count: int) -> None:
@@ -170,8 +170,8 @@ class Applier:
             await self._apply(batch.committed)
             self._queue.popleft()
             self.done_count += 1
-            for answer in batch.answers:
-                self._complete_ticket(answer)
+            for ticket_result in batch.answers:
+                self._complete_ticket(ticket_result)
             self._progress.set()
             self._notify_if_room()
 
@@ -189,7 +189,7 @@ class Applier:
             if entry.type == EntryType.COMMAND:
                 result = self._fsm.apply(entry)
                 applied_bytes.total += len(entry.data or b"")
-                if applied_bytes.total >= applied_bytes.next_mark:
+                if applied_bytes.total >= applied_bytes.next_checkpoint_bytes:
                     applied_bytes.mark(entry.index)
                 if self._proposals:
                     self._results[entry.index] = result
@@ -204,21 +204,21 @@ class Applier:
                 await sleep(0)
                 started_at, count = self._clock.monotonic(), 0
 
-    def _complete_ticket(self, answer: TicketResult) -> None:
+    def _complete_ticket(self, ticket_result: TicketResult) -> None:
         result = None
-        if answer.ticket in self._proposals:
-            self._proposals.discard(answer.ticket)
-            result = self._results.pop(answer.index, None)
+        if ticket_result.ticket in self._proposals:
+            self._proposals.discard(ticket_result.ticket)
+            result = self._results.pop(ticket_result.index, None)
             if not self._proposals:
                 self._results.clear()
-        callback = self._ticket_callbacks.pop(answer.ticket, None)
+        callback = self._ticket_callbacks.pop(ticket_result.ticket, None)
         if callback is not None:
-            callback(answer, result)
+            callback(ticket_result, result)
 
     def skip_to_snapshot(self, index: int, term: int) -> None:
         """Record that a snapshot at (index, term) has replaced the state."""
         self.index, self.term = index, term
-        self.bytes.forget_marks()
+        self.bytes.clear_checkpoints()
         self.on_jump(index)
         self._results.clear()
         self._progress.set()
@@ -227,8 +227,8 @@ class Applier:
         """Fail all tickets, and all callers that wait for progress, with `error`."""
         self._failure = error
         self._progress.set()
-        tickets, self._ticket_callbacks = self._ticket_callbacks, {}
-        for ticket, callback in tickets.items():
+        callbacks, self._ticket_callbacks = self._ticket_callbacks, {}
+        for ticket, callback in callbacks.items():
             callback(TicketResult(ticket, error=error), None)
         self._proposals.clear()
         self._results.clear()

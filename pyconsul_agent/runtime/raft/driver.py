@@ -142,20 +142,20 @@ class RaftNode(RaftStatus):
         """
         self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
-        initial = await self._disk.load(has_peers, self._me.id)
+        initial_state = await self._disk.load(has_peers, self._me.id)
         self._applier = Applier(self._fsm, self._clock, self.kick)
         now, log_id = self._clock.boottime(), self._new_log_id()
-        self._raft = Raft(self._config, self._me, initial, self._storage.reader, self._random, now, log_id)
+        self._raft = Raft(self._config, self._me, initial_state, self._storage.reader, self._random, now, log_id)
         self._snapshotter = self._make_snapshotter()
         self.running = True
-        for name, work in (
+        for name, task_function in (
             ("raft pump", self._ready_loop),
             ("raft storage", self._storage_loop),
-            ("raft apply", lambda: self._apply_loop(initial.snapshot)),
+            ("raft apply", lambda: self._apply_loop(initial_state.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
             ("raft snapshots by size", self._snapshotter.run_by_size),
         ):
-            self._tasks.start(self._run_critical_task(work), name)
+            self._tasks.start(self._run_critical_task(task_function), name)
 
     def _new_log_id(self) -> bytes:
         """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
@@ -179,7 +179,7 @@ class RaftNode(RaftStatus):
         await self._peers.close()
         await self._disk.close()
 
-    def set_snapshots(self, policy: SnapshotPolicy, trailing_logs: int) -> None:
+    def set_snapshot_policy(self, policy: SnapshotPolicy, trailing_logs: int) -> None:
         """Change the snapshot policy and the number of entries kept after a snapshot. Called on reload."""
         self._snapshot_policy, self._config = policy, replace(self._config, trailing_logs=trailing_logs)
         if self.running:
@@ -216,14 +216,14 @@ class RaftNode(RaftStatus):
             meter=self._meter,
         )
 
-    async def _run_critical_task(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _run_critical_task(self, task_function: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run a task that Raft cannot do without, and stop Raft if it fails.
 
         This takes a function instead of a coroutine, so that none is left unawaited if the server stops before the task
         runs.
         """
         try:
-            await work()
+            await task_function()
         except Exception as error:
             self.stop_with_error(error)
 
@@ -234,9 +234,9 @@ class RaftNode(RaftStatus):
             self._applier.fail(RaftError(SHUTDOWN_ERROR))
             self._leadership_watch.end()
             self._log.error("raft stopped", error=f"{type(error).__name__}: {error}")
-            self._fatal(StartAgain(str(error)) if self._restart_helps(error) else error)
+            self._fatal(StartAgain(str(error)) if self._is_fixed_by_restart(error) else error)
 
-    def _restart_helps(self, error: Exception) -> bool:
+    def _is_fixed_by_restart(self, error: Exception) -> bool:
         """Return whether the error is damage that appeared after startup, which a restart will set aside."""
         is_new = self._clock.monotonic() - self._started_at > RESTART_AFTER_S
         return isinstance(error, StorageDamaged) and is_new and self._has_peers()
@@ -281,33 +281,33 @@ class RaftNode(RaftStatus):
                 futures.append(self._applier.expect(ticket, proposal=True))
             self._wakeup.set()
             for future in futures:
-                answer, result = await future
-                if answer.error is not None:
-                    raise answer.error
+                ticket_result, result = await future
+                if ticket_result.error is not None:
+                    raise ticket_result.error
         finally:
             self._proposal_limiter.release(count, size)
         self._meter.commit_time.add((clock.monotonic() - started_at) * 1000)
         return result
 
-    def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool:
+    def propose(self, data: bytes, on_done: Callable[[object, float], None], extensions: bytes | None = None) -> bool:
         """Propose a single-entry command whose first byte is its kind. Return False if it was not admitted.
 
-        `ended` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
+        `on_done` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
         """
         clock, size = self._clock, len(data)
         if not self.running or not self._proposal_limiter.reserve(1, size):
             return False
         self._meter.applied.add(1)
         ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
-        self._applier.on_end(ticket, partial(self._proposal_ended, ended, size, clock.monotonic()))
+        self._applier.on_end(ticket, partial(self._on_proposal_done, on_done, size, clock.monotonic()))
         self._wakeup.set()
         return True
 
-    def _proposal_ended(
-        self, ended: Callable[[object, float], None], size: int, began: float, answer: TicketResult, result: object
+    def _on_proposal_done(
+        self, ended: Callable[[object, float], None], size: int, started_at: float, answer: TicketResult, result: object
     ) -> None:
         self._proposal_limiter.release(1, size)
-        seconds = self._clock.monotonic() - began
+        seconds = self._clock.monotonic() - started_at
         if answer.error is None:
             self._meter.commit_time.add(seconds * 1000)
         ended(answer.error or result, seconds)
@@ -335,9 +335,9 @@ class RaftNode(RaftStatus):
         """Start one heartbeat round for all `verify` calls of this event loop iteration, after the last of them."""
         pending_verifies, self._pending_verifies = self._pending_verifies, []
 
-        def ended(answer: TicketResult, _: object) -> None:
+        def ended(ticket_result: TicketResult, _: object) -> None:
             for pending in pending_verifies:
-                pending.set(answer)
+                pending.set(ticket_result)
 
         if self.running:
             self._applier.on_end(self._raft.verify(self._clock.boottime()), ended, proposal=False)
@@ -421,14 +421,14 @@ class RaftNode(RaftStatus):
         """
         return self._storage.receive_snapshot(SnapshotMeta())
 
-    async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
         """Replace the state machine by a user's snapshot (leader only). Raises RaftError, NotLeader, DecodeError.
 
-        `chunks` is read on a worker thread; `saved` is the archive's meta. The caller has verified the archive, and
-        writes a barrier and re-asserts leadership afterwards.
+        `chunks` is read on a worker thread; `saved_meta` is the archive's meta. The caller has verified the archive,
+        and writes a barrier and re-asserts leadership afterwards.
         """
         self.check_running()
-        await self._snapshotter.restore(chunks, saved)
+        await self._snapshotter.restore(chunks, saved_meta)
 
     async def noop(self) -> int:
         """Commit a no-op entry and return its index. Raises RaftError."""
@@ -450,8 +450,8 @@ class RaftNode(RaftStatus):
                 self._process_ready(ready)
                 self._observe_changes()
                 continue
-            if (loss := self._raft.lost_writes) is not None and loss.is_own_cluster:
-                await self._keep_lost_writes(loss)
+            if (lost_writes := self._raft.lost_writes) is not None and lost_writes.is_own_cluster:
+                await self._keep_lost_writes(lost_writes)
             deadline = self._raft.deadline
             if deadline is not None:
                 self._alarm.schedule_by(deadline)
@@ -464,7 +464,7 @@ class RaftNode(RaftStatus):
             if self.running and self._applier.has_room() and (ready := self._raft.ready_to_apply(now)) is not None:
                 await self._apply_before_storing(ready)
 
-    async def _keep_lost_writes(self, loss: LostWrites) -> None:
+    async def _keep_lost_writes(self, lost_writes: LostWrites) -> None:
         """Set this log aside, because the cluster has continued without some of its entries. Raises StartAgain.
 
         No Ready is performed in the meantime, so nothing more is stored or acknowledged.
@@ -472,7 +472,7 @@ class RaftNode(RaftStatus):
         directory = await self._storage.set_aside(DIVERGED_PREFIX)
         self._log.error(
             "the leader lacks writes that were committed: keeping this server's log, and fetching the leader's",
-            committed_index=loss.committed,
+            committed_index=lost_writes.committed,
             directory=directory,
         )
         raise StartAgain("the cluster has lost committed writes, and this server has set its copy aside")
@@ -491,9 +491,9 @@ class RaftNode(RaftStatus):
     def _measure_contact(self, now: float) -> None:
         """Record the follower contact metric, and schedule the next sample in half a leader lease timeout."""
         self._contact_sample_due = now + self._config.leader_lease_timeout_s / 2
-        contact = self._raft.follower_contact(now)
-        if contact is not None:
-            self._meter.last_contact.add(contact * 1000)
+        contact_age_s = self._raft.follower_contact_age_s(now)
+        if contact_age_s is not None:
+            self._meter.last_contact.add(contact_age_s * 1000)
 
     def _process_ready(self, ready: Ready) -> None:
         self._send(ready.before_sync)
@@ -501,14 +501,14 @@ class RaftNode(RaftStatus):
             self._log_event(event)
         # Committed entries are already durable, so a leader applies them immediately. On a follower, that would delay
         # the response that the leader is waiting for.
-        applies_after = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
+        apply_after_storing = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
         if ready.must_sync:
-            self._storage.note_committed(self._raft.durably_committed)
-            self._storage_queue.put_nowait((ready, self._applier.put_count, applies_after))
+            self._storage.note_committed(self._raft.durable_commit_index)
+            self._storage_queue.put_nowait((ready, self._applier.put_count, apply_after_storing))
             self._unstored_count += 1
         else:
             self._send(ready.after_sync)
-        if (ready.committed or ready.answers) and not applies_after:
+        if (ready.committed or ready.answers) and not apply_after_storing:
             self._applier.put(ready.committed, ready.answers)
 
     async def _storage_loop(self) -> None:

@@ -47,14 +47,14 @@ class RaftStatus:
     @property
     def leader_address(self) -> str:
         """`ip:port` of the leader, "" when none is known."""
-        return self._raft.leader_address if self._leader_is_able() else ""
+        return self._raft.leader_address if self._is_leader_usable() else ""
 
     @property
     def leader_id(self) -> str:
         """ID of the leader, "" when none is known."""
-        return self._raft.leader_id if self._leader_is_able() else ""
+        return self._raft.leader_id if self._is_leader_usable() else ""
 
-    def _leader_is_able(self) -> bool:
+    def _is_leader_usable(self) -> bool:
         return self.running and (self._raft.role is not LEADING or self._disk.restored.is_set())
 
     @property
@@ -64,8 +64,8 @@ class RaftStatus:
         This is the time since the last contact with the leader, unless heartbeats arrive and entries do not.
         """
         now = self._clock.boottime()
-        contact, behind_s = self._raft.last_contact(now), self._raft.behind_s(now)
-        return contact if contact is None or behind_s < USUAL_LAG_S else max(contact, behind_s)
+        contact_age_s, behind_s = self._raft.last_contact(now), self._raft.behind_s(now)
+        return contact_age_s if contact_age_s is None or behind_s < USUAL_LAG_S else max(contact_age_s, behind_s)
 
     @property
     def behind_s(self) -> float:
@@ -80,12 +80,12 @@ class RaftStatus:
     @property
     def has_caught_up(self) -> bool:
         """Whether this server has caught up with the cluster at least once since startup."""
-        return 0 < self._raft.caught_up_at <= self._applier.index
+        return 0 < self._raft.caught_up_index <= self._applier.index
 
     @property
-    def caught_up_at(self) -> int:
+    def caught_up_index(self) -> int:
         """The cluster's commit index when this server first learned it after its start; 0 until then."""
-        return self._raft.caught_up_at
+        return self._raft.caught_up_index
 
     @property
     def lease_valid(self) -> bool:
@@ -195,8 +195,8 @@ class RaftStatus:
         index.
         """
         index = max(self.durable_index, self.commit_index) if self.is_leader else self.durable_index
-        contact = format_last_contact(self._raft.last_contact(self._clock.boottime()), self.is_leader)
-        return RaftStats(last_contact=contact, last_term=self.last_term, last_index=index)
+        contact_text = format_last_contact(self._raft.last_contact(self._clock.boottime()), self.is_leader)
+        return RaftStats(last_contact=contact_text, last_term=self.last_term, last_index=index)
 
     def leader_position(self) -> LeaderPosition | None:
         """Return how far this leader has committed, or None if it cannot say that for the whole cluster."""

@@ -21,10 +21,10 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.netrpc import FirstByte
-from pyconsul_agent.wire.spiffe import is_of_connect
+from pyconsul_agent.wire.spiffe import is_connect_uri
 
-PLAIN_WINDOW_S = 3600.0
-PLAIN_HOSTS_MAX = 1000
+UNENCRYPTED_WINDOW_S = 3600.0
+UNENCRYPTED_HOSTS_MAX = 1000
 
 
 class PortProtocol(StreamProtocol):
@@ -69,34 +69,34 @@ class Acceptor:
         Raises TimeoutError, IncompleteReadError or OSError.
         """
         async with timeout(timeout_s):
-            first = (await reader.readexactly(1))[0]
-        contexts = self._tls.now
-        if first == FirstByte.TLS:
+            first_byte = (await reader.readexactly(1))[0]
+        tls_contexts = self._tls.now
+        if first_byte == FirstByte.TLS:
             tls_streams = await self._start_tls(self._tls.rpc_listener(), reader, writer, peer, timeout_s)
             return None if tls_streams is None else await self._accept_inside_tls(*tls_streams, peer, timeout_s)
-        if first == FirstByte.TLS_INSECURE:
-            tls_streams = await self._start_tls(contexts.rpc_anonymous, reader, writer, peer, timeout_s)
+        if first_byte == FirstByte.TLS_INSECURE:
+            tls_streams = await self._start_tls(tls_contexts.rpc_anonymous, reader, writer, peer, timeout_s)
             return None if tls_streams is None else AcceptedConnection(FirstByte.CONSUL, *tls_streams, anonymous=True)
-        if first == HANDSHAKE_RECORD and contexts.rpc_native is not None:
+        if first_byte == HANDSHAKE_RECORD and tls_contexts.rpc_native is not None:
             tls_streams = await self._start_tls(
-                contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first])
+                tls_contexts.rpc_native, reader, writer, peer, timeout_s, first=bytes([first_byte])
             )
             return None if tls_streams is None else self._accept_by_alpn(*tls_streams, peer)
-        if contexts.rpc_settings.verify_incoming:
+        if tls_contexts.rpc_settings.verify_incoming:
             self._log_refusal("Non-TLS connection attempted with VerifyIncoming set", peer=peer)
             return None
-        if contexts.rpc is not None:
+        if tls_contexts.rpc is not None:
             self._log_unencrypted(peer)
-        return AcceptedConnection(first, reader, writer)
+        return AcceptedConnection(first_byte, reader, writer)
 
     def _log_unencrypted(self, peer: str) -> None:
         """Log an unencrypted connection, once an hour for each host, to show what `verify_incoming` would reject."""
         now = self._clock.monotonic()
-        if now - self._unencrypted_since >= PLAIN_WINDOW_S:
+        if now - self._unencrypted_since >= UNENCRYPTED_WINDOW_S:
             self._unencrypted_hosts.clear()
             self._unencrypted_since = now
         host = peer.rpartition(":")[0]
-        if host not in self._unencrypted_hosts and len(self._unencrypted_hosts) < PLAIN_HOSTS_MAX:
+        if host not in self._unencrypted_hosts and len(self._unencrypted_hosts) < UNENCRYPTED_HOSTS_MAX:
             self._unencrypted_hosts.add(host)
             self._log.info("connection without TLS; verify_incoming would refuse it", peer=peer)
 
@@ -112,8 +112,8 @@ class Acceptor:
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter] | None:
         try:
             async with timeout(timeout_s):
-                hello = await reader.read(BUFFERED_BYTES_MAX)  # drain everything that the reader has buffered
-                if not hello:
+                client_hello = await reader.read(BUFFERED_BYTES_MAX)  # drain everything that the reader has buffered
+                if not client_hello:
                     raise ConnectionLost("EOF")
                 if context is None:
                     self._log_refusal("failed to read byte", peer=peer, error="tls: no certificates configured")
@@ -123,7 +123,7 @@ class Acceptor:
                     (reader, writer),
                     context,
                     server_side=True,
-                    received=first + hello,
+                    received=first + client_hello,
                     reader=DirectReader(limit=STREAM_BUFFER_BYTES),
                     kind=PortProtocol,
                 )
@@ -141,14 +141,14 @@ class Acceptor:
         """Read the protocol byte inside TLS, and accept the connection if the peer may use that protocol."""
         try:
             async with timeout(timeout_s):
-                inner = (await reader.readexactly(1))[0]
+                inner_byte = (await reader.readexactly(1))[0]
         except BaseException:
             writer.transport.abort()
             raise
-        if inner in (FirstByte.TLS, FirstByte.TLS_INSECURE):
+        if inner_byte in (FirstByte.TLS, FirstByte.TLS_INSECURE):
             self._log_refusal("TLS connection attempting to establish inner TLS connection", peer=peer)
-        elif self._may_use_protocol(inner, writer, peer):
-            return AcceptedConnection(inner, reader, writer)
+        elif self._may_use_protocol(inner_byte, writer, peer):
+            return AcceptedConnection(inner_byte, reader, writer)
         writer.close()
         return None
 
@@ -178,7 +178,7 @@ class Acceptor:
         """
         settings = self._tls.now.rpc_settings
         certificate = writer.get_extra_info("ssl_object").getpeercert()
-        if any(map(is_of_connect, alternative_names(certificate, "URI"))):
+        if any(map(is_connect_uri, alternative_names(certificate, "URI"))):
             self._log_refusal("refusing a raft connection with a certificate from the Connect CA", peer=peer)
             return False
         if not (settings.verify_incoming and settings.verify_server_hostname):

@@ -22,8 +22,8 @@ REPLY_BYTES_MAX = 15 * MIB
 """How much of one large reply is kept as runs of decoded rows."""
 DECODED_SIZE_FACTOR = 3
 """The approximate ratio of the memory of those runs to their encoded size."""
-EQUAL_BYTES_MIN = 4096
-EQUAL_BYTES_MAX = 4 * 1024 * 1024
+SHARED_REPLY_BYTES_MIN = 4096
+SHARED_REPLY_BYTES_MAX = 4 * 1024 * 1024
 """The limit on the encoded size of all cached replies to blocking queries. A longer one is not shared."""
 
 
@@ -35,13 +35,15 @@ class ReplyDecoder:
     """
 
     def __init__(self) -> None:
-        self._reply_cache = ShortLivedCache[tuple[str, bytes], Any](EQUAL_BYTES_MAX)
+        self._reply_cache = ShortLivedCache[tuple[str, bytes], Any](SHARED_REPLY_BYTES_MAX)
         self._decoded_runs = ReadCache[Hashable, DecodedRuns](RUNS_BYTES_MAX)
 
     async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """Decode `data`, the reply to `request`. Raises RPCError."""
         try:
-            if EQUAL_BYTES_MIN <= len(data) <= EQUAL_BYTES_MAX and self._may_be_shared(method, request, data):
+            if SHARED_REPLY_BYTES_MIN <= len(data) <= SHARED_REPLY_BYTES_MAX and self._may_be_shared(
+                method, request, data
+            ):
                 decode = partial(self._decode_in_slices, method, request, data)
                 reply: ReplyT = await self._reply_cache.get_or_compute((method.name, data), decode, lambda _: len(data))
                 return reply
@@ -49,7 +51,7 @@ class ReplyDecoder:
                 return await self._decode_in_slices(method, request, data)
             return msgpack.decode(method.reply, data)
         except DecodeError as error:
-            raise netrpc.undecodable_reply(error) from error
+            raise netrpc.undecodable_reply_error(error) from error
 
     async def _decode_in_slices(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         key = query_key(method, request) if len(data) > LARGE_BYTES and method.name in LIST_METHODS else None

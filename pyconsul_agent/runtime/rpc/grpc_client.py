@@ -34,7 +34,7 @@ from pyconsul_agent.wire.grpc import GRPCError, MessageSplitter, NotOffered, Sta
 from pyconsul_agent.wire.netrpc import FirstByte
 
 GREETING_TIMEOUT_S = 10.0
-WAITING_MESSAGES_MAX = 64
+QUEUED_MESSAGES_MAX = 64
 """The limit on unread replies. Beyond it, the server receives no more flow-control credit."""
 CLOSE_TIMEOUT_S = 1.0
 
@@ -172,7 +172,7 @@ async def duplex_call(
     try:
         await connection.http.settings_received.wait()
         call = connection.open(path, authority, ())
-        call.cutter.bytes_max, call.waiting_max = reply_bytes_max, 2
+        call.cutter.bytes_max, call.queued_max = reply_bytes_max, 2
         yield DuplexCall(connection, call)
         # An orderly end shows the server that all its replies were read. It is not needed for anything else.
         with suppress(GRPCError, ProtocolError, TimeoutError):
@@ -193,7 +193,7 @@ class _Call:
         self.number = number
         self.cutter = MessageSplitter()
         self.pending_messages: deque[bytes] = deque()
-        self.waiting_max = WAITING_MESSAGES_MAX
+        self.queued_max = QUEUED_MESSAGES_MAX
         self.withheld = 0
         self.changed = asyncio.Event()
         self.over = False
@@ -271,7 +271,7 @@ class _Connection:
             call.changed.clear()
             await call.changed.wait()
         message = call.pending_messages.popleft()
-        if call.withheld and len(call.pending_messages) < call.waiting_max:
+        if call.withheld and len(call.pending_messages) < call.queued_max:
             self.http.credit(call.number, call.withheld)
             call.withheld = 0
             await self.flush()
@@ -344,7 +344,7 @@ class _Connection:
             self.http.credit(number, size)
             self.http.reset(number)
             return
-        if len(call.pending_messages) < call.waiting_max:
+        if len(call.pending_messages) < call.queued_max:
             self.http.credit(number, size)
         else:
             call.withheld += size

@@ -106,7 +106,7 @@ class _Call:
         self.received = 0
         self.timer = timer
         self.task: asyncio.Task[None] | None = None
-        self.began_answer = False
+        self.response_started = False
         self.inbox: _Inbox | None = None
 
 
@@ -260,8 +260,8 @@ class _Connection:
         headers = [(":status", "200"), ("content-type", "application/grpc")]
 
         async def send(data: bytes) -> None:
-            if not call.began_answer:
-                call.began_answer = True
+            if not call.response_started:
+                call.response_started = True
                 self._http.h2.send_headers(number, headers)
                 if call.inbox is not None:
                     call.inbox.cutter.bytes_max = self._server.duplex_bytes_max
@@ -290,7 +290,7 @@ class _Connection:
             # A bug in one method must not fail the caller's other calls.
             self._server.log.error("gRPC call failed", peer=self._peer, error=f"{type(error).__name__}: {error}")
             status, text = Status.INTERNAL, "internal error"
-        self._finish(number, status, text, began=call.began_answer)
+        self._finish(number, status, text, began=call.response_started)
         await self._end_call(number)
 
     async def _end_call(self, number: int) -> None:

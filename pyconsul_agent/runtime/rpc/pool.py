@@ -30,10 +30,10 @@ from pyconsul_agent.wire.netrpc import FirstByte
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
-IDLE_ON_CLIENT_S = 127.0
-IDLE_ON_SERVER_S = 120.0
-IDLE_STREAMS_ON_CLIENT = 32
-IDLE_STREAMS_ON_SERVER = 64
+CLIENT_IDLE_TIMEOUT_S = 127.0
+SERVER_IDLE_TIMEOUT_S = 120.0
+CLIENT_IDLE_STREAMS_MAX = 32
+SERVER_IDLE_STREAMS_MAX = 64
 REAP_INTERVAL_S = 10.0
 SILENT_AFTER_S = 1.0
 CALL_TIMEOUT_S = 700.0
@@ -73,8 +73,8 @@ class RPCPool:
         clock: Clock,
         log: Log,
         *,
-        idle_s: float = IDLE_ON_SERVER_S,
-        idle_streams_max: int = IDLE_STREAMS_ON_SERVER,
+        idle_s: float = SERVER_IDLE_TIMEOUT_S,
+        idle_streams_max: int = SERVER_IDLE_STREAMS_MAX,
         call_timeout_s: float = CALL_TIMEOUT_S,
     ) -> None:
         self._dialer = dialer
@@ -83,7 +83,7 @@ class RPCPool:
         self._idle_timeout_s = idle_s
         self._idle_streams_max = idle_streams_max
         self.call_timeout_s = call_timeout_s
-        self.prompt_timeout_s = 0.0
+        self.nonblocking_timeout_s = 0.0
         """If positive, the timeout of a `call` that is not a blocking query."""
         self._sessions: dict[ServerAddress, ServerSession] = {}
         self._pending_dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
@@ -104,9 +104,9 @@ class RPCPool:
 
     async def call(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a method on one server. The reply may be shared with other callers. Raises RPCError."""
-        blocks, body = getattr(request, "min_query_index", 0), msgpack.encode(request)
-        timeout_s = self.prompt_timeout_s
-        if blocks:
+        min_query_index, body = getattr(request, "min_query_index", 0), msgpack.encode(request)
+        timeout_s = self.nonblocking_timeout_s
+        if min_query_index:
             wait = getattr(request, "max_query_time", WAIT_MAX)
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
         data = await self.call_raw(server, method.name, body, timeout_s, is_shared=method.is_shared)
@@ -186,23 +186,23 @@ class RPCPool:
     async def _open_session(self, server: ServerAddress) -> ServerSession:
         """Connect to `server` and return the session. Concurrent callers share one connection attempt."""
         if self._closed:
-            raise RPCError(netrpc.dial_failed("rpc error: conn pool is shut down"))
-        dial = self._pending_dials.get(server)
-        if dial is None:
-            dial = self._pending_dials[server] = asyncio.get_running_loop().create_future()
-            dial.add_done_callback(lambda done: done.cancelled() or done.exception())
-            task = self._tasks.start_task(self._dial(server, dial), f"dial {server}")
-            task.add_done_callback(lambda _: self._on_dial_done(server, dial))
+            raise RPCError(netrpc.dial_error_text("rpc error: conn pool is shut down"))
+        dial_future = self._pending_dials.get(server)
+        if dial_future is None:
+            dial_future = self._pending_dials[server] = asyncio.get_running_loop().create_future()
+            dial_future.add_done_callback(lambda future: future.cancelled() or future.exception())
+            task = self._tasks.start_task(self._dial(server, dial_future), f"dial {server}")
+            task.add_done_callback(lambda _: self._on_dial_done(server, dial_future))
         try:
             # If one caller is cancelled while the dial is in progress, the others must still get the session.
             # `asyncio.shield` is unsuitable: Python 3.14 logs a traceback if the dial fails after such a cancellation.
-            if not dial.done():
-                await asyncio.wait([dial])
-            return dial.result()
+            if not dial_future.done():
+                await asyncio.wait([dial_future])
+            return dial_future.result()
         except NetError as error:
-            raise RPCError(netrpc.dial_failed(str(error))) from error
+            raise RPCError(netrpc.dial_error_text(str(error))) from error
 
-    async def _dial(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
+    async def _dial(self, server: ServerAddress, dial_future: asyncio.Future[ServerSession]) -> None:
         try:
             reader, writer = await self._dialer.open(
                 FirstByte.YAMUX, server.host, server.port, datacenter=server.datacenter, kind=DirectReader
@@ -215,18 +215,18 @@ class RPCPool:
             if not self._reaping:
                 self._reaping = True
                 self._tasks.start(self._reap(), "reap sessions")
-            dial.set_result(session)
+            dial_future.set_result(session)
         except NetError as error:
-            dial.set_exception(error)
+            dial_future.set_exception(error)
 
-    def _on_dial_done(self, server: ServerAddress, dial: asyncio.Future[ServerSession]) -> None:
+    def _on_dial_done(self, server: ServerAddress, dial_future: asyncio.Future[ServerSession]) -> None:
         """Clean up after a dial.
 
         This is a callback, because a task cancelled before it starts never runs its `finally`.
         """
         del self._pending_dials[server]
-        if not dial.done():
-            dial.set_exception(ConnectionLost("conn pool is shut down"))
+        if not dial_future.done():
+            dial_future.set_exception(ConnectionLost("conn pool is shut down"))
 
     async def _run(self, server: ServerAddress, session: ServerSession) -> None:
         try:
@@ -253,5 +253,5 @@ class RPCPool:
             await sleep(REAP_INTERVAL_S)
             now = self._clock.monotonic()
             for server, session in list(self._sessions.items()):
-                if not session.in_flight and now - session.last_used >= self._idle_timeout_s:
+                if not session.in_flight and now - session.last_used_at >= self._idle_timeout_s:
                     self.forget(server)

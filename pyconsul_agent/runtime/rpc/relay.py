@@ -54,19 +54,21 @@ class Relay:
             self._current_target = server, session, pool.loop.time()
             pool.loop.call_soon(self._on_iteration_end)
         server, session, now = self._current_target
-        done = partial(self._on_reply, server, now, on_reply)
-        session.call(name, body, pool.prompt_timeout_s or pool.call_timeout_s, done, shared=self._shares_calls)
+        on_done = partial(self._on_reply, server, now, on_reply)
+        session.call(name, body, pool.nonblocking_timeout_s or pool.call_timeout_s, on_done, shared=self._shares_calls)
 
     def _on_iteration_end(self) -> None:
         self._current_target = None
 
     def _on_reply(
-        self, server: ServerAddress, began: float, on_reply: ReplyCallback, outcome: bytes | RPCError
+        self, server: ServerAddress, started_at: float, on_reply: ReplyCallback, outcome: bytes | RPCError
     ) -> None:
         try:
             if isinstance(outcome, bytes):
                 self._count(1, False)
-            elif self._should_retry(server, outcome, self._pool.loop.time() - began) or isinstance(outcome, Unsent):
+            elif self._should_retry(server, outcome, self._pool.loop.time() - started_at) or isinstance(
+                outcome, Unsent
+            ):
                 on_reply(None)
                 return
             else:

@@ -67,9 +67,9 @@ class RequestProcessor:
         If `data` is given, return as soon as the requests that begin in it have been served.
         """
         messages = MessageReader(RequestHeader, body_bytes_max=self.limits.body_bytes_max)
-        while first := data or await read():
-            messages.feed(first)
-            while messages.in_message:
+        while first_bytes := data or await read():
+            messages.feed(first_bytes)
+            while messages.is_mid_message:
                 header, body = messages.next() or await self._read_rest(messages, read)
                 outcome = await self.answer(service, header.method, body, peer)
                 if isinstance(outcome, bytes):

@@ -24,17 +24,17 @@ class ServedSession:
 
     def __init__(
         self,
-        requests: RequestProcessor,
+        request_processor: RequestProcessor,
         service: RequestDispatcher,
-        shortcut: FastPathHandler | None,
+        fast_path: FastPathHandler | None,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         peer: Address,
         clock: Clock,
     ) -> None:
-        self.requests = requests
+        self.requests = request_processor
         self.service = service
-        self.shortcut = shortcut
+        self.shortcut = fast_path
         self.peer = peer
         self.name = f"{peer[0]}:{peer[1]}"
         self.loop = asyncio.get_running_loop()
@@ -84,13 +84,13 @@ class ServedSession:
 class _ServedStream:
     """Serves the requests of one stream sequentially, as Consul does."""
 
-    __slots__ = ("_echoed", "_job", "_request", "_session", "_stream")
+    __slots__ = ("_echoed_header", "_job", "_request", "_session", "_stream")
 
     def __init__(self, session: ServedSession, stream: MuxStream) -> None:
         self._session = session
         self._stream = stream
         self._job: inline.Job | None = None
-        self._request = self._echoed = b""
+        self._request = self._echoed_header = b""
         stream.on_lost = self._on_lost
 
     def listen(self) -> None:
@@ -103,13 +103,13 @@ class _ServedStream:
     def _on_received(self, data: bytes) -> None:
         # Anything that arrives before the response is sent waits in the stream, which keeps requests in order.
         self._stream.tap = None
-        shortcut = self._session.shortcut
-        if shortcut is None or (call := netrpc.split_request(data)) is None:
+        fast_path = self._session.shortcut
+        if fast_path is None or (call := netrpc.split_request(data)) is None:
             self._start_job(data)
             return
         self._request = data
-        self._echoed, name, body = call
-        shortcut(name, body, self._on_reply)
+        self._echoed_header, name, body = call
+        fast_path(name, body, self._on_reply)
 
     def _on_reply(self, outcome: bytes | RPCError | None) -> None:
         request, self._request = self._request, b""
@@ -117,7 +117,7 @@ class _ServedStream:
             return
         if outcome is None:
             self._start_job(request)
-        elif self._stream.answer(netrpc.echo_response(self._echoed, outcome)):
+        elif self._stream.answer(netrpc.echo_response(self._echoed_header, outcome)):
             self._stream.tap = self._on_received
         else:
             self._start_job(b"")
@@ -132,12 +132,12 @@ class _ServedStream:
     async def _serve(self, data: bytes) -> None:
         """Serve the requests that have arrived, until the stream is idle or closed."""
         session, stream = self._session, self._stream
-        requests, log = session.requests, session.requests.log
+        request_processor, log = session.requests, session.requests.log
         try:
-            call = netrpc.split_request(data) if len(data) <= requests.limits.body_bytes_max else None
+            call = netrpc.split_request(data) if len(data) <= request_processor.limits.body_bytes_max else None
             # The common case: a small request that arrived in one piece.
-            if call is not None and session.scanner.is_whole(call[2]):
-                outcome = await requests.answer(session.service, call[1], call[2], session.peer)
+            if call is not None and session.scanner.is_complete(call[2]):
+                outcome = await request_processor.answer(session.service, call[1], call[2], session.peer)
                 # Write the header separately, to avoid copying a large body.
                 if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
                     stream.write(netrpc.echo_response(call[0], b""))
@@ -146,11 +146,11 @@ class _ServedStream:
                     self._job, stream.tap = None, self._on_received
                     return
                 data = b""
-            await stream.drain(requests.limits.reply_stall_s)
+            await stream.drain(request_processor.limits.reply_stall_s)
             while data or not stream.idle:
                 if not (data := data or await stream.read()):
                     break
-                await requests.serve_all(session.service, stream.read, self._write, session.peer, data)
+                await request_processor.serve_all(session.service, stream.read, self._write, session.peer, data)
                 data = b""
             else:
                 self._job, stream.tap = None, self._on_received

@@ -62,7 +62,7 @@ class RPCServer:
         self._log = log
         self._service = service
         self._fast_path = plain
-        self._anonymous = anonymous
+        self._anonymous_service = anonymous
         self._acceptor = Acceptor(tls or AgentTLS(), log, clock, datacenter=datacenter)
         self._limits = limits or RPCLimits()
         self._handlers: dict[int, ConnectionHandler] = {
@@ -105,7 +105,7 @@ class RPCServer:
 
     def set_connections_per_client(self, count: int) -> None:
         """Change the limit on connections from one address, on reload. 0 means no limit."""
-        self._connections.each_max = count
+        self._connections.per_peer_max = count
 
     def abort_callers(self) -> None:
         """Abort the connections that carry calls or subscriptions. Raft connections stay open."""
@@ -157,7 +157,7 @@ class RPCServer:
     async def _serve_protocol(self, connection: AcceptedConnection, peer: Address) -> None:
         handler = self._handlers.get(connection.protocol)
         if connection.anonymous:
-            handler = None if self._anonymous is None else partial(self._serve_single, self._anonymous)
+            handler = None if self._anonymous_service is None else partial(self._serve_single, self._anonymous_service)
         if handler is not None:
             await handler(connection.reader, connection.writer, peer)
         elif connection.protocol not in (FirstByte.RAFT, FirstByte.SNAPSHOT, FirstByte.GRPC):
@@ -176,10 +176,10 @@ class RPCServer:
             async with timeout(self._limits.write_timeout_s):
                 await writer.drain()
 
-        protocol, serving = writer.transport.get_protocol(), asyncio.current_task()
-        if not isinstance(protocol, PortProtocol) or serving is None or protocol.is_lost:
+        protocol, serve_task = writer.transport.get_protocol(), asyncio.current_task()
+        if not isinstance(protocol, PortProtocol) or serve_task is None or protocol.is_lost:
             return
-        protocol.on_lost = serving.cancel
+        protocol.on_lost = serve_task.cancel
         try:
             await self._request_processor.serve_all(service, read, write, peer)
         finally:

@@ -41,7 +41,7 @@ class ServerSession:
         """Whether the last attempt to send left calls in the queue, because the server accepted no more streams."""
         self.scanner = netrpc.WholeValueCheck()
         self.loop = asyncio.get_running_loop()
-        self.last_used = clock.monotonic()
+        self.last_used_at = clock.monotonic()
         self._is_retired = False
         self._clock = clock
         self._idle_streams_max = idle_streams_max
@@ -52,7 +52,7 @@ class ServerSession:
         self._deadlines: dict[Call, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         """A single timeout timer shared by all calls. It is not cancelled when they complete."""
-        self._timer_due = 0.0
+        self._timer_due_at = 0.0
         self._burst_timer: asyncio.TimerHandle | None = None
         connection.on_room = self._send_soon
 
@@ -69,15 +69,15 @@ class ServerSession:
             if timer is not None:
                 timer.cancel()
 
-    def call(self, name: str, body: bytes, timeout_s: float, done: DoneCallback, *, shared: bool) -> Call:
-        """Queue a call. `done` is invoked in a later callback. If `shared`, it may be merged with equal calls."""
+    def call(self, name: str, body: bytes, timeout_s: float, on_done: DoneCallback, *, shared: bool) -> Call:
+        """Queue a call. `on_done` is invoked in a later callback. If `shared`, it may be merged with equal calls."""
         unsent = self._unsent
         if shared and (call := unsent.get((name, body))) is not None:
-            call.askers.append(done)
+            call.askers.append(on_done)
             return call
         if len(unsent) >= BATCH_CALLS_MAX and self.connection.session.can_open:
             self._send()
-        call = Call(self, name, body, timeout_s, done)
+        call = Call(self, name, body, timeout_s, on_done)
         unsent[(name, body) if shared else call] = call
         if not self._is_send_scheduled:
             self._send_soon()
@@ -122,7 +122,7 @@ class ServerSession:
         call.sent(stream, netrpc.echo_response(header[1:], b""))
         self.in_flight += 1
         self._deadlines[call] = deadline = now + call.timeout_s
-        if self._timer is None or deadline < self._timer_due:
+        if self._timer is None or deadline < self._timer_due_at:
             self._arm(deadline)
         return True
 
@@ -137,7 +137,7 @@ class ServerSession:
         if self._burst_timer is None and len(self._idle) > self._idle_streams_max:
             self._burst_timer = self.loop.call_later(BURST_S, self._end_burst)
         self._on_call_done(call)
-        call.deliver(received_error(netrpc.call_failed(error), code) if error else body)
+        call.deliver(received_error(netrpc.call_error_text(error), code) if error else body)
 
     def fail_call(self, call: Call, failure: Failure | None) -> None:
         """Fail a call that will get no reply. A `failure` of None means that all its callers have left."""
@@ -162,10 +162,10 @@ class ServerSession:
     def _arm(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_due = self.loop.call_at(deadline, self._expire_calls), deadline
+        self._timer, self._timer_due_at = self.loop.call_at(deadline, self._expire_calls), deadline
 
     def _expire_calls(self) -> None:
-        self._timer, now = None, max(self.loop.time(), self._timer_due)
+        self._timer, now = None, max(self.loop.time(), self._timer_due_at)
         for call, deadline in list(self._deadlines.items()):
             if deadline <= now:
                 self.fail_call(call, TimeoutError())
@@ -182,58 +182,60 @@ class ServerSession:
 
     def _error_of(self, failure: Failure | None) -> RPCError:
         if not isinstance(failure, ConnectionLost | DecodeError):
-            return RPCError(netrpc.call_failed("i/o timeout"))
+            return RPCError(netrpc.call_error_text("i/o timeout"))
         # compat: Consul reports any broken connection as EOF, and reconnects for the next call. Calls in progress on
         # other streams continue.
         self._is_retired = True
         text = f"malformed response: {failure.reason}" if isinstance(failure, DecodeError) else netrpc.EOF
-        return RPCError(netrpc.call_failed(text))
+        return RPCError(netrpc.call_error_text(text))
 
     def _on_call_done(self, call: Call) -> None:
         del self._deadlines[call]
         self.in_flight -= 1
         if self._is_retired and not self.in_flight:
             self.connection.end()
-        self.last_used = self._clock.monotonic()
+        self.last_used_at = self._clock.monotonic()
 
 
 class Call:
     """One request, and the callers that wait for its reply."""
 
-    __slots__ = ("_reply_reader", "_session", "_success", "askers", "body", "name", "stream", "timeout_s")
+    __slots__ = ("_reply_reader", "_session", "_success_header", "askers", "body", "name", "stream", "timeout_s")
 
-    def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, done: DoneCallback) -> None:
+    def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, on_done: DoneCallback) -> None:
         self._session = session
         self._reply_reader: MessageReader[ResponseHeader] | None = None
         self.stream: MuxStream | None = None
         self.name = name
         self.body = body
         self.timeout_s = timeout_s
-        self.askers = [done]
+        self.askers = [on_done]
 
-    def sent(self, stream: MuxStream, success: bytes) -> None:
-        """Record that the request was sent on `stream`. `success` is the header that a successful reply starts with."""
-        self.stream, self._success, self.body = stream, success, b""
+    def sent(self, stream: MuxStream, success_header: bytes) -> None:
+        """Record that the request was sent on `stream`. `success_header` starts a successful reply."""
+        self.stream, self._success_header, self.body = stream, success_header, b""
         stream.tap = self._on_received
 
-    def leave(self, done: DoneCallback) -> None:
+    def leave(self, on_done: DoneCallback) -> None:
         """Remove a caller. When the last one leaves, the stream is reset, which ends a blocking query on the server."""
-        if done in self.askers:
-            self.askers.remove(done)
+        if on_done in self.askers:
+            self.askers.remove(on_done)
             if not self.askers:
                 self._session.fail_call(self, None)
 
     def deliver(self, outcome: bytes | RPCError) -> None:
         """Deliver the outcome to every caller."""
-        askers, self.askers = self.askers, []
-        for done in askers:
-            done(outcome)
+        callbacks, self.askers = self.askers, []
+        for on_done in callbacks:
+            on_done(outcome)
 
     def _on_received(self, data: bytes) -> None:
         session, stream = self._session, self.stream
         assert stream is not None, "sent"
         if self._reply_reader is None:
-            if data.startswith(self._success) and session.scanner.is_whole(body := data[len(self._success) :]):
+            if data.startswith(self._success_header) and session.scanner.is_complete(
+                body := data[len(self._success_header) :]
+            ):
                 session.complete_call(self, stream, "", body)
                 return
             self._reply_reader = MessageReader(ResponseHeader)
@@ -241,11 +243,11 @@ class Call:
             if not data:
                 raise ConnectionLost("EOF")
             self._reply_reader.feed(data)
-            answer = self._reply_reader.next()
-            if answer is not None and self._reply_reader.in_message:
+            response = self._reply_reader.next()
+            if response is not None and self._reply_reader.is_mid_message:
                 raise DecodeError("unexpected bytes after the response")
         except (ConnectionLost, DecodeError) as error:
             session.fail_call(self, error)
             return
-        if answer is not None:
-            session.complete_call(self, stream, answer[0].error, answer[1], answer[0].code)
+        if response is not None:
+            session.complete_call(self, stream, response[0].error, response[1], response[0].code)

@@ -34,13 +34,15 @@ from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 
 
-def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, settings: ACLSettings) -> AccessControl:
+def build_access_control(
+    core: Core, remote: RemoteCaller, http_client: HTTPClient, settings: ACLSettings
+) -> AccessControl:
     """Build the access control of a server with ACLs enabled. Called by `server.node.access_control`."""
     config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
-    primary = config.primary_datacenter or config.datacenter
+    primary_datacenter = config.primary_datacenter or config.datacenter
     datacenter_role = DatacenterRole(
         config.datacenter,
-        primary,
+        primary_datacenter,
         has_tokens=config.is_primary or settings.token_replication,
         presented=config.presented,
     )
@@ -59,14 +61,14 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
         agreed_ns=AgreedTime(env.clock, lambda: server_clock_offsets(core.lan), log).now_ns,
     )
 
-    denials = DenialRecorder(log, core.meters.refused, env.clock)
+    denial_recorder = DenialRecorder(log, core.meters.refused, env.clock)
     guard = Guard(
         tokens,
-        refused=denials,
+        refused=denial_recorder,
         is_local=tokens.is_local,
         basis=tokens.basis,
         key_list_policy=settings.key_list_policy,
-        tells_filtered=config.presented.filtered_header,
+        reports_filtered=config.presented.filtered_header,
         names_permissions=config.presented.names_permissions,
     )
 
@@ -77,12 +79,12 @@ def build_access_control(core: Core, remote: RemoteCaller, web: HTTPClient, sett
             raft,
             remote,
             log,
-            primary=primary,
+            primary=primary_datacenter,
             with_tokens=settings.token_replication,
             secret=lambda: core.tokens.replication,
             wall_ns=env.clock.wall_ns,
         )
-    validators = Validators(web, env.clock)
+    validators = Validators(http_client, env.clock)
 
     def families(blocking: BlockingQueries) -> Sequence[EndpointProvider]:
         parts = ACLDependencies(
@@ -139,7 +141,7 @@ def _make_resolver(
             source_datacenter=role.primary,
             copies=StoredLinks(store),
         )
-        remote_tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, opens_with_servers=False)
+        remote_tokens = RemoteTokens(source.look_up, settings, authorizers, clock, log, follows_server_acl_mode=False)
         primary = PrimaryDatacenter(remote_tokens, source)
     return ServerTokens(
         store,
@@ -153,5 +155,5 @@ def _make_resolver(
         primary=primary,
         has_tokens=role.has_tokens,
         leader_has_acls_off=leader_has_acls_off,
-        names_bootstrap=config.presented.names_missing_bootstrap,
+        reports_not_bootstrapped=config.presented.names_missing_bootstrap,
     )

@@ -23,7 +23,7 @@ from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import fields, replace, set_frozen_fields
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.protocols import Endpoint, RequestHandler
-from pyconsul_agent.state.rights import RightsBasis, empty_basis
+from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, batches, count_rows
 
@@ -47,22 +47,22 @@ class Guard:
         *,
         refused: DenialCallback,
         key_list_policy: bool = False,
-        tells_filtered: bool = False,
+        reports_filtered: bool = False,
         names_permissions: bool = False,
         methods: Mapping[str, Access] = ACCESS_BY_METHOD,
         is_local: Callable[[str], bool] = lambda secret: False,
-        basis: Callable[[str], RightsBasis] = empty_basis,
+        basis: Callable[[str], PermissionBasis] = empty_basis,
     ) -> None:
         """Create the guard.
 
         With `key_list_policy`, listing keys needs its own permission (`acl.enable_key_list_policy`). With
-        `tells_filtered`, replies report whether rows were omitted. With `names_permissions`, denials name the missing
+        `reports_filtered`, replies report whether rows were omitted. With `names_permissions`, denials name the missing
         permission. `is_local` recognizes the secrets of local tokens. `basis` reports when a secret's permissions last
         changed.
         """
         self._rights_basis = basis
         self._is_local_token = is_local
-        self._reports_filtered = tells_filtered
+        self._reports_filtered = reports_filtered
         self._explains_denials = names_permissions
         self._tokens = tokens
         self._on_denied = refused
@@ -78,27 +78,27 @@ class Guard:
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.uses_token:
             return _as_actor(run, _TOKENLESS_ACTORS[method.name]) if method.name in _TOKENLESS_ACTORS else run
-        tokens, judges, hide = self._tokens, endpoint.needs_token, access.filter
+        tokens, takes_caller, filter_reply = self._tokens, endpoint.needs_token, access.filter
         basis = self._rights_basis if access.uses_view or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
 
         async def guarded(request: Any) -> Any:
             caller = None
             try:
                 caller = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
-                rights = caller.authorizer
-                if not enforce(access, rights, request):
+                authorizer = caller.authorizer
+                if not enforce(access, authorizer, request):
                     return method.reply()
                 # compat: in Consul, a permission change alters the response but not its index.
-                changed_at = basis(request.token).changed_at
+                acl_change_index = basis(request.token).changed_at
                 # The token may have changed between a watcher's last response and this request. Blocking would leave
                 # the watcher with rows filtered by the old permissions, so respond immediately.
-                if changed_at and 0 < request.min_query_index < changed_at:
+                if acl_change_index and 0 < request.min_query_index < acl_change_index:
                     request = replace(request, min_query_index=0)
                 if method.is_read:
-                    reply = await (run(request, caller=caller) if judges else run(request))
+                    reply = await (run(request, caller=caller) if takes_caller else run(request))
                 else:
                     with acting_as(caller.actor):
-                        reply = await (run(request, caller=caller) if judges else run(request))
+                        reply = await (run(request, caller=caller) if takes_caller else run(request))
                 if method.is_read and request.min_query_index:
                     caller = tokens.resolve_nowait(request.token) or await tokens.resolve(request.token)
             except (PermissionDenied, TokenNotFound) as error:
@@ -107,16 +107,18 @@ class Guard:
                 ) from None
             # The token may have been changed while the read was blocked. The reply was computed with the old
             # permissions, and may contain rows that the caller can no longer see, so run the read again.
-            if caller.authorizer is not rights:
+            if caller.authorizer is not authorizer:
                 return await guarded(replace(request, min_query_index=0))
-            if changed_at and changed_at > reply.index:
-                set_frozen_fields(reply, index=changed_at)
+            if acl_change_index and acl_change_index > reply.index:
+                set_frozen_fields(reply, index=acl_change_index)
             was_filtered = False
-            is_of_peer = method.reads_peers and request.peer_name  # peer queries have already been filtered
-            if hide is not None and not is_of_peer:
-                is_large = rights is not MANAGE_ALL and count_rows(reply) > LARGE_ROW_COUNT
+            is_peer_query = method.reads_peers and request.peer_name  # peer queries have already been filtered
+            if filter_reply is not None and not is_peer_query:
+                is_large = authorizer is not MANAGE_ALL and count_rows(reply) > LARGE_ROW_COUNT
                 reply, was_filtered = (
-                    await run_paced(_filter_in_slices(hide, reply, rights)) if is_large else hide(reply, rights)
+                    await run_paced(_filter_in_slices(filter_reply, reply, authorizer))
+                    if is_large
+                    else filter_reply(reply, authorizer)
                 )
             if isinstance(reply, QueryMeta) and (was_filtered or reply.results_filtered_by_acls):
                 set_frozen_fields(
@@ -141,13 +143,13 @@ class Guard:
             self._on_denied(method, caller.accessor_id)
             raise PermissionDenied
 
-    async def admit(self, what: str, access: Access, secret: str) -> None:
+    async def admit(self, operation: str, access: Access, secret: str) -> None:
         """Authorize an operation that bypasses the dispatcher. Raises TokenNotFound or PermissionDenied."""
         caller = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
         try:
             enforce(access, caller.authorizer, None)
         except PermissionDenied as error:
-            raise self._denial_error(what, error, caller) from None
+            raise self._denial_error(operation, error, caller) from None
 
     def _denial_error(self, operation: str, error: RPCError, caller: ResolvedToken | None) -> RPCError:
         self._on_denied(operation, "" if caller is None else caller.accessor_id)
@@ -155,23 +157,23 @@ class Guard:
 
 
 def _as_actor(run: RequestHandler, actor: str) -> RequestHandler:
-    async def attributed(request: Any) -> Any:
+    async def run_as_actor(request: Any) -> Any:
         with acting_as(actor):
             return await run(request)
 
-    return attributed
+    return run_as_actor
 
 
-def _filter_in_slices(hide: Filter, reply: Any, rights: Authorizer) -> Steps[tuple[Any, bool]]:
-    """Apply `hide` to a large reply, one slice of its longest list at a time."""
+def _filter_in_slices(filter_reply: Filter, reply: Any, authorizer: Authorizer) -> Steps[tuple[Any, bool]]:
+    """Apply `filter_reply` to a large reply, one slice of its longest list at a time."""
     name = max((field.name for field in fields(reply)), key=lambda field_name: count_rows(getattr(reply, field_name)))
     if type(getattr(reply, name)) is not tuple:
-        return hide(reply, rights)
+        return filter_reply(reply, authorizer)
     rows: list[Any] = []
     was_filtered = False
     for batch in batches(getattr(reply, name)):
         yield
-        part, has_hidden = hide(replace(reply, **{name: batch}), rights)
+        part, has_hidden = filter_reply(replace(reply, **{name: batch}), authorizer)
         rows += getattr(part, name) or ()
         was_filtered |= has_hidden
     return replace(part, **{name: tuple(rows)}), was_filtered

@@ -9,8 +9,8 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.protocols import AdmitLarge, Endpoint, EndpointGuard, unguarded_handler
-from pyconsul_agent.state.rights import RightsBasis, empty_basis
+from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard, unguarded_handler
+from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 
 
 class EndpointProvider(Protocol):
@@ -22,7 +22,7 @@ class EndpointProvider(Protocol):
 class Admit(Protocol):
     """The signature of `guard.Guard.admit`."""
 
-    async def __call__(self, what: str, access: Access, secret: str) -> None: ...
+    async def __call__(self, operation: str, access: Access, secret: str) -> None: ...
 
 
 def keep_request_token(request: Any) -> Any:
@@ -30,7 +30,7 @@ def keep_request_token(request: Any) -> Any:
     return request
 
 
-async def admit_all(what: str, access: Access, secret: str) -> None:
+async def admit_all(operation: str, access: Access, secret: str) -> None:
     """Admit every caller. Used when ACLs are disabled."""
 
 
@@ -41,14 +41,14 @@ class AccessControl(Record):
     """The access control hooks that a server's parts use. The defaults are for a server with ACLs disabled."""
 
     tokens: TokenResolver = UnrestrictedResolver()
-    basis: Callable[[str], RightsBasis] = empty_basis
+    basis: Callable[[str], PermissionBasis] = empty_basis
     """Returns the state on which a secret's permissions depend."""
     guard: EndpointGuard = unguarded_handler
     strip_local_token: Callable[[Any], Any] = keep_request_token
     """Prepares a request for another datacenter."""
     admit: Admit = admit_all
     """Authorizes operations that bypass the dispatcher."""
-    admit_large: AdmitLarge | None = None
+    admit_large: AdmitLargeRequest | None = None
     """Authorizes callers before their large calls are decoded."""
     default_allow: bool = True
     """Whether connections are allowed between services that no intention matches."""

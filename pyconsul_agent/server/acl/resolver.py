@@ -31,12 +31,12 @@ from pyconsul_agent.runtime.tokens import RemoteTokens
 from pyconsul_agent.server.metadata_tables import SERVER_TOKEN
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.keys import exact_key, row_id
-from pyconsul_agent.state.rights import NO_BASIS, RightsBasis, rights_basis
+from pyconsul_agent.state.rights import NO_BASIS, PermissionBasis, permission_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 
-NOT_BOOTSTRAPPED = (
+NOT_BOOTSTRAPPED_ERROR = (
     "ACL system must be bootstrapped before making any requests that require authorization: ACL not found"
 )
 SET_UP_POLL_S = 0.05
@@ -84,7 +84,7 @@ class ServerTokens:
         patience_s: float,
         leader_has_acls_off: Callable[[], bool],
         has_tokens: bool = True,
-        names_bootstrap: bool = False,
+        reports_not_bootstrapped: bool = False,
         primary: PrimaryDatacenter | None = None,
     ) -> None:
         """Create the resolver.
@@ -96,7 +96,7 @@ class ServerTokens:
         """
         self._leader_has_acls_off = leader_has_acls_off
         self._stores_tokens = has_tokens
-        self._reports_not_bootstrapped = names_bootstrap
+        self._reports_not_bootstrapped = reports_not_bootstrapped
         self._wait_timeout_s = patience_s
         self._store = store
         self._agent_tokens = agent_tokens
@@ -107,7 +107,7 @@ class ServerTokens:
         self._recovery_token = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
         self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](CACHED_TOKENS_MAX)
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
-        self._rights_basis_cache = BoundedCache[str, RightsBasis](CACHED_TOKENS_MAX)
+        self._rights_basis_cache = BoundedCache[str, PermissionBasis](CACHED_TOKENS_MAX)
         watch = WatchSet()
         for table in acl.AUTHORIZATION_TABLES:
             watch.table(table)
@@ -118,11 +118,11 @@ class ServerTokens:
         self._token_cache.clear()
         self._rights_basis_cache.clear()
 
-    def basis(self, secret: str) -> RightsBasis:
+    def basis(self, secret: str) -> PermissionBasis:
         """Return the state on which a secret's permissions depend."""
         basis = self._rights_basis_cache.get(secret)
         if basis is None:
-            basis = rights_basis(self._store, effective_secret(secret))
+            basis = permission_basis(self._store, effective_secret(secret))
             if basis is not NO_BASIS:  # caching unknown secrets would evict valid ones
                 self._rights_basis_cache.put(secret, basis)
         return basis
@@ -165,9 +165,11 @@ class ServerTokens:
             return await self.resolve(secret)
         return self.resolve_nowait(secret) or self._reevaluate(await self._primary.tokens.resolve_promptly(secret))
 
-    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
-        return self._watch.run_while_authorized(secret, is_authorized, work)
+    def run_while_authorized(
+        self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
+    ) -> Awaitable[T]:
+        """Await the call, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
+        return self._watch.run_while_authorized(secret, is_authorized, awaitable)
 
     async def _resolve_after_acl_init(self, secret: str) -> ResolvedToken:
         """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
@@ -204,7 +206,7 @@ class ServerTokens:
         return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
 
     def _look_up(self, secret: str) -> ResolvedToken | None:
-        if self._agent_tokens.is_recovery(secret):
+        if self._agent_tokens.is_recovery_secret(secret):
             return self._recovery_token
         if self._is_server_token(secret):
             return ResolvedToken(MANAGE_ALL, alias=SERVER_TOKEN.prefix)
@@ -212,7 +214,7 @@ class ServerTokens:
         if token is None:
             if self._stores_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
                 if self._reports_not_bootstrapped and not acl_reads.bootstrap_index(self._store):
-                    raise TokenNotFound(NOT_BOOTSTRAPPED)
+                    raise TokenNotFound(NOT_BOOTSTRAPPED_ERROR)
                 raise TokenNotFound
             if self._primary is None:
                 return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
@@ -231,7 +233,7 @@ class ServerTokens:
         """
         if self._primary is None or resolved_token.token is None or resolved_token.fetched is None:
             return resolved_token
-        return self._primary.source.with_rights(resolved_token.token, resolved_token.fetched)
+        return self._primary.source.with_authorizer(resolved_token.token, resolved_token.fetched)
 
     def resolve_token(self, token: ACLToken) -> ResolvedToken:
         """Resolve a token's permissions in this datacenter."""

@@ -65,7 +65,7 @@ class TxnAuthorizer:
         if op.kv is not None:
             key = op.kv.dir_ent.key
             if op.kv.verb == "get-tree":
-                return self._authorizer.keys.highest_below(key) < READ
+                return self._authorizer.keys.highest_level_under(key) < READ
             return op.kv.verb == GET and not self._authorizer.key_read(key)
         if op.node is not None:
             requested_node = op.node.node

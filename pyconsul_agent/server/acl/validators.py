@@ -19,7 +19,7 @@ from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.unsupported import SUPPORTED_AUTH_METHODS, Unsupported
 from pyconsul_agent.wire.go.gotypes import quote
 
-REFETCH_S = 5.0
+REFETCH_INTERVAL_S = 5.0
 """How long a failure to fetch keys is cached before the fetch is retried."""
 FETCH_GAP_S = 1.0
 """The minimum time between key fetches. A token signed with an unknown key waits for the next fetch."""
@@ -45,8 +45,8 @@ class Validator(Protocol):
 class Validators:
     """Creates and caches a validator for each auth method."""
 
-    def __init__(self, web: HTTPClient, clock: Clock) -> None:
-        self._web = web
+    def __init__(self, http_client: HTTPClient, clock: Clock) -> None:
+        self._web = http_client
         self._clock = clock
         self._validator_cache = BoundedCache[str, tuple[ACLAuthMethod, Validator]](CACHED_VALIDATORS_MAX)
 
@@ -73,7 +73,7 @@ class Validators:
 class JWTValidator:
     """Validates JWTs signed by a third party, using configured or published keys."""
 
-    def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock) -> None:
         """Check the configuration and parse its keys. Raises ValueError."""
         jwt.check_config(config)
         self._config = config
@@ -84,13 +84,13 @@ class JWTValidator:
                 self._keys.append(jws.parse_pem_key(text))
             except ValueError as error:
                 raise ValueError(f"error parsing public key JWTValidationPubKeys[{position}]: {error}") from None
-        self._published_keys = None if self._keys else PublishedKeys(config, web, clock)
+        self._published_keys = None if self._keys else PublishedKeys(config, http_client, clock)
         self.empty_identity = jwt.empty_identity(config)
 
     async def check_provider(self) -> None:
         """Verify that the provider's published keys, if any, can be fetched. Raises ValueError or NetError."""
         if self._published_keys is not None:
-            await self._published_keys.keys(REFETCH_S)
+            await self._published_keys.keys(REFETCH_INTERVAL_S)
 
     async def login(self, credential: str) -> Identity:
         """Validate a JWT, and return the identity in its claims. Raises ValueError or NetError."""
@@ -105,13 +105,13 @@ class JWTValidator:
         allowed_algorithms = self._config.jwt_supported_algs or (("RS256",) if self._config.oidc_discovery_url else ())
         if allowed_algorithms and signed_token.algorithm not in allowed_algorithms:
             raise ValueError(f"error verifying token: algorithm {quote(signed_token.algorithm)} is not allowed")
-        if not await self._is_vouched_for(signed_token):
+        if not await self._has_trusted_signature(signed_token):
             raise ValueError("no known key successfully validated the token signature")
         claims = jwt.parse_claims(signed_token.payload, unique=self._published_keys is None)
         jwt.check_claims(self._config, claims, self._clock.wall_ns() / NANOSECONDS_PER_SECOND)
         return jwt.identity_from_claims(self._config, claims)
 
-    async def _is_vouched_for(self, token: jws.SignedToken) -> bool:
+    async def _has_trusted_signature(self, token: jws.SignedToken) -> bool:
         """Return whether a trusted key signed the token.
 
         On a mismatch, refetch published keys, which may have rotated.
@@ -126,9 +126,9 @@ class JWTValidator:
 class PublishedKeys:
     """The keys published at a JWKS URL, which is either configured or found by OpenID Connect Discovery."""
 
-    def __init__(self, config: JWTConfig, web: HTTPClient, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock) -> None:
         self._config = config
-        self._web = web
+        self._web = http_client
         self._clock = clock
         self._cached_keys: list[jws.Key] = []
         self._failure = ""
@@ -141,13 +141,13 @@ class PublishedKeys:
         Anyone can attempt a login, so only one fetch runs at a time. It serves all callers that arrived before it
         began.
         """
-        oldest = self._clock.monotonic() - age_max_s
-        if self._keys_cached_at > oldest:
+        cutoff = self._clock.monotonic() - age_max_s
+        if self._keys_cached_at > cutoff:
             return self._cached_keys
         async with self._fetch_lock:
-            since_s = self._clock.monotonic() - self._fetched_at
-            if since_s >= REFETCH_S if self._failure else self._keys_cached_at < oldest:
-                await sleep(max(FETCH_GAP_S - since_s, 0))
+            since_fetch_s = self._clock.monotonic() - self._fetched_at
+            if since_fetch_s >= REFETCH_INTERVAL_S if self._failure else self._keys_cached_at < cutoff:
+                await sleep(max(FETCH_GAP_S - since_fetch_s, 0))
                 started_at = self._clock.monotonic()
                 try:
                     self._cached_keys, self._failure, self._keys_cached_at = await self._fetch(), "", started_at
@@ -198,11 +198,11 @@ class PublishedKeys:
 class KubernetesValidator:
     """Validates service account tokens by having their cluster's API server review them."""
 
-    def __init__(self, config: KubernetesConfig, web: HTTPClient) -> None:
+    def __init__(self, config: KubernetesConfig, http_client: HTTPClient) -> None:
         """Check the configuration. Raises ValueError."""
         kubernetes.check_config(config)
         self._config = config
-        self._web = web
+        self._web = http_client
         self.empty_identity = kubernetes.identity(KubernetesFields().service_account)
 
     async def check_provider(self) -> None:
@@ -215,7 +215,7 @@ class KubernetesValidator:
         except ValueError as error:
             raise ValueError(f"failed to parse and validate JWT: {error}") from None
         account = kubernetes.parse_service_account(
-            await self._send_request(kubernetes.REVIEWS, kubernetes.token_review_body(credential))
+            await self._send_request(kubernetes.REVIEWS_PATH, kubernetes.token_review_body(credential))
         )
         try:
             account = kubernetes.apply_name_annotation(

@@ -55,8 +55,8 @@ class VisibleRows(Generic[RowT]):
     @property
     def rows(self) -> dict[bytes, RowT]:
         """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
-        rights, rows = self._view.rights, self._table.rows
-        return {} if self._hides_all else {key: row for key, row in rows.items() if self._can_see(rights, row)}
+        authorizer, rows = self._view.rights, self._table.rows
+        return {} if self._hides_all else {key: row for key, row in rows.items() if self._can_see(authorizer, row)}
 
     def get(self, key: bytes) -> RowT | None:
         row = self._table.get(key)
@@ -69,7 +69,7 @@ class VisibleRows(Generic[RowT]):
         return run_steps(self.lookup_in_steps(index, key))
 
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
-        if self._is_blind_below(prefix):
+        if self._hides_all_under(prefix):
             self._view.has_hidden |= self._table.has_prefix(prefix)
             return []
         return (
@@ -82,31 +82,31 @@ class VisibleRows(Generic[RowT]):
     def _lookup_candidates(self, index: str, key: bytes) -> list[RowT]:
         if not self._hides_all:
             return self._table.lookup(index, key)
-        first = self._table.first(index, key)
-        return [] if first is None else [first]
+        first_row = self._table.first(index, key)
+        return [] if first_row is None else [first_row]
 
-    def _is_blind_below(self, prefix: bytes) -> bool:
+    def _hides_all_under(self, prefix: bytes) -> bool:
         return self._hides_all
 
     def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
-        rights, can_see = self._view.rights, self._can_see
-        visible_rows = [row for row in rows if can_see(rights, row)]
+        authorizer, can_see = self._view.rights, self._can_see
+        visible_rows = [row for row in rows if can_see(authorizer, row)]
         self._view.has_hidden |= len(visible_rows) < len(rows)
         return visible_rows
 
 
-def _reads_whole_tree(rights: Authorizer, prefix: bytes) -> bool:
-    return rights.keys.lowest_below(prefix) >= READ
+def _can_read_whole_tree(authorizer: Authorizer, prefix: bytes) -> bool:
+    return authorizer.keys.lowest_level_under(prefix) >= READ
 
 
 class _VisibleKeys(VisibleRows[Any]):
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[Any]]:
-        if _reads_whole_tree(self._view.rights, prefix):
+        if _can_read_whole_tree(self._view.rights, prefix):
             return self._table.scan_in_steps(prefix)
         return super().scan_in_steps(prefix)
 
-    def _is_blind_below(self, prefix: bytes) -> bool:
-        return self._view.rights.keys.highest_below(prefix) < READ
+    def _hides_all_under(self, prefix: bytes) -> bool:
+        return self._view.rights.keys.highest_level_under(prefix) < READ
 
 
 class _VisibleInstances(VisibleRows[ServiceRow]):
@@ -140,16 +140,16 @@ class _VisibleEntries(VisibleRows[ConfigEntry]):
         return rows
 
 
-def _sees_instance(rights: Authorizer, row: ServiceRow) -> bool:
-    return rights.node_read(row.node) and rights.service_read(row.service.service)
+def _can_see_instance(authorizer: Authorizer, row: ServiceRow) -> bool:
+    return authorizer.node_read(row.node) and authorizer.service_read(row.service.service)
 
 
-def _sees_mapping(rights: Authorizer, row: GatewayService) -> bool:
-    return rights.service_read(row.gateway.name) and visible.can_see_gateway_service(rights, row)
+def _can_see_mapping(authorizer: Authorizer, row: GatewayService) -> bool:
+    return authorizer.service_read(row.gateway.name) and visible.can_see_gateway_service(authorizer, row)
 
 
-def _sees_gateways(rights: Authorizer, row: FederationState) -> bool:
-    return not row.mesh_gateways or any(visible.can_see_instance(rights, gateway) for gateway in row.mesh_gateways)
+def _can_see_gateways(authorizer: Authorizer, row: FederationState) -> bool:
+    return not row.mesh_gateways or any(visible.can_see_instance(authorizer, gateway) for gateway in row.mesh_gateways)
 
 
 class View:
@@ -158,8 +158,8 @@ class View:
     Config entries are not filtered, because they determine what the visible rows mean. Use `EntryView` to list them.
     """
 
-    def __init__(self, unfiltered: Tables, rights: Authorizer) -> None:
-        self.rights = rights
+    def __init__(self, unfiltered: Tables, authorizer: Authorizer) -> None:
+        self.rights = authorizer
         self.has_hidden = False
         """Whether any row was omitted because the caller may not read it."""
         self.hidden_services: set[str] = set()
@@ -192,25 +192,25 @@ class View:
     @cached_property
     def services(self) -> Any:
         return self._table(
-            self._unfiltered.services, _sees_instance, (self.rights.nodes, self.rights.services), _VisibleInstances
+            self._unfiltered.services, _can_see_instance, (self.rights.nodes, self.rights.services), _VisibleInstances
         )
 
     @cached_property
     def checks(self) -> Any:
-        rights, table = self.rights, self._unfiltered.checks
-        if rights.node_read_all() and rights.service_read_all():
+        authorizer, table = self.rights, self._unfiltered.checks
+        if authorizer.node_read_all() and authorizer.service_read_all():
             return table
-        return _VisibleChecks(self, table, visible.can_see_check, rights.nodes.highest < READ)
+        return _VisibleChecks(self, table, visible.can_see_check, authorizer.nodes.highest < READ)
 
     @cached_property
     def gateway_services(self) -> Any:
-        return self._table(self._unfiltered.gateway_services, _sees_mapping, (self.rights.services,))
+        return self._table(self._unfiltered.gateway_services, _can_see_mapping, (self.rights.services,))
 
     @cached_property
     def federation_states(self) -> Any:
         """The federation states, for listing mesh gateways. Hidden gateways are removed later by the reply filter."""
         return self._table(
-            self._unfiltered.federation_states, _sees_gateways, (self.rights.nodes, self.rights.services)
+            self._unfiltered.federation_states, _can_see_gateways, (self.rights.nodes, self.rights.services)
         )
 
     @cached_property
@@ -226,15 +226,15 @@ class View:
         """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
         scratch_view = View(self._unfiltered, self.rights)
         return scratch_view._table(
-            self._unfiltered.tombstones, lambda rights, row: True, (self.rights.keys,), _VisibleKeys
+            self._unfiltered.tombstones, lambda authorizer, row: True, (self.rights.keys,), _VisibleKeys
         )
 
     @cached_property
     def prepared_queries(self) -> Any:
-        rights, table = self.rights, self._unfiltered.prepared_queries
-        if rights.acl_write():
+        authorizer, table = self.rights, self._unfiltered.prepared_queries
+        if authorizer.acl_write():
             return table
-        return VisibleRows(self, table, visible.can_see_query, rights.queries.highest < READ)
+        return VisibleRows(self, table, visible.can_see_query, authorizer.queries.highest < READ)
 
 
 class NameView(View):
@@ -246,8 +246,8 @@ class NameView(View):
 
     @cached_property
     def services(self) -> Any:
-        def sees(rights: Authorizer, row: ServiceRow) -> bool:
-            return rights.service_read(row.service.service)
+        def sees(authorizer: Authorizer, row: ServiceRow) -> bool:
+            return authorizer.service_read(row.service.service)
 
         return self._table(self._unfiltered.services, sees, (self.rights.services,), _VisibleInstances)
 
@@ -274,34 +274,36 @@ class _StoreView:
         self.hidden_services = tables.hidden_services
 
 
-def filtered_store(store: Store, rights: Authorizer, form: type[View] = View) -> Store:
+def filtered_store(store: Store, authorizer: Authorizer, form: type[View] = View) -> Store:
     """Return the current store as seen with these permissions."""
-    return store if rights is MANAGE_ALL else cast(Store, _StoreView(store, form(store.tables, rights)))
+    return store if authorizer is MANAGE_ALL else cast(Store, _StoreView(store, form(store.tables, authorizer)))
 
 
 @lru_cache(maxsize=AUTHORIZERS_MAX)
-def filtered_tables(rights: Authorizer, form: type[View]) -> frozenset[str]:
+def filtered_tables(authorizer: Authorizer, view_type: type[View]) -> frozenset[str]:
     """Return the attribute names of the tables from which a view with these permissions may omit rows."""
-    view = form(_NO_ROWS, rights)
+    view = view_type(_NO_ROWS, authorizer)
     return frozenset(name for name, table in vars(_NO_ROWS).items() if getattr(view, name) is not table)
 
 
-def sees_same_results(store: Store, rights: Authorizer, form: type[View], table: str, table_reads: TableReads) -> bool:
+def sees_same_results(
+    store: Store, authorizer: Authorizer, view_type: type[View], table: str, table_reads: TableReads
+) -> bool:
     """Return whether the recorded reads of a table, which must be current, have the same results in a caller's view."""
     if table in ("kvs", "tombstones") and table_reads.reads is not None and len(table_reads.reads) == 1:
         method, arguments, _ = table_reads.reads[0]
-        if method == "scan" and _reads_whole_tree(rights, *arguments):
+        if method == "scan" and _can_read_whole_tree(authorizer, *arguments):
             return True
-    return table_reads.match(getattr(filtered_store(store, rights, form).tables, table))
+    return table_reads.match(getattr(filtered_store(store, authorizer, view_type).tables, table))
 
 
 def _on_imported_rows(
-    peer: str, rights: Authorizer, query: Callable[[Store, WatchSet], Any]
+    peer: str, authorizer: Authorizer, query: Callable[[Store, WatchSet], Any]
 ) -> Callable[..., Steps[Any]]:
     """Adapt a catalog query to read the rows imported from a peer. The caller sees either all of them or none."""
 
     def steps(store: Store, watch: WatchSet) -> Steps[Any]:
-        is_hidden, looked_at = not rights.imports_read(), WatchSet()
+        is_hidden, looked_at = not authorizer.imports_read(), WatchSet()
         reply = query(peer_catalog(store, peer, is_hidden=is_hidden), looked_at)
         if not isinstance(reply, QueryMeta):
             reply = yield from reply
@@ -320,12 +322,12 @@ def has_hidden_rows(view: Store) -> bool:
 
 
 def with_filtered_view(
-    store: Store, rights: Authorizer, query: Callable[[Store, WatchSet], ReplyT], form: type[View] = View
+    store: Store, authorizer: Authorizer, query: Callable[[Store, WatchSet], ReplyT], form: type[View] = View
 ) -> Callable[[WatchSet], ReplyT]:
     """Wrap a query for `Blocking.run` so that each run reads a fresh view and reports whether rows were omitted."""
 
     def run(watch: WatchSet) -> ReplyT:
-        view = filtered_store(store, rights, form)
+        view = filtered_store(store, authorizer, form)
         reply = query(view, watch)
         if view is not store and has_hidden_rows(view):
             set_frozen_fields(reply, results_filtered_by_acls=True)
@@ -336,7 +338,7 @@ def with_filtered_view(
 
 def on_frozen_view(
     store: Store,
-    rights: Authorizer,
+    authorizer: Authorizer,
     query: Callable[[Store, WatchSet], Steps[ReplyT]],
     form: type[View] = View,
     *,
@@ -348,10 +350,10 @@ def on_frozen_view(
     that were imported from that cluster peer.
     """
     if peer:
-        query, rights = _on_imported_rows(peer, rights, query), MANAGE_ALL
+        query, authorizer = _on_imported_rows(peer, authorizer, query), MANAGE_ALL
 
     def steps(source: Store, watch: WatchSet) -> Steps[ReplyT]:
-        view = filtered_store(source, rights, form)
+        view = filtered_store(source, authorizer, form)
         reply = yield from query(view, watch)
         if view is not source and has_hidden_rows(view):
             set_frozen_fields(reply, results_filtered_by_acls=True)

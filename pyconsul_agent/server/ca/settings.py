@@ -15,7 +15,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.ca.vault_login import auth_method, check_files
 from pyconsul_agent.structs.base import Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
-from pyconsul_agent.structs.unsupported import NOT_FOR_VAULT, SUPPORTED_CA_PROVIDERS, Unsupported
+from pyconsul_agent.structs.unsupported import SUPPORTED_CA_PROVIDERS, UNSUPPORTED_VAULT_KEYS, Unsupported
 from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
@@ -48,7 +48,7 @@ STORED_NAMES = (
     "TLSSkipVerify",
     "AuthMethod",
 )
-NO_ADDRESS = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
+NO_ADDRESS_ERROR = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
 DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
 NEWER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
 FILE_SETTINGS = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
@@ -148,13 +148,13 @@ def vault_settings(settings: CASettings, own_block: Mapping[str, Any], environ: 
     elif environ.get("VAULT_SKIP_VERIFY", "").lower() in ("1", "t", "true"):
         overrides["tls_skip_verify"] = True
     if not overrides["address"].startswith(("http://", "https://")):
-        raise ValueError(NO_ADDRESS)
+        raise ValueError(NO_ADDRESS_ERROR)
     return replace(settings, **overrides)
 
 
 def configuration_warnings(provider: str, block: Mapping[str, Any]) -> list[str]:
     """Return the problems in `connect.ca_provider` and `connect.ca_config` that can be found without reading files."""
-    known_keys = {*map(_normalize_key, STORED_NAMES), *FILE_SETTINGS, *NOT_FOR_VAULT, "clusterid"}
+    known_keys = {*map(_normalize_key, STORED_NAMES), *FILE_SETTINGS, *UNSUPPORTED_VAULT_KEYS, "clusterid"}
     lines = [
         f"connect.ca_config.{key} is unknown and will be ignored"
         for key in block
@@ -188,7 +188,7 @@ def parse_settings(config: CAConfiguration) -> CASettings:
                 raise ValueError(
                     f"{key} is only allowed in the agent's configuration: send the file's content as {name}"
                 )
-            if config.provider == "vault" and value and _normalize_key(key) in NOT_FOR_VAULT:
+            if config.provider == "vault" and value and _normalize_key(key) in UNSUPPORTED_VAULT_KEYS:
                 raise ValueError(Unsupported.VAULT_KEY.refusal(key))
         settings = decode_settings(config)
         _validate(settings)
@@ -207,7 +207,7 @@ def _validate_vault(settings: CASettings) -> None:
     method = auth_method(settings.auth_method)
     may_be_in_environment = not settings.address and (settings.token or method)
     if not may_be_in_environment and not settings.address.startswith(("http://", "https://")):
-        raise ValueError(NO_ADDRESS)
+        raise ValueError(NO_ADDRESS_ERROR)
     if not settings.token and method is None:
         raise ValueError("must provide a Vault token or configure a Vault auth method")
     if settings.token and method is not None:

@@ -42,7 +42,7 @@ class CSRSigner:
                 root, leaf = await self._sign_with_retry(request)
         except ValueError as error:
             raise RPCError(str(error)) from None
-        index = await self._tables.count_leaf(self._datacenter)
+        index = await self._tables.next_leaf_index(self._datacenter)
         await self._pacer.wait_turn()
         return issued_cert_reply(leaf, request.identity, root, index)
 
@@ -71,11 +71,13 @@ class CSRSigner:
 
     def _authorize(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
         """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
-        identity, rights = request.identity, caller.authorizer
+        identity, authorizer = request.identity, caller.authorizer
         if identity.role:
-            if not (rights.acl_write() if identity.role == SERVER else rights.mesh_write()):
+            if not (authorizer.acl_write() if identity.role == SERVER else authorizer.mesh_write()):
                 raise PermissionDenied(lacks="acl:write" if identity.role == SERVER else "mesh:write")
-        elif not (rights.node_write(identity.name) if identity.is_agent else rights.service_write(identity.name)):
+        elif not (
+            authorizer.node_write(identity.name) if identity.is_agent else authorizer.service_write(identity.name)
+        ):
             raise PermissionDenied(lacks="node:write" if identity.is_agent else "service:write", on=identity.name)
         # compat: Consul signs this name for any service, whose holder could then pose as the servers to cluster peers.
         if identity.role != SERVER and any(

@@ -71,7 +71,7 @@ class CATables:
         """Allocate an unused certificate serial number."""
         return int(await self.apply(CARequest(op="increment-provider-serial")))
 
-    async def count_leaf(self, datacenter: str) -> int:
+    async def next_leaf_index(self, datacenter: str) -> int:
         """Increment the leaf index, and return it for a new leaf."""
         request = CALeafRequest(op="increment-index", datacenter=datacenter)
         return int(await propose(self._proposer, CommandType.CONNECT_CA_LEAF, request))
@@ -83,16 +83,16 @@ class CATables:
         await self.barrier()  # another server may have been leader while the key was generated
         if self.roots()[0] != index or (self.config() or CAConfiguration()).modify_index != config.modify_index:
             raise RPCError(CONCURRENT_CHANGE_ERROR)
-        obsolete = {row.id for row in self._store.tables.ca_provider.scan()}
+        obsolete_ids = {row.id for row in self._store.tables.ca_provider.scan()}
         # Generated keys share one ID, so the new key is stored in a temporary row while the old one may be in use.
-        first_id = f"pending-{index}" if key.id in obsolete else key.id
+        first_id = f"pending-{index}" if key.id in obsolete_ids else key.id
         if key.private_key:
             await self.apply(CARequest(op="set-provider-state", provider_state=replace(key, id=first_id)))
-            obsolete = (obsolete | {first_id}) - {key.id}
+            obsolete_ids = (obsolete_ids | {first_id}) - {key.id}
         await self.apply(CARequest(op="set-roots-config", index=index, roots=tuple(roots), config=config))
         if key.private_key and first_id != key.id:
             await self.apply(CARequest(op="set-provider-state", provider_state=key))
-        for row_id in sorted(obsolete):
+        for row_id in sorted(obsolete_ids):
             await self.apply(CARequest(op="delete-provider-state", provider_state=CAConsulProviderState(id=row_id)))
 
     async def apply(self, request: CARequest) -> Any:

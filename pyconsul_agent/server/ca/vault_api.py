@@ -36,10 +36,10 @@ RefusalsByUser = BoundedCache[tuple[str, ...], LoginFailures]
 class VaultAPI:
     """A client for Vault's HTTP API. Methods raise RPCError, whose text never contains the token."""
 
-    def __init__(self, settings: CASettings, http: HTTPCall, env: Env, refusals: RefusalsByUser) -> None:
+    def __init__(self, settings: CASettings, http_call: HTTPCall, env: Env, refusals: RefusalsByUser) -> None:
         """Create the client. All configurations share `refusals`, because Vault counts failures per user."""
         self.settings = settings
-        self._http = http
+        self._http = http_call
         self._env = env
         self._tls: AgentTLS | None = None
         self._auth_method = auth_method(settings.auth_method)
@@ -81,28 +81,32 @@ class VaultAPI:
                 "lease_duration",
             )
         if self._auth_method is not None and left_s < lease_s / 2:  # the token is close to its maximum TTL
-            await self._log_in(instead_of=self._token)
+            await self._log_in(stale_token=self._token)
             left_s = lease_s
         return min(max(left_s / 3, RENEWAL_MIN_S), RENEWAL_MAX_S) if left_s else RENEWAL_MAX_S
 
-    async def _send_request(self, method: str, path: str, body: bytes, absent: tuple[int, ...]) -> tuple[int, str]:
+    async def _send_request(
+        self, method: str, path: str, body: bytes, absent_statuses: tuple[int, ...]
+    ) -> tuple[int, str]:
         if not self._token:
-            await self._log_in(instead_of="")
+            await self._log_in(stale_token="")
         token = self._token
-        status, answer = await self._send(method, path, body, token)
-        if status == FORBIDDEN and status not in absent and self._auth_method is not None:
+        status, response_body = await self._send(method, path, body, token)
+        if status == FORBIDDEN and status not in absent_statuses and self._auth_method is not None:
             if self._env.clock.monotonic() - self._logged_in_at >= LOGIN_PAUSE_S:
-                await self._log_in(instead_of=token)
+                await self._log_in(stale_token=token)
             if self._token != token:
-                status, answer = await self._send(method, path, body, self._token)
-        return status, "" if status in absent else self._response_text(f"{method} {path}", status, answer)
+                status, response_body = await self._send(method, path, body, self._token)
+        return status, "" if status in absent_statuses else self._response_text(
+            f"{method} {path}", status, response_body
+        )
 
-    async def _log_in(self, *, instead_of: str) -> None:
-        """Log in to replace the token `instead_of`. Concurrent requests share one login."""
+    async def _log_in(self, *, stale_token: str) -> None:
+        """Log in to replace the token `stale_token`. Concurrent requests share one login."""
         method = self._auth_method
         assert method is not None
         async with self._login_lock:
-            if self._token != instead_of:
+            if self._token != stale_token:
                 return
             read = bounded_reader(self._env.files)
             try:
@@ -115,16 +119,18 @@ class VaultAPI:
     async def _send_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
         body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
-        user = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
-        refusals = self._refused_logins.get_and_touch(user) or self._refused_logins.put(user, LoginFailures(kind))
+        user_key = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
+        refusals = self._refused_logins.get_and_touch(user_key) or self._refused_logins.put(
+            user_key, LoginFailures(kind)
+        )
         if (wait_s := refusals.wait_s(body, now())) > 0:
             raise RPCError(f"not retrying this login for another {math.ceil(wait_s)} s; last error: {refusals.reason}")
         if now() < self._retry_at:
             raise RPCError(self._failure)
         status = 0
         try:
-            status, answer = await self._send("POST", path, body, "")
-            token = _response_section("auth", path, self._response_text(f"POST {path}", status, answer)).get(
+            status, response_body = await self._send("POST", path, body, "")
+            token = _response_section("auth", path, self._response_text(f"POST {path}", status, response_body)).get(
                 "client_token"
             )
             if not isinstance(token, str) or not token:
@@ -153,11 +159,11 @@ class VaultAPI:
         except (ConfigError, NetError) as error:
             raise RPCError(f"Vault: {error}") from None
 
-    def _response_text(self, request: str, status: int, answer: bytes) -> str:
+    def _response_text(self, request: str, status: int, response_body: bytes) -> str:
         if status not in (200, 204):
-            reason = _error_text(answer).replace(self._token or "<token>", "<token>")[:ERROR_CHARS_MAX]
+            reason = _error_text(response_body).replace(self._token or "<token>", "<token>")[:ERROR_CHARS_MAX]
             raise RPCError(f"Vault: {request}: status {status}: {reason}")
-        return answer.decode("utf-8", "replace")
+        return response_body.decode("utf-8", "replace")
 
     def _load_tls(self) -> AgentTLS:
         settings = self.settings
@@ -180,9 +186,9 @@ def _duration_field(part: Mapping[str, Any], name: str) -> float:
     return value if isinstance(value, int | float) and value > 0 else 0
 
 
-def _error_text(answer: bytes) -> str:
+def _error_text(response_body: bytes) -> str:
     """Extract the error text. Only Vault's own format is quoted, because the address may belong to another server."""
     try:
-        return " ".join("; ".join(json.loads(answer)["errors"]).split())
+        return " ".join("; ".join(json.loads(response_body)["errors"]).split())
     except (ValueError, TypeError, KeyError, RecursionError):
         return "not a response from Vault"

@@ -29,9 +29,9 @@ from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import (
     API_GATEWAY,
     BOUND_API_GATEWAY,
+    CONSUL_1_10_KINDS,
     INLINE_CERTIFICATE,
     KINDS,
-    REFERENCE_KINDS,
     SERVICE_DEFAULTS,
     SERVICE_INTENTIONS,
     ConfigEntry,
@@ -56,7 +56,7 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import quote
 
 UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "delete-cas"
-NOT_MIGRATED = "Intentions are read only while being upgraded to config entries"
+NOT_MIGRATED_ERROR = "Intentions are read only while being upgraded to config entries"
 
 
 class ConfigEntries(StoreService):
@@ -89,7 +89,7 @@ class ConfigEntries(StoreService):
         kind = entry_kind(request.entry)
         if kind in KINDS and not KINDS[kind].written_by_users:
             raise PermissionDenied("Permission denied: only writeable by controller")
-        if kind not in REFERENCE_KINDS:
+        if kind not in CONSUL_1_10_KINDS:
             self._require_storable(request.entry)
         _, existing_entry = config_entry.get(self._store, WatchSet(), kind, entry_name(request.entry))
         authorize_replacement(caller.authorizer, request.entry, existing_entry)
@@ -97,7 +97,7 @@ class ConfigEntries(StoreService):
             if not self._connect_enabled():
                 raise RPCError(CONNECT_DISABLED)
             if not in_config_entries(self._store.tables):
-                raise RPCError(NOT_MIGRATED)
+                raise RPCError(NOT_MIGRATED_ERROR)
         return config_entry.to_stored_form(request.entry)
 
     @rpc_handler(methods.CONFIG_ENTRY_APPLY)
@@ -137,9 +137,9 @@ class ConfigEntries(StoreService):
 
     def _reject_diverging_entry(self, entry: ConfigEntry) -> None:
         """Raise RPCError for an entry that Consul and pyconsul servers would apply differently."""
-        if (other := mixed_servers.other_capitalization(self._store.tables, entry)) and (
+        if (other_spelling := mixed_servers.other_capitalization(self._store.tables, entry)) and (
             problem := self._version_gate.own_refusal(
-                f"spelling one service name as both {quote(entry_name(entry))} and {quote(other)}"
+                f"spelling one service name as both {quote(entry_name(entry))} and {quote(other_spelling)}"
             )
         ):
             raise RPCError(problem)
@@ -251,13 +251,13 @@ class ConfigEntries(StoreService):
         self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedGenericConfigEntries:
         """List the entries of several kinds, by default those of Consul 1.10. An unknown kind has no entries."""
-        kinds = frozenset(request.kinds or REFERENCE_KINDS)
+        kinds = frozenset(request.kinds or CONSUL_1_10_KINDS)
         index, rows = config_entry.by_kind(store, watch, "")
         entries = tuple(self._visible_entry(row, watch, caller) for row in rows if entry_kind(row) in kinds)
         if not request.knows_header_fields:  # Consul's servers in a secondary datacenter replicate with this method
-            from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
+            from pyconsul_agent.structs.header_patterns import entry_for_older_agents
 
-            entries = tuple(map(entry_for_earlier_agents, entries))
+            entries = tuple(map(entry_for_older_agents, entries))
         return IndexedGenericConfigEntries(index=index, entries=entries)
 
     @rpc_handler(methods.CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG)

@@ -52,8 +52,12 @@ if TYPE_CHECKING:
     from pyconsul_agent.server.history.rollback import Plan
 
 HISTORY_DISABLED_MESSAGE = "the server keeps no journal (history.enabled is false)"
-OTHER_HISTORY = "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
-UNKNOWN_HISTORY = "the server cannot verify that the position belongs to its history: its journal starts at a snapshot"
+OTHER_HISTORY_ERROR = (
+    "the position belongs to another history: the cluster was rebuilt or recovered, or its journal was lost"
+)
+UNKNOWN_HISTORY_ERROR = (
+    "the server cannot verify that the position belongs to its history: its journal starts at a snapshot"
+)
 ERASE_WAIT_S = 20.0
 """How long to wait for a server to erase values from its journal, which requires reading every segment."""
 ERASE_POLL_S = 0.05
@@ -70,7 +74,7 @@ class History(RPCService):
 
     def __init__(
         self,
-        keeper: JournalLifecycle,
+        lifecycle: JournalLifecycle,
         store: Store,
         proposer: Proposer,
         blocking: BlockingQueries,
@@ -85,9 +89,9 @@ class History(RPCService):
         own_id: str,
         lists: bool,
     ) -> None:
-        journal = keeper.journal
+        journal = lifecycle.journal
         self._journal_and_reader = None if journal is None else (journal, Reader(journal))
-        self._call_server = keeper.ask
+        self._call_server = lifecycle.ask
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
@@ -130,22 +134,26 @@ class History(RPCService):
             return not request.follows  # a blocking read cannot be delegated to another server
         journal, changes = self._journal_and_reader[0], reply.changes or ()
         if reply.gone:
-            return reply.gone != OTHER_HISTORY and request.after <= reply.index
+            return reply.gone != OTHER_HISTORY_ERROR and request.after <= reply.index
         if request.rest and not changes and request.after <= journal.complete_after:
             return True  # the first part of this commit may have come from another server
         is_full_of_recent = request.newest and reply.more and changes[0].index > journal.complete_after
-        if not request.follows and journal.is_young and not is_full_of_recent:
+        if not request.follows and journal.peers_may_have_more and not is_full_of_recent:
             return True
         # A client that follows changes makes many requests, so skip searching other servers for values that are not
         # kept here.
         prefixes = journal.values.prefixes if request.follows else (b"",)
-        recent = (
+        recent_changes = (
             change for change in changes if change.time_ns >= journal.oldest_ns and change.key.startswith(prefixes)
         )
-        return request.values and any(map(lacks_value, recent))
+        return request.values and any(map(lacks_value, recent_changes))
 
-    def _explain_missing(self, reason: str, silent: list[str]) -> str:
-        return explain_missing_changes(reason, silent) if self._peers.others() and reason != OTHER_HISTORY else reason
+    def _explain_missing(self, reason: str, unresponsive_servers: list[str]) -> str:
+        return (
+            explain_missing_changes(reason, unresponsive_servers)
+            if self._peers.others() and reason != OTHER_HISTORY_ERROR
+            else reason
+        )
 
     async def _local_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes from this server's journal. A blocking request waits for the first one."""
@@ -158,7 +166,7 @@ class History(RPCService):
         after, deadline = request.after, self._blocking.deadline(request)
         can_block = request.follows and request.min_query_index > 0 and not request.before
 
-        def untouched_so_far() -> None:
+        def on_wait_end() -> None:
             nonlocal after
             # This runs inside the commit that wakes the reader, when `applied` is still the entry before it. No earlier
             # commit touched the watch set, so the reader can skip them all. Otherwise, a reader that waited for long
@@ -170,7 +178,7 @@ class History(RPCService):
             # that the reader's position still belongs to this log.
             if not self._is_state_settled():
                 raise RPCError(RESTORING_ERROR)
-            if reason := self._not_of_this_log(journal, request):
+            if reason := self._foreign_position_reason(journal, request):
                 return self._gone_reply(journal, reason)
             selection.oldest_ns = journal.oldest_ns
             page, end_index = Page(request, selection), request.after if request.rest else journal.head
@@ -184,14 +192,14 @@ class History(RPCService):
             # was registered, so it would not wake this reader. In that case, read again instead.
             elif end_index == journal.head:
                 after = max(after, end_index)
-                can_block = await self._blocking.sleep(request, selection.watch(), deadline, untouched_so_far)
+                can_block = await self._blocking.sleep(request, selection.watch(), deadline, on_wait_end)
             else:
                 after, can_block = max(after, end_index), asyncio.get_running_loop().time() < deadline
 
-    def _selection(self, journal: Journal, request: ChangesRequest, rights: Authorizer) -> Selection:
-        return Selection(request, rights, journal.values, journal.oldest_ns, lists=self._key_list_policy)
+    def _selection(self, journal: Journal, request: ChangesRequest, authorizer: Authorizer) -> Selection:
+        return Selection(request, authorizer, journal.values, journal.oldest_ns, lists=self._key_list_policy)
 
-    def _not_of_this_log(self, journal: Journal, request: ChangesRequest) -> str | None:
+    def _foreign_position_reason(self, journal: Journal, request: ChangesRequest) -> str | None:
         """Return the reason why the request's position cannot belong to this server's log, or None if it might."""
         if request.after > self._last_index():
             return f"index {request.after} is in the future: the log ends at {self._last_index()}"
@@ -201,7 +209,7 @@ class History(RPCService):
         if request.follows and request.history and not journal.terms.has(request.history, request.after):
             if request.after < journal.since:
                 return _dropped_message(journal)
-            return OTHER_HISTORY if journal.terms.history_at(request.after) else UNKNOWN_HISTORY
+            return OTHER_HISTORY_ERROR if journal.terms.history_at(request.after) else UNKNOWN_HISTORY_ERROR
         return None
 
     def _reply(self, journal: Journal, page: Page, request: ChangesRequest, through_index: int) -> IndexedChanges:
@@ -252,18 +260,22 @@ class History(RPCService):
         )
         local_plan = Plan()
         missing_reason = await self._collect_changes(local_plan, rpc_request, index)
-        plan, silent = await self._complete_plan(None if missing_reason else local_plan, rpc_request, index)
+        plan, unresponsive_servers = await self._complete_plan(
+            None if missing_reason else local_plan, rpc_request, index
+        )
         # If a snapshot was restored while the journals were read, the plan describes a state that no longer exists.
         if self._store.generation != generation or not self._is_state_settled():
             raise RPCError(RESTORING_ERROR)
         if plan is None:
             history = "" if self._journal_and_reader is None else self._journal_and_reader[0].terms.history_at(index)
-            return RollbackReply(index=index, history=history, gone=self._explain_missing(missing_reason, silent))
+            return RollbackReply(
+                index=index, history=history, gone=self._explain_missing(missing_reason, unresponsive_servers)
+            )
         if plan.refusal or request.planned_at > index:
             return RollbackReply(index=index, refusal=plan.refusal or WRITTEN_SINCE_PLAN)
         reply, ops = plan.steps_for(keys, self._store.expiries.rows, index, request.prefix, request.planned_at)
         if reply.missing:
-            return replace(reply, refusal=self._explain_missing(reply.refusal, silent))
+            return replace(reply, refusal=self._explain_missing(reply.refusal, unresponsive_servers))
         if request.dry_run or reply.refusal:
             return reply
         if ops:
@@ -279,20 +291,20 @@ class History(RPCService):
 
         Also returns the names of the servers that did not respond.
         """
-        silent = []
+        unresponsive_servers = []
         for server in self._peers.others():
             if plan is not None and (plan.refusal or not plan.lacks_values):
                 break
             try:
-                other = await self._plan_from_peer(server, request, through_index)
+                peer_plan = await self._plan_from_peer(server, request, through_index)
             except ConsulError:
-                silent.append(server.name)
+                unresponsive_servers.append(server.name)
                 continue
             if plan is None:
-                plan = other
-            elif other is not None:
-                plan.complete_from(other)
-        return plan, silent
+                plan = peer_plan
+            elif peer_plan is not None:
+                plan.complete_from(peer_plan)
+        return plan, unresponsive_servers
 
     async def _plan_from_peer(self, server: ServerInfo, request: ChangesRequest, through_index: int) -> Plan | None:
         """Build a rollback plan from another server's journal.
@@ -319,16 +331,16 @@ class History(RPCService):
         if self._journal_and_reader is None:
             return HISTORY_DISABLED_MESSAGE
         journal, reader = self._journal_and_reader
-        if reason := self._not_of_this_log(journal, request):
+        if reason := self._foreign_position_reason(journal, request):
             return reason
-        selection, after, rest = self._selection(journal, request, MANAGE_ALL), request.after, b""
-        while (rest or after < through_index) and not plan.refusal:
+        selection, after_index, rest = self._selection(journal, request, MANAGE_ALL), request.after, b""
+        while (rest or after_index < through_index) and not plan.refusal:
             page = Page(replace(request, rest=rest), selection)
-            if not await reader.forward(page, after - bool(rest), after if rest else through_index):
+            if not await reader.forward(page, after_index - bool(rest), after_index if rest else through_index):
                 return _dropped_message(journal)
             plan.add(page.changes)
             if not rest:
-                after = page.changes[-1].index if page.is_full or page.is_closed else through_index
+                after_index = page.changes[-1].index if page.is_full or page.is_closed else through_index
             rest = page.rest
         return ""
 
@@ -369,8 +381,8 @@ class History(RPCService):
 
         0.3.0 servers are always reported as unconfirmed, because they ignore prefix commands but would confirm them.
         """
-        older = set(servers_lacking(self._peers.others(), Capability.HISTORY_PREFIXES))
-        return tuple(sorted(older.union(await self._unconfirmed_servers(token))))
+        older_servers = set(servers_lacking(self._peers.others(), Capability.HISTORY_PREFIXES))
+        return tuple(sorted(older_servers.union(await self._unconfirmed_servers(token))))
 
     async def _unconfirmed_servers(self, token: str) -> tuple[str, ...]:
         """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
@@ -405,14 +417,14 @@ class History(RPCService):
 
 
 def _dropped_message(journal: Journal) -> str:
-    return f"the changes up to index {journal.complete_after} are gone: {journal.why_incomplete}"
+    return f"the changes up to index {journal.complete_after} are gone: {journal.incomplete_reason}"
 
 
 async def _fill_page(
-    page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after: int, through_index: int
+    page: Page, reader: Reader, journal: Journal, request: ChangesRequest, after_index: int, through_index: int
 ) -> bool:
     """Fill the page in the requested direction. Returns False if changes that belong in it are gone."""
     if not request.newest:
-        return await reader.forward(page, after if request.follows else journal.since, through_index)
-    await reader.read_backward(page, after, through_index)
-    return after >= journal.since or not request.follows
+        return await reader.forward(page, after_index if request.follows else journal.since, through_index)
+    await reader.read_backward(page, after_index, through_index)
+    return after_index >= journal.since or not request.follows

@@ -16,7 +16,7 @@ from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED, UPSERT_CAS
+from pyconsul_agent.server.endpoints.config_entry import NOT_MIGRATED_ERROR, UPSERT_CAS
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import filter_rows, propose
@@ -81,11 +81,11 @@ class Intentions(StoreService):
         self._new_uuid = uuid
         self._wall_ns = wall_ns
         self._connect_enabled = connect_enabled
-        self._may_be_on = follows_state or connect_enabled()
+        self._may_be_enabled = follows_state or connect_enabled()
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoints. As in Consul, each server rejects reads locally if Connect is disabled."""
-        routing = Where.FORWARD if self._may_be_on else Where.LOCAL
+        routing = Where.FORWARD if self._may_be_enabled else Where.LOCAL
         return [
             endpoint if endpoint.method.write else replace(endpoint, method=replace(endpoint.method, where=routing))
             for endpoint in super().endpoints()
@@ -138,15 +138,15 @@ class Intentions(StoreService):
             results_filtered_by_acls=has_hidden,
         )
 
-    def _visible_intentions(self, watch: WatchSet, rights: Authorizer) -> tuple[int, Sequence[Intention], bool]:
+    def _visible_intentions(self, watch: WatchSet, authorizer: Authorizer) -> tuple[int, Sequence[Intention], bool]:
         """Return the index, the readable intentions, and whether any are hidden.
 
         They are filtered here because they are parts of rows, not whole rows.
         """
-        if rights.intentions.highest < READ:
+        if authorizer.intentions.highest < READ:
             return intention.index_of_all(self._store, watch), (), intention.any_exist(self._store.tables)
         index, rows = intention.list_all(self._store, watch)
-        visible_rows = [row for row in rows if can_see_intention(rights, row)]
+        visible_rows = [row for row in rows if can_see_intention(authorizer, row)]
         return index, visible_rows, len(visible_rows) < len(rows)
 
     @query_handler(methods.INTENTION_MATCH)
@@ -160,9 +160,9 @@ class Intentions(StoreService):
         for entry in query.entries or ():
             index, rows = intention.match(store, watch, entry.name, by_source=query.type == "source")
             if not entry.knows_header_fields and any(newer_header_field(row.permissions or ()) for row in rows):
-                from pyconsul_agent.structs.header_patterns import for_earlier_agents
+                from pyconsul_agent.structs.header_patterns import source_for_older_agents
 
-                rows = [for_earlier_agents(row) for row in rows]
+                rows = [source_for_older_agents(row) for row in rows]
             matches.append(tuple(enforceable_intentions(rows) if entry.partition is None else rows) or None)
         return IndexedIntentionMatches(index=index, matches=tuple(matches))
 
@@ -217,7 +217,7 @@ class Intentions(StoreService):
         else:
             raise RPCError(f"Invalid Intention operation: {request.op}")
         if not intention.in_config_entries(self._store.tables):  # servers before 1.9 cannot apply a mutation
-            raise RPCError(NOT_MIGRATED)
+            raise RPCError(NOT_MIGRATED_ERROR)
         if await self._rewrite_if_peer_clashes(request, mutation):
             return ""
         body = IntentionRequest(datacenter=request.datacenter, op=request.op, mutation=mutation, token=request.token)
@@ -330,7 +330,7 @@ def _validate_intention(row: Intention) -> Intention:
 
 def _to_source_intention(row: Intention) -> SourceIntention:
     """Convert an intention to a source in its destination's config entry."""
-    legacy = bool(row.id)
+    is_legacy = bool(row.id)
     return SourceIntention(
         name=row.source_name,
         action=row.action,
@@ -338,7 +338,7 @@ def _to_source_intention(row: Intention) -> SourceIntention:
         type=row.source_type,
         description=row.description,
         legacy_id=row.id,
-        legacy_meta=row.meta if legacy else None,
-        legacy_create_time=row.created_at if legacy else None,
-        legacy_update_time=row.updated_at if legacy else None,
+        legacy_meta=row.meta if is_legacy else None,
+        legacy_create_time=row.created_at if is_legacy else None,
+        legacy_update_time=row.updated_at if is_legacy else None,
     )

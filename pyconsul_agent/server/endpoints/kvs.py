@@ -127,12 +127,12 @@ class KeyValues(StoreService):
 
         Hidden keys are never reported, as `after` could probe their names.
         """
-        rights = caller.authorizer
-        is_blind = rights.keys.highest_below(request.prefix) < READ
+        authorizer = caller.authorizer
+        hides_all_keys = authorizer.keys.highest_level_under(request.prefix) < READ
 
         def query(store: Store, watch: WatchSet) -> Steps[KeyPage]:
-            if is_blind:  # skip the scan for a caller that may read no keys
+            if hides_all_keys:  # skip the scan for a caller that may read no keys
                 return KeyPage(index=store.index(kv.KVS, kv.TOMBSTONES))
-            return (yield from kv.page(store, watch, request, rights.key_read))
+            return (yield from kv.page(store, watch, request, authorizer.key_read))
 
         return self._blocking.run(request, on_frozen_view(self._store, MANAGE_ALL, query))

@@ -12,7 +12,7 @@ from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import INTERNAL_ASSIGN_MANUAL_IPS
@@ -26,10 +26,10 @@ ADDRESSES_MAX = 8
 class ManualIPs(RPCService):
     """The endpoint that assigns manual virtual IPs. The addresses are read through discovery chains."""
 
-    def __init__(self, store: Store, proposer: Proposer, gate: VersionGate) -> None:
+    def __init__(self, store: Store, proposer: Proposer, version_gate: VersionGate) -> None:
         self._store = store
         self._proposer = proposer
-        self._version_gate = gate
+        self._version_gate = version_gate
 
     @rpc_handler(INTERNAL_ASSIGN_MANUAL_IPS)
     async def assign(self, request: ManualIPsRequest, *, caller: ResolvedToken) -> ManualIPsResponse:
@@ -37,7 +37,7 @@ class ManualIPs(RPCService):
         _validate_addresses(request.addresses or ())
         if problem := self._version_gate.refusal("manual_ips", "a manual virtual IP"):
             raise RPCError(problem)
-        if not enabled_at(self._store.tables, VIRTUAL_IPS):
+        if not feature_enabled_index(self._store.tables, VIRTUAL_IPS):
             raise RPCError(
                 f"virtual IPs are off: they need Connect and present_version {first_version_with('virtual_ips')}"
                 ", or a transparent proxy"

@@ -60,7 +60,7 @@ class Admission(RPCService):
     def __init__(
         self,
         rows: EnrollmentRows,
-        roll: MachineList,
+        machine_list: MachineList,
         presence: PresenceTracker,
         log: Log,
         *,
@@ -68,7 +68,7 @@ class Admission(RPCService):
         is_ready: Callable[[], bool],
     ) -> None:
         self._rows = rows
-        self._machines = roll
+        self._machines = machine_list
         self._presence = presence
         self._log = log
         self._now = now
@@ -123,7 +123,7 @@ class Admission(RPCService):
     async def _is_holder_running(self, holder: Machine, request: AdmitRequest) -> bool:
         if not request.secret:
             return self._is_alive_in_gossip(holder, request)
-        if await self._presence.is_living(holder):
+        if await self._presence.is_machine_alive(holder):
             return True
         # Two machines may start with the same name. The first has enrolled but not joined gossip yet, so it looks
         # absent when the second asks. Displacing it now would retire a machine that is running.
@@ -252,8 +252,8 @@ class Admission(RPCService):
                 f"the name {holder.name} is taken: choose another with -node, or run `cluster retire {holder.name}` "
                 "if that machine is gone"
             )
-        if (other := self._machine_with_key(request)) is not None and other.name != request.name:
-            return f"this machine's key is enrolled as {other.name}: use that name, or an empty data directory"
+        if (key_holder := self._machine_with_key(request)) is not None and key_holder.name != request.name:
+            return f"this machine's key is enrolled as {key_holder.name}: use that name, or an empty data directory"
         return None
 
     def _needs_newer_release(self, token: StoredJoinToken, trust: Trust) -> bool:

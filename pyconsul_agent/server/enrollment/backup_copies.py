@@ -21,7 +21,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, format_os_error
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.agreed_time import AgreedTime
-from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
+from pyconsul_agent.server.enrollment.backup_directory import BackupDirectory
 from pyconsul_agent.server.enrollment.backup_retention import Retention, oldest_first
 
 RETRY_S, RETRY_S_MAX = 5.0, 120.0
@@ -39,7 +39,7 @@ class Destination(Record):
 class Series(Record):
     """A series of backups with the same file name suffix and retention policy."""
 
-    folder: BackupFolder
+    folder: BackupDirectory
     retention: Retention
 
 
@@ -132,15 +132,15 @@ class BackupCopier:
         self, series: Series, local: Mapping[str, int], remote: Mapping[str, int], now: int
     ) -> dict[str, int]:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
-        folder, copied_sizes = series.folder, {}
+        directory, copied_sizes = series.folder, {}
         expired_names = self._expired_names(series, list({**remote, **local}), now)
-        times = oldest_first(folder.parse_timestamps(local), now)
+        times = oldest_first(directory.parse_timestamps(local), now)
         for time in reversed(times):
-            name, path = folder.name_at(time), folder.path_at(time)
+            name, path = directory.name_at(time), directory.path_at(time)
             is_newest = series is self._regular_series and time == times[-1]
             # The previous run of this agent may have stopped between an upload and its verification.
-            is_doubtful = name in self._unverified_uploads or (is_newest and not self._has_verified)
-            if name in expired_names or (remote.get(name) == local[name] and not is_doubtful):
+            needs_verification = name in self._unverified_uploads or (is_newest and not self._has_verified)
+            if name in expired_names or (remote.get(name) == local[name] and not needs_verification):
                 continue
             if not await self._is_intact(path):  # a damaged file must not overwrite a good copy
                 if is_newest:
@@ -158,12 +158,12 @@ class BackupCopier:
     def _expired_names(self, series: Series, names: Sequence[str], now: int) -> list[str]:
         if not self._deletes_expired:
             return []
-        folder = series.folder
-        return [folder.name_at(time) for time in series.retention.expired(folder.parse_timestamps(names), now)]
+        directory = series.folder
+        return [directory.name_at(time) for time in series.retention.expired(directory.parse_timestamps(names), now)]
 
-    def _local_sizes(self, folder: BackupFolder, now: int) -> dict[str, int]:
+    def _local_sizes(self, directory: BackupDirectory, now: int) -> dict[str, int]:
         sizes = {}
-        for time in folder.times(now):
+        for time in directory.times(now):
             with suppress(FileNotFoundError):  # the writer may have pruned the file since it was listed
-                sizes[folder.name_at(time)] = self._env.files.size(folder.path_at(time))
+                sizes[directory.name_at(time)] = self._env.files.size(directory.path_at(time))
         return sizes

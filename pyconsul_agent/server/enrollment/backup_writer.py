@@ -12,12 +12,12 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.enrollment.backup_folder import BackupFolder
+from pyconsul_agent.server.enrollment.backup_directory import BackupDirectory
 from pyconsul_agent.server.enrollment.backup_retention import Retention
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import write_archive
 
-STEPS_AT_ONCE = 16
+STEPS_PER_BATCH = 16
 BEFORE_RESTORE_RETENTION = Retention(retain=5)
 
 
@@ -25,7 +25,7 @@ class BackupWriter:
     """Saves backups into one directory, one at a time."""
 
     def __init__(
-        self, env: Env, raft: RaftNode, agreed_time: AgreedTime, log: Log, folder: BackupFolder, retention: Retention
+        self, env: Env, raft: RaftNode, agreed_time: AgreedTime, log: Log, folder: BackupDirectory, retention: Retention
     ) -> None:
         self._env = env
         self._raft = raft
@@ -41,30 +41,30 @@ class BackupWriter:
 
         Without a key the file is an ordinary archive. Raises OSError and ConsulError.
         """
-        folder, token_bytes = self._folder, self._env.token_bytes
-        time = await self._worker(partial(folder.prepare, self._agreed_time.estimate_s(), self._state_bytes))
+        directory, token_bytes = self._folder, self._env.token_bytes
+        time = await self._worker(partial(directory.prepare, self._agreed_time.estimate_s(), self._state_bytes))
         source = await self._raft.open_snapshot()
         try:
             self._state_bytes = size = source.meta.size
             content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
-            archive_in: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
+            extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
             if public_key is not None:
                 file_key = token_bytes(backup.KEY_BYTES)
                 content = backup.encrypt_archive(content, public_key, file_key, token_bytes)
-                archive_in = partial(backup.decrypt_with_file_key, file_key=file_key)
-            await self.run_on_worker(folder.saving(content, archive_in, time, size))
+                extract_archive = partial(backup.decrypt_with_file_key, file_key=file_key)
+            await self.run_on_worker(directory.saving(content, extract_archive, time, size))
         finally:
             with suppress(OSError):  # the next save tries again
-                await self._worker(folder.discard)
+                await self._worker(directory.discard)
             await source.close()
-        self._log.info("backup saved and verified", path=folder.path_at(time), index=source.meta.index)
-        for path in await self._worker(partial(folder.prune, time, self._retention, size)):
+        self._log.info("backup saved and verified", path=directory.path_at(time), index=source.meta.index)
+        for path in await self._worker(partial(directory.prune, time, self._retention, size)):
             self._log.warn("removed a backup early, because its disk is nearly full", path=path)
-        return folder.path_at(time)
+        return directory.path_at(time)
 
     async def run_on_worker(self, steps: Iterator[object]) -> None:
         """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
-        while await self._worker(lambda: list(islice(steps, STEPS_AT_ONCE))):
+        while await self._worker(lambda: list(islice(steps, STEPS_PER_BATCH))):
             continue
 
 
@@ -74,12 +74,12 @@ async def save_before_restore(core: Core, directory: str, owner: str, *, public_
     These files have their own names and retention, so that regular backups do not displace them. They may use the
     disk's reserve, since a restore is often urgent.
     """
-    folder = before_restore_folder(core.env.files, directory, owner, "snap" if public_key is None else "backup")
+    folder = pre_restore_directory(core.env.files, directory, owner, "snap" if public_key is None else "backup")
     return await BackupWriter(core.env, core.raft, core.agreed_time, core.log, folder, BEFORE_RESTORE_RETENTION).save(
         public_key
     )
 
 
-def before_restore_folder(files: Files, directory: str, owner: str, extension: str) -> BackupFolder:
-    """Return the `BackupFolder` for the backups that are saved just before a restore."""
-    return BackupFolder(files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)
+def pre_restore_directory(files: Files, directory: str, owner: str, extension: str) -> BackupDirectory:
+    """Return the `BackupDirectory` for the backups that are saved just before a restore."""
+    return BackupDirectory(files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)

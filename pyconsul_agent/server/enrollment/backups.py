@@ -11,13 +11,13 @@ from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, 
 from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.enrollment.backup_copies import BackupCopier, Destination, Series
-from pyconsul_agent.server.enrollment.backup_folder import BackupFolder, read_chunks
+from pyconsul_agent.server.enrollment.backup_directory import BackupDirectory, read_chunks
 from pyconsul_agent.server.enrollment.backup_keys import BackupKeys
 from pyconsul_agent.server.enrollment.backup_retention import Retention
 from pyconsul_agent.server.enrollment.backup_writer import (
     BEFORE_RESTORE_RETENTION,
     BackupWriter,
-    before_restore_folder,
+    pre_restore_directory,
     save_before_restore,
 )
 from pyconsul_agent.server.enrollment.rows import EnrollmentRows
@@ -25,11 +25,11 @@ from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus
 from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
 
-FIRST_AFTER_S = 5.0
+FIRST_BACKUP_DELAY_S = 5.0
 STARTUP_GRACE_S = 120.0
 """The grace period after startup during which a backup is not reported as overdue."""
 RETRY_S, RETRY_S_MAX = 5.0, 60.0
-CATCH_UP_S_MAX, CATCH_UP_LOOK_S = 10.0, 0.05
+CATCH_UP_S_MAX, CATCH_UP_POLL_S = 10.0, 0.05
 
 
 class Backups:
@@ -56,24 +56,24 @@ class Backups:
         lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
         self._path = path
         self._owner = f"{identity_store.identity.name}-{lineage}"
-        self._folder = BackupFolder(env.files, path, f"{self._owner}.backup")
+        self._folder = BackupDirectory(env.files, path, f"{self._owner}.backup")
         self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
         self._started_at = self._now()
         self._saved_at: float | None = None
         self._saved_generation = 0
         """The generation of the trust record in the newest backup."""
         self._failure = ""
-        self._copies: BackupCopier | None = None
+        self._copier: BackupCopier | None = None
         if destination is not None:
-            before_restore = before_restore_folder(env.files, path, self._owner, "backup")
-            self._copies = BackupCopier(
+            pre_restore_dir = pre_restore_directory(env.files, path, self._owner, "backup")
+            self._copier = BackupCopier(
                 env,
                 core.agreed_time,
                 core.log,
                 destination,
                 owner=self._owner,
                 regular=Series(self._folder, retention),
-                before_restore=Series(before_restore, BEFORE_RESTORE_RETENTION),
+                before_restore=Series(pre_restore_dir, BEFORE_RESTORE_RETENTION),
                 is_intact=self._is_intact,
             )
 
@@ -86,7 +86,7 @@ class Backups:
             age_s=age_s,
             is_overdue=is_overdue,
             failure=self._failure or self.keys.failure,
-            copy_problem=(self._copies and self._copies.problem) or "",
+            copy_problem=(self._copier and self._copier.problem) or "",
         )
 
     def newest_paths(self) -> list[str]:
@@ -98,8 +98,8 @@ class Backups:
         duties = [self.keys.follow()]
         if self._interval_s:
             duties.append(self._save_regularly())
-        if self._copies is not None:
-            duties.append(self._copies.run())
+        if self._copier is not None:
+            duties.append(self._copier.run())
         await run_until_first_done(*duties)
 
     async def save_before_restore(self) -> str:
@@ -109,8 +109,8 @@ class Backups:
         return path
 
     def _request_copy(self) -> None:
-        if self._copies is not None:
-            self._copies.request()
+        if self._copier is not None:
+            self._copier.request()
 
     async def _save_regularly(self) -> None:
         failures = 0
@@ -131,7 +131,7 @@ class Backups:
     async def _run_backup(self) -> None:
         if not self._saved_generation:
             await self._resume_schedule()
-        due_at = self._started_at + FIRST_AFTER_S
+        due_at = self._started_at + FIRST_BACKUP_DELAY_S
         await sleep(max(due_at - self._now(), 0))
         if self._saved_at is not None:
             due_at = self._saved_at + self._interval_s
@@ -200,7 +200,7 @@ class Backups:
                 and raft.applied_index >= target_index
                 and self._rows.trust().generation >= self._identity_store.trust.generation
             ):
-                await sleep(CATCH_UP_LOOK_S)
+                await sleep(CATCH_UP_POLL_S)
 
     async def _save(self) -> None:
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and

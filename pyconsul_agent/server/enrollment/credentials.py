@@ -14,7 +14,7 @@ from pyconsul_agent.runtime.enrollment import certificates, grants
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.enrollment.machine_list import MachineList
 from pyconsul_agent.server.enrollment.rows import EnrollmentRows
-from pyconsul_agent.server.enrollment.stages import rotation_due, secrets_digest
+from pyconsul_agent.server.enrollment.stages import rotation_due_at, secrets_digest
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
     CLIENT,
@@ -33,10 +33,15 @@ class Issuer(RPCService):
     """Serves `cluster credentials`. `servers` returns the gossip addresses of the live servers."""
 
     def __init__(
-        self, rows: EnrollmentRows, roll: MachineList, *, now: Callable[[], int], servers: Callable[[], tuple[str, ...]]
+        self,
+        rows: EnrollmentRows,
+        machine_list: MachineList,
+        *,
+        now: Callable[[], int],
+        servers: Callable[[], tuple[str, ...]],
     ) -> None:
         self._rows = rows
-        self._machines = roll
+        self._machines = machine_list
         self._now = now
         self._server_addresses = servers
 
@@ -56,7 +61,7 @@ class Issuer(RPCService):
         fingerprint = certificates.fingerprint(key)
         async with self._machines.lock_for_change() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
-            expires_at = min(self._now() + request.ttl_s, rotation_due(trust))
+            expires_at = min(self._now() + request.ttl_s, rotation_due_at(trust))
             # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and
             # their holder cannot fetch the replacement. The lock keeps a rotation from starting after this check.
             if trust.stage or expires_at <= self._now():

@@ -49,7 +49,7 @@ from pyconsul_agent.wire import msgpack, netrpc
 REQUEST_BYTES_MAX = 4096
 NONCE_BYTES = 16
 NONCES_MAX = RPCLimits().connections_max
-REPLICATION_LOOKS, REPLICATION_LOOK_S = 100, 0.05
+REPLICATION_POLLS, REPLICATION_POLL_S = 100, 0.05
 """How many times, and how often, a server polls for the row that the leader has written."""
 MARKING_TIMEOUT_S = 2.0
 NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
@@ -131,17 +131,17 @@ class GrantService:
         if len(body) > REQUEST_BYTES_MAX:
             raise RPCError(f"the request is longer than {REQUEST_BYTES_MAX} bytes")
         if method_name == RECOVER.name:
-            return msgpack.encode(await self._recover(self._from_a_server(body, self._nonces.pop(peer, ""))))
+            return msgpack.encode(await self._recover(self._verify_recovery_request(body, self._nonces.pop(peer, ""))))
         try:
             request = msgpack.decode(GrantRequest, body)
             key, signs_nonce = self._verify_signature(request.csr, self._nonces.pop(peer, ""))
         except DecodeError as error:
-            raise RPCError(netrpc.decoder_failed(error.reason)) from None
+            raise RPCError(netrpc.decoder_error_text(error.reason)) from None
         except ValueError as error:
             raise RPCError(str(error)) from None
         return msgpack.encode(await self._reply(request, key, signs_nonce))
 
-    def _from_a_server(self, body: bytes, nonce: str) -> RecoveryRequest:
+    def _verify_recovery_request(self, body: bytes, nonce: str) -> RecoveryRequest:
         """Decode a recovery request, and verify that an enrolled server's key has signed it. Raises RPCError.
 
         ACL tokens cannot be checked without a leader. The key is in a server's data directory, so this requires the
@@ -151,7 +151,7 @@ class GrantService:
             request = msgpack.decode(RecoveryRequest, body)
             key, signs_nonce = self._verify_signature(request.csr, nonce)
         except DecodeError as error:
-            raise RPCError(netrpc.decoder_failed(error.reason)) from None
+            raise RPCError(netrpc.decoder_error_text(error.reason)) from None
         except ValueError as error:
             raise RPCError(str(error)) from None
         trust, fingerprint = self._identity_store.trust, certificates.fingerprint(key)
@@ -193,7 +193,7 @@ class GrantService:
             return REMOVED_REPLY
         if not signs_nonce and self._must_sign_nonce(request.name, fingerprint):
             return GrantReply(refusal=MISSING_NONCE_REFUSAL)
-        admission = AdmitRequest(
+        admit_request = AdmitRequest(
             name=request.name,
             fingerprint=fingerprint,
             secret=request.secret,
@@ -204,15 +204,15 @@ class GrantService:
         )
         # A request with a join token goes to the leader even if the key is known. An earlier attempt may have been
         # interrupted after the row was written, but before the rest of the enrollment was.
-        if request.secret or not self._is_enrolled(admission):
-            admit_reply = await self._admit(admission)
+        if request.secret or not self._is_enrolled(admit_request):
+            admit_reply = await self._admit(admit_request)
             if admit_reply.refusal:
                 return admit_reply
         elif signs_nonce:
-            await self._mark_signs_nonce(admission)
-        if not self._is_enrolled(admission):
+            await self._mark_signs_nonce(admit_request)
+        if not self._is_enrolled(admit_request):
             raise RPCError(NOT_CAUGHT_UP_ERROR)
-        if self._is_of_earlier_cluster(request, fingerprint):
+        if self._is_from_earlier_cluster(request, fingerprint):
             if request.objects:
                 self._earlier_cluster().note_objection(request.name)
                 return GrantReply()
@@ -252,7 +252,7 @@ class GrantService:
             grant=grants.make_grant(identity_store.trust, role, key, identity_store.now, lifetime_s, names)
         )
 
-    def _is_of_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
+    def _is_from_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
         trust = self._identity_store.trust
         if request.recovery and request.recovery == trust.takeover.recovery and fingerprint in trust.servers:
             return False
@@ -282,36 +282,36 @@ class GrantService:
         machine = self._rows.machine(name)
         return machine if machine is not None and machine.fingerprint == fingerprint else None
 
-    async def _mark_signs_nonce(self, admission: AdmitRequest) -> None:
+    async def _mark_signs_nonce(self, admit_request: AdmitRequest) -> None:
         """Record that an upgraded machine signs nonces.
 
         Failures are ignored, because a renewal must work without a leader. The machine's next request tries again.
         """
-        machine = self._machine_by_key(admission.name, admission.fingerprint)
+        machine = self._machine_by_key(admit_request.name, admit_request.fingerprint)
         if machine is not None and not machine.signs_nonce and self._raft.leader_address:
             with suppress(RPCError, RaftError, TimeoutError):
                 async with timeout(MARKING_TIMEOUT_S):
-                    await self._remote(ADMIT, admission)
+                    await self._remote(ADMIT, admit_request)
 
-    async def _admit(self, admission: AdmitRequest) -> GrantReply:
+    async def _admit(self, admit_request: AdmitRequest) -> GrantReply:
         """Ask the leader to admit the machine, and wait until its row has been replicated to this server."""
-        reply = await self._remote(ADMIT, admission)
+        reply = await self._remote(ADMIT, admit_request)
         # The leader's reply can arrive before this follower has applied the new row. Continuing immediately would treat
         # the machine that was just admitted as unknown.
-        for _ in range(REPLICATION_LOOKS):
-            if reply.refusal or self._is_enrolled(admission):
+        for _ in range(REPLICATION_POLLS):
+            if reply.refusal or self._is_enrolled(admit_request):
                 break
-            await sleep(REPLICATION_LOOK_S)
+            await sleep(REPLICATION_POLL_S)
         return reply
 
-    def _is_enrolled(self, admission: AdmitRequest) -> bool:
+    def _is_enrolled(self, admit_request: AdmitRequest) -> bool:
         """Return whether this server's state has the machine in the requested role.
 
         A stale state still lists a newly promoted server as a client.
         """
-        role = self._role_of_key(admission.name, admission.fingerprint)
+        role = self._role_of_key(admit_request.name, admit_request.fingerprint)
         if role == CLIENT:
-            return not (admission.promotes or is_server_proof(self._identity_store.trust, admission))
+            return not (admit_request.promotes or is_server_proof(self._identity_store.trust, admit_request))
         return role == SERVER
 
     def _role_of_key(self, name: str, fingerprint: str) -> str:

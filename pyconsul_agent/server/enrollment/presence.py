@@ -48,7 +48,7 @@ class PresenceTracker:
         self._clock = clock
         self._rows = rows
         self._observed_at = self._clock.monotonic()
-        self._sightings: dict[str, MachineObservation] = {}
+        self._observations: dict[str, MachineObservation] = {}
 
     def observe(self) -> None:
         """Note which machines gossip reports alive. Call it at least every OBSERVATION_S."""
@@ -57,16 +57,20 @@ class PresenceTracker:
             return
         self._observed_at += elapsed_s
         counted_s = min(elapsed_s, COUNTED_STEP_S_MAX) if self._raft.leader_address else 0.0
-        old_sightings, self._sightings = self._sightings, {}
+        old_observations, self._observations = self._observations, {}
         now = self._clock.wall_ns() // 10**9
         for machine in self._rows.machines():
-            sighting = self._sightings[machine.fingerprint] = (
-                old_sightings.get(machine.fingerprint) or MachineObservation()
+            observation = self._observations[machine.fingerprint] = (
+                old_observations.get(machine.fingerprint) or MachineObservation()
             )
             if (member := self._alive_member(machine.name)) is not None:
-                sighting.absent_s, sighting.last_contact, sighting.release = 0.0, now, announced_release(member.tags)
-            elif machine.fingerprint in old_sightings:
-                sighting.absent_s += counted_s
+                observation.absent_s, observation.last_contact, observation.release = (
+                    0.0,
+                    now,
+                    announced_release(member.tags),
+                )
+            elif machine.fingerprint in old_observations:
+                observation.absent_s += counted_s
 
     def is_alive(self, machine: Machine) -> bool:
         """Return whether gossip reports the machine as alive."""
@@ -82,8 +86,8 @@ class PresenceTracker:
 
     def may_be_arriving(self, machine: Machine) -> bool:
         """Return whether this server has never seen the machine, and has not waited long for it yet."""
-        sighting = self._observation_of(machine)
-        return not sighting.last_contact and sighting.absent_s < ARRIVAL_GRACE_S
+        observation = self._observation_of(machine)
+        return not observation.last_contact and observation.absent_s < ARRIVAL_GRACE_S
 
     def last_contact(self, machine: Machine) -> int:
         """Return when the machine was last alive in gossip; 0 if that is unknown."""
@@ -96,7 +100,7 @@ class PresenceTracker:
         member = self._lan.member(machine.name)
         return announced_release(member.tags) if member else self._observation_of(machine).release or machine.release
 
-    async def is_living(self, machine: Machine) -> bool:
+    async def is_machine_alive(self, machine: Machine) -> bool:
         """Return whether the machine is running. Raises RPCError if gossip reports it alive but it does not respond.
 
         Gossip alone is not enough: it takes seconds to notice a crash, and after a partition it reports live machines
@@ -138,4 +142,4 @@ class PresenceTracker:
         return member if member is not None and member.status is MemberStatus.ALIVE else None
 
     def _observation_of(self, machine: Machine) -> MachineObservation:
-        return self._sightings.get(machine.fingerprint) or MachineObservation()
+        return self._observations.get(machine.fingerprint) or MachineObservation()

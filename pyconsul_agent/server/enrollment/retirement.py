@@ -29,7 +29,7 @@ from pyconsul_agent.structs.enrollment import CONSUL, SERVER, Machine, OperatorR
 
 MACHINES_PER_BATCH_MAX = 64
 """How many machines one round of `clean_up` retires or updates."""
-NOTED_AFTER_S = 60.0
+RECORD_ABSENCE_AFTER_S = 60.0
 """How long a machine must be absent before its last contact time is written to its row."""
 GOSSIP_KEY_KEPT_S = 3600.0
 """How long a gossip key that a retired machine knows stays in use, so that one rotation covers many retirements."""
@@ -45,7 +45,7 @@ class Retirement(RPCService):
         agreed_time: AgreedTime,
         log: Log,
         rows: EnrollmentRows,
-        roll: MachineList,
+        machine_list: MachineList,
         presence: PresenceTracker,
         rotation: Rotation,
         is_ready: Callable[[], bool],
@@ -55,7 +55,7 @@ class Retirement(RPCService):
         self._agreed_time = agreed_time
         self._log = log.named("enrollment")
         self._rows = rows
-        self._machines = roll
+        self._machines = machine_list
         self._presence = presence
         self._rotation = rotation
         self._is_ready = is_ready
@@ -76,7 +76,7 @@ class Retirement(RPCService):
 
     async def _retire(self, request: OperatorRequest) -> Retired:
         probed_machine = self._rows.machine(request.subject)
-        if probed_machine is not None and await self._presence.is_living(probed_machine):
+        if probed_machine is not None and await self._presence.is_machine_alive(probed_machine):
             raise RPCError(
                 f"{probed_machine.name} is alive: stop its agent first, or run `cluster remove` if it was stolen"
             )
@@ -115,9 +115,9 @@ class Retirement(RPCService):
         """Run one round of automatic retirement and cleanup. Raises RPCError or RaftError if leadership is lost."""
         with acting_as("enrollment"):
             await self._retire_overdue()
-            await self._note_last_contacts()
+            await self._record_last_contacts()
             await self._drop_old_records()
-            await self._replace_known_gossip_key()
+            await self._rotate_exposed_gossip_key()
 
     def _is_overdue(self, machine: Machine) -> bool:
         presence = self._presence
@@ -125,14 +125,16 @@ class Retirement(RPCService):
 
     async def _is_gone(self, machine: Machine) -> bool:
         try:
-            return not await self._presence.is_living(machine)
+            return not await self._presence.is_machine_alive(machine)
         except RPCError:  # gossip reports it alive again
             return False
 
     async def _retire_overdue(self) -> None:
-        overdue = [machine for machine in self._rows.machines() if self._is_overdue(machine)][:MACHINES_PER_BATCH_MAX]
-        verdicts = await asyncio.gather(*map(self._is_gone, overdue))
-        gone_machines = [machine for machine, is_gone in zip(overdue, verdicts, strict=True) if is_gone]
+        overdue_machines = [machine for machine in self._rows.machines() if self._is_overdue(machine)][
+            :MACHINES_PER_BATCH_MAX
+        ]
+        gone_flags = await asyncio.gather(*map(self._is_gone, overdue_machines))
+        gone_machines = [machine for machine, is_gone in zip(overdue_machines, gone_flags, strict=True) if is_gone]
         if not gone_machines:
             return
         async with self._machines.lock_for_change():
@@ -149,11 +151,11 @@ class Retirement(RPCService):
         presence, rows = self._presence, []
         for machine in self._rows.machines():
             last_contact = presence.last_contact(machine)
-            if presence.absent_s(machine) >= NOTED_AFTER_S and last_contact > machine.last_contact:
+            if presence.absent_s(machine) >= RECORD_ABSENCE_AFTER_S and last_contact > machine.last_contact:
                 rows.append(replace(machine, last_contact=last_contact, release=presence.release(machine)))
         return rows[:MACHINES_PER_BATCH_MAX]
 
-    async def _note_last_contacts(self) -> None:
+    async def _record_last_contacts(self) -> None:
         if self._unrecorded_absences():
             async with self._machines.lock_for_change():
                 for machine in self._unrecorded_absences():
@@ -167,7 +169,7 @@ class Retirement(RPCService):
             async with self._machines.lock_for_change() as current:
                 await self._machines.publish(stages.prune_removal_records(current))
 
-    async def _replace_known_gossip_key(self) -> None:
+    async def _rotate_exposed_gossip_key(self) -> None:
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if not trust.generation or (digest := stages.gossip_key_digest(trust)) != self._rows.departures().gossip_key:
             return

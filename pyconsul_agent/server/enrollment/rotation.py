@@ -45,8 +45,8 @@ STAGE_S_MAX, REMOVAL_STAGE_S_MAX = 90.0, 10.0
 """How long a stage waits for live machines. Those that miss it catch up automatically."""
 PRUNE_POLL_S = 0.2
 DEPARTED_STATUSES = (MemberStatus.FAILED, MemberStatus.LEFT)
-PRUNED_AT_ONCE_MAX = 64
-REPLACEMENT_WARNED_S = 28 * 86400
+PRUNE_BATCH_MAX = 64
+REPLACEMENT_WARNING_S = 28 * 86400
 
 
 class Rotation(RPCService):
@@ -56,7 +56,7 @@ class Rotation(RPCService):
         self,
         core: Core,
         rows: EnrollmentRows,
-        roll: MachineList,
+        machine_list: MachineList,
         identity_store: IdentityStore,
         presence: PresenceTracker,
         is_ready: Callable[[], bool],
@@ -69,7 +69,7 @@ class Rotation(RPCService):
         self._agreed_time = core.agreed_time
         self._log = core.log.named("enrollment")
         self._rows = rows
-        self._machines = roll
+        self._machines = machine_list
         self._identity_store = identity_store
         self._presence = presence
         self._is_ready = is_ready
@@ -81,7 +81,7 @@ class Rotation(RPCService):
         """Yield the time until the CA is replaced automatically, for the finding that announces it."""
         trust = self._identity_store.trust
         if not trust.stage:
-            yield Lifetime(CA_REPLACEMENT, "The agents' CA", 0, stages.rotation_due(trust), REPLACEMENT_WARNED_S)
+            yield Lifetime(CA_REPLACEMENT, "The agents' CA", 0, stages.rotation_due_at(trust), REPLACEMENT_WARNING_S)
 
     @rpc_handler(enrollment.PROGRESS)
     async def progress(self, request: OperatorRequest) -> Progress:
@@ -127,19 +127,21 @@ class Rotation(RPCService):
         if is_server:
             self._raft_ids(machine)
         tokens = [token for token in self._rows.join_tokens() if is_server or token.id == machine.join_token]
-        holders = [
+        credential_holders = [
             other_machine
             for other_machine in self._rows.machines()
             if other_machine.ends > now and other_machine != machine
         ]
         if not is_server:
-            holders = [holder for holder in holders if holder.role == CONSUL and machine.role != HTTPS]
+            credential_holders = [
+                holder for holder in credential_holders if holder.role == CONSUL and machine.role != HTTPS
+            ]
         return RemovalPlan(
             name=machine.name,
             role=machine.role,
             is_alive=self._is_alive(machine.name),
             revoked_tokens=tuple(token.id for token in tokens if token.ends > now),
-            ended_credentials=tuple(holder.name for holder in holders),
+            ended_credentials=tuple(holder.name for holder in credential_holders),
         )
 
     @rpc_handler(enrollment.REMOVE)
@@ -155,17 +157,19 @@ class Rotation(RPCService):
                 self._log.info("machine removed", node=machine.name, role=machine.role)
             elif request.subject.lower() not in map(str.lower, trust.leaving):
                 await self._machines.refuse_unknown(trust, request.subject)
-        is_thorough = self._rows.trust().removal == SERVER
+        is_server_removal = self._rows.trust().removal == SERVER
         revoked_ids = tuple(token_id for token_id in valid_token_ids if self._rows.join_token(token_id) is None)
-        peerings = active_peerings(self._store) if is_thorough else ()
-        progress = self._build_progress(with_tokens=is_thorough)
-        return replace(progress, knew_backup_key=is_thorough, revoked_tokens=revoked_ids, exposed_peerings=peerings)
+        peerings = active_peerings(self._store) if is_server_removal else ()
+        progress = self._build_progress(with_tokens=is_server_removal)
+        return replace(
+            progress, knew_backup_key=is_server_removal, revoked_tokens=revoked_ids, exposed_peerings=peerings
+        )
 
     async def advance(self) -> None:
         """Publish the next stage if it is due, or start replacing a CA that is about to expire."""
         trust, now = self._rows.trust(), self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
-            self._seen = self._raft.term, trust.generation, now, stages.rotation_due(trust)
+            self._seen = self._raft.term, trust.generation, now, stages.rotation_due_at(trust)
             self._ca_valid_from = certificates.valid_from(trust.authorities[0].certificate)
         stage_started_at, due_at = self._seen[2:]
         if self._identity_store.now < self._ca_valid_from:
@@ -200,7 +204,7 @@ class Rotation(RPCService):
             is_gone = member.status in DEPARTED_STATUSES and member.tags.get("id") not in peers
             if is_gone and self._rows.machine(member.name) is None:
                 names.append(member.name)
-        await asyncio.gather(*map(self.forget, names[:PRUNED_AT_ONCE_MAX]))
+        await asyncio.gather(*map(self.forget, names[:PRUNE_BATCH_MAX]))
 
     async def _backdate_authorities(self) -> None:
         """Backdate CA certificates that were issued by a clock that was ahead.

@@ -40,15 +40,15 @@ from pyconsul_agent.wire.enrollment import NewerFormat
 
 POLL_INTERVAL_S = 0.2
 POLLS_PER_PRUNING = 25
-ASK_OTHERS_S = 5.0
-CREDENTIALS_WARNED_S = 28 * 86400
+PEER_POLL_INTERVAL_S = 5.0
+CREDENTIALS_WARNING_S = 28 * 86400
 
 
 class EnrollmentService:
     """A server's enrollment. Implements `server.protocols.ServerEnrollment`.
 
     `lifetime_s` is the lifetime of the certificates that this server signs. `earlier_cluster` raises RPCError until the
-    agent has started. `keys_changed` is called when the results of `is_enrolled` change.
+    agent has started. `on_keys_changed` is called when the results of `is_enrolled` change.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class EnrollmentService:
         backups: Backups,
         *,
         https_names: Sequence[str],
-        keys_changed: Callable[[], None],
+        on_keys_changed: Callable[[], None],
         recover: Recover,
     ) -> None:
         env, self._log = core.env, core.log.named("enrollment")
@@ -71,7 +71,7 @@ class EnrollmentService:
         self._identity_store = identity_store
         self._lifetime_s = lifetime_s
         self._https_names = https_names
-        self._on_keys_changed = keys_changed
+        self._on_keys_changed = on_keys_changed
         self._earlier_cluster = earlier_cluster
         self._recover = recover
         self._throttled_log = ThrottledLog(env.clock.monotonic)
@@ -134,7 +134,7 @@ class EnrollmentService:
 
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for enrollment."""
-        families = (
+        rpc_services = (
             self._admission,
             self._join_tokens,
             self._rotation,
@@ -143,7 +143,7 @@ class EnrollmentService:
             self._backup_key_endpoints,
             self.confirmation,
         )
-        endpoints = [rpc_endpoint for family in families for rpc_endpoint in family.endpoints()]
+        endpoints = [rpc_endpoint for family in rpc_services for rpc_endpoint in family.endpoints()]
         return [*map(trial_endpoint, endpoints)] if self._identity_store.identity.is_trial else endpoints
 
     def hosts(self) -> dict[str, str]:
@@ -154,8 +154,10 @@ class EnrollmentService:
         """
         if not (self._core.raft.leader_address and self._core.raft.settled):
             return {}
-        catalog = self._core.store.tables.nodes
-        nodes = {machine.name: catalog.get(fold(machine.name)) for machine in self._rows.machines() if not machine.ends}
+        nodes_table = self._core.store.tables.nodes
+        nodes = {
+            machine.name: nodes_table.get(fold(machine.name)) for machine in self._rows.machines() if not machine.ends
+        }
         return {name.lower(): "" if node is None else node.address for name, node in nodes.items()}
 
     def lifetimes(self) -> Iterator[Lifetime]:
@@ -164,7 +166,7 @@ class EnrollmentService:
         for machine in self._rows.machines():
             if machine.ends:
                 yield Lifetime(
-                    "credentials", f"The certificate of {machine.name}", 0, machine.ends, CREDENTIALS_WARNED_S
+                    "credentials", f"The certificate of {machine.name}", 0, machine.ends, CREDENTIALS_WARNING_S
                 )
 
     def server_names(self) -> list[str]:
@@ -228,13 +230,13 @@ class EnrollmentService:
     async def lead(self) -> None:
         """Run the leader's enrollment tasks until cancelled."""
         while True:
-            departures = self._rows.departures().count
+            departure_count = self._rows.departures().count
             for _ in range(POLLS_PER_PRUNING):
                 await sleep(POLL_INTERVAL_S)
                 if not self._machines.is_complete:
                     await self.establish()
                 await self._rotation.advance()
-                if self._rows.departures().count != departures:
+                if self._rows.departures().count != departure_count:
                     break  # a retired machine is reported as failed until it is pruned
             await self._retirement.clean_up()
             await self._rotation.prune_unenrolled()
@@ -271,16 +273,16 @@ class EnrollmentService:
             self._presence.observe()
             await sleep(POLL_INTERVAL_S)
 
-    async def catch_up(self, ask_others: Callable[[], Awaitable[object]]) -> None:
+    async def catch_up(self, poll_peers: Callable[[], Awaitable[object]]) -> None:
         """While there is no leader, ask the other servers for a newer CA or gossip key. Runs until cancelled.
 
         A follower also prunes retired members itself. When most of a cluster stops at once, gossip sends the leader's
         announcements mainly to dead addresses, and the leader cannot repeat what it has forgotten.
         """
         while True:
-            await sleep(ASK_OTHERS_S)
+            await sleep(PEER_POLL_INTERVAL_S)
             if not self._core.raft.leader_address:
-                await ask_others()
+                await poll_peers()
             elif self._rows.trust().generation:
                 row = self._rows.machine(self._identity_store.identity.name)
                 if row is None or not row.signs_nonce:

@@ -22,11 +22,11 @@ LEFTOVER_KEYS_MAX = 16
 """The maximum number of keys or CAs left over from rotations that were superseded before they finished."""
 REMOVED_KEYS_MAX = 1024
 """The maximum number of removed keys to remember. Beyond it, the leader drops the older half."""
-LASTING_MAX = 256
+LASTING_KEYS_MAX = 256
 AUTHORITY_LEFT_S_MIN = 2 * certificates.YEAR_S
 
 
-def rotation_due(trust: Trust) -> int:
+def rotation_due_at(trust: Trust) -> int:
     """Return the time at which the leader will rotate the CA automatically."""
     return certificates.expiry_time(trust.authorities[0].certificate) - AUTHORITY_LEFT_S_MIN
 
@@ -54,7 +54,7 @@ def with_retired_key(trust: Trust, machine: Machine) -> Trust:
         trust,
         servers=tuple(server for server in trust.servers if server != machine.fingerprint),
         removed=(*trust.removed, machine.fingerprint),
-        lasting=lasting_keys[-LASTING_MAX:],
+        lasting=lasting_keys[-LASTING_KEYS_MAX:],
     )
 
 
@@ -77,15 +77,15 @@ def begin_removal(trust: Trust, machine: Machine) -> Trust:
     It has no new secret. A server that has not adopted this stage yet still accepts the removed machine, so new secrets
     wait for the next stage.
     """
-    _refuse_if_crowded(trust)
-    is_thorough = SERVER in (machine.role, trust.removal)
-    if machine.role == HTTPS and not is_thorough:  # an HTTPS user holds no cluster secrets
+    _refuse_if_too_many_keys(trust)
+    is_server_removal = SERVER in (machine.role, trust.removal)
+    if machine.role == HTTPS and not is_server_removal:  # an HTTPS user holds no cluster secrets
         return with_retired_key(trust, machine)
     return replace(
         with_retired_key(trust, machine),
         leaving=(*trust.leaving, machine.name),
         stage=SHUT,
-        removal=SERVER if is_thorough else CLIENT,
+        removal=SERVER if is_server_removal else CLIENT,
     )
 
 
@@ -135,6 +135,6 @@ def _newest_first(items: tuple[T, ...]) -> tuple[T, ...]:
     return items[-1], *items[:-1]
 
 
-def _refuse_if_crowded(trust: Trust) -> None:
+def _refuse_if_too_many_keys(trust: Trust) -> None:
     if len(trust.gossip_keys) >= LEFTOVER_KEYS_MAX:
         raise RPCError("too many removals are in progress: try again when they have finished")

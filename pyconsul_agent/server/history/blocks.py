@@ -23,7 +23,7 @@ from pyconsul_agent.server.history.row_types import (
     INDEX,
     Row,
 )
-from pyconsul_agent.server.history.rows import KeepPredicate, is_of_first_format, row_size, upgrade_row, without_values
+from pyconsul_agent.server.history.rows import KeepPredicate, is_v1_row, row_size, upgrade_row, without_values
 
 BLOCK_BYTES = 256 * 1024
 """The target size of a block, by `row_size`. Packing or unpacking a block holds the GIL throughout."""
@@ -52,7 +52,7 @@ class Block(NamedTuple):
     def rows(self) -> Sequence[Row]:
         """Unpack the rows, in the current format. Raises DecodeError."""
         rows: Sequence[Row] = _unpack_block(self.packed)
-        return [*map(upgrade_row, rows)] if rows and is_of_first_format(rows[0]) else rows
+        return [*map(upgrade_row, rows)] if rows and is_v1_row(rows[0]) else rows
 
 
 def _unpack_block(data: bytes) -> Any:
@@ -80,19 +80,19 @@ def encode_write(rows: Sequence[Row], size: int, through_index: int) -> list[tup
 
     `rows` are all rows up to index `through_index` that the segment lacks, and `size` is their total `row_size`.
     """
-    large = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
-    *first, last = [
-        run[offset : offset + BLOCK_ROWS] for run in large for offset in range(0, len(run), BLOCK_ROWS)
+    row_runs = split_rows(rows) if size > 2 * BLOCK_BYTES else (rows,)
+    *leading_chunks, last_chunk = [
+        run[offset : offset + BLOCK_ROWS] for run in row_runs for offset in range(0, len(run), BLOCK_ROWS)
     ] or [rows]
     return [
-        *((_build_block(run, run[-1][INDEX], closes_write=False), run) for run in first),
-        (_build_block(last, through_index, closes_write=True), last),
+        *((_build_block(run, run[-1][INDEX], closes_write=False), run) for run in leading_chunks),
+        (_build_block(last_chunk, through_index, closes_write=True), last_chunk),
     ]
 
 
-def _build_block(rows: Sequence[Row], last: int, *, closes_write: bool) -> Block:
+def _build_block(rows: Sequence[Row], last_index: int, *, closes_write: bool) -> Block:
     body = msgpack.packb(rows, unicode_errors="surrogateescape")
-    return Block(last, sum(set(map(itemgetter(FORM), rows))), closes_write, body)
+    return Block(last_index, sum(set(map(itemgetter(FORM), rows))), closes_write, body)
 
 
 def encode(blocks: Iterable[Block]) -> bytes:
@@ -115,8 +115,8 @@ def readable_blocks(data: bytes) -> list[Block]:
         body = view[offset + _FRAME_HEADER.size : offset + _FRAME_HEADER.size + length]
         if len(body) != length or length < _BLOCK_HEADER.size or zlib.crc32(body) != checksum:
             break
-        last, forms, is_closing = _BLOCK_HEADER.unpack_from(body)
-        blocks.append(Block(last, forms, is_closing, bytes(body[_BLOCK_HEADER.size :])))
+        last_index, row_type_mask, is_closing = _BLOCK_HEADER.unpack_from(body)
+        blocks.append(Block(last_index, row_type_mask, is_closing, bytes(body[_BLOCK_HEADER.size :])))
         offset += _FRAME_HEADER.size + length
     return blocks
 

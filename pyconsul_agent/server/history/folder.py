@@ -166,9 +166,9 @@ class MemoryStorage:
         return len(self._file(path))
 
 
-async def run_inline(work: Callable[[], T]) -> T:
-    """Run `work` immediately. This is the worker for a `MemoryStorage`."""
-    return work()
+async def run_inline(operation: Callable[[], T]) -> T:
+    """Run `operation` immediately. This is the worker for a `MemoryStorage`."""
+    return operation()
 
 
 class JournalFiles:
@@ -185,20 +185,20 @@ class JournalFiles:
         self._indexes: dict[Segment, SegmentIndex] = {}
         """The loaded index of each segment. Only the worker thread may access this."""
 
-    async def _run_in_worker(self, work: Callable[[], T]) -> T:
-        result: T = await self._worker(work)
+    async def _run_in_worker(self, operation: Callable[[], T]) -> T:
+        result: T = await self._worker(operation)
         return result
 
     def _file(self, segment: Segment) -> str:
         return f"{self._path}/{segment.name}"
 
-    def _read_if_there(self, name: str) -> bytes | None:
+    def _read_if_exists(self, name: str) -> bytes | None:
         try:
             return self._files.read(f"{self._path}/{name}")
         except FileNotFoundError:
             return None
 
-    def _remove_if_there(self, path: str) -> None:
+    def _remove_if_exists(self, path: str) -> None:
         with contextlib.suppress(FileNotFoundError):  # it was never written, or this is a second attempt
             self._files.remove(path)
 
@@ -219,20 +219,20 @@ class JournalFiles:
             segment.through = next_segment.after
             segment.ends_at_gap = next_segment.after in gaps
         if segments:
-            last = segments[-1]
+            last_segment = segments[-1]
             # The previous process may have exited without syncing this segment. If a new segment were synced first and
             # the power then failed, this one would lose its end while the next one's name claimed that it is complete.
-            self._files.append(self._file(last), b"", sync=True)
-            last_blocks = blocks.decode(self._files.read(self._file(last)))
-            last.through = last_blocks[-1].last if last_blocks else last.after
+            self._files.append(self._file(last_segment), b"", sync=True)
+            last_blocks = blocks.decode(self._files.read(self._file(last_segment)))
+            last_segment.through = last_blocks[-1].last if last_blocks else last_segment.after
             # The server stopped after it closed this segment at a gap, but before it created the next one. The
             # segment's end covers the entries that the snapshot skipped, which this server never applied.
-            if last.through + 1 in gaps:
+            if last_segment.through + 1 in gaps:
                 raise OSError("the server stopped while a snapshot replaced its state")
         for segment in segments:
             with contextlib.suppress(OSError, DecodeError):  # a missing or damaged index is rebuilt later
                 self._open_index(segment)
-        saved_prefixes = _parse_prefixes(self._read_if_there(PREFIXES_FILE)) or ()
+        saved_prefixes = _parse_prefixes(self._read_if_exists(PREFIXES_FILE)) or ()
         if segments and segments[-1].format == 1:  # an earlier release ran last, and kept neither terms nor floors
             return segments, (), dict.fromkeys(saved_prefixes, segments[-1].through)
         floors = {
@@ -244,10 +244,12 @@ class JournalFiles:
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         segments = []
         for match in filter(None, map(_SEGMENT_NAME.fullmatch, names)):
-            after, size = int(match[1]), self._files.size(f"{self._path}/{match[0]}")
-            segments.append(Segment(after, int(match[2]), after, size, has_rows=True, format=int(match[3])))
-        first = min((segment.after for segment in segments if segment.format > 1), default=None)
-        if first is not None and any(segment.format == 1 and segment.after >= first for segment in segments):
+            after_index, size = int(match[1]), self._files.size(f"{self._path}/{match[0]}")
+            segments.append(Segment(after_index, int(match[2]), after_index, size, has_rows=True, format=int(match[3])))
+        first_v2_index = min((segment.after for segment in segments if segment.format > 1), default=None)
+        if first_v2_index is not None and any(
+            segment.format == 1 and segment.after >= first_v2_index for segment in segments
+        ):
             segments = [segment for segment in segments if segment.format == 1]  # an earlier release has run since
         expected_names = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
@@ -262,7 +264,7 @@ class JournalFiles:
         Losing such a file is safe: readers' saved positions are rejected, and values are kept only from now on.
         """
         try:
-            records: Sequence[Any] = blocks.decode_checksummed(self._read_if_there(name) or b"")
+            records: Sequence[Any] = blocks.decode_checksummed(self._read_if_exists(name) or b"")
         except DecodeError:
             return ()
         return records
@@ -270,7 +272,7 @@ class JournalFiles:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def _write_metadata(self, name: str, data: bytes) -> None:
-        if self._read_if_there(name) != data:
+        if self._read_if_exists(name) != data:
             self._files.make_dirs(self._path)
             self._files.sync_dir(self._path.rpartition("/")[0])
             self._files.write_atomic(f"{self._path}/{name}", data)
@@ -291,11 +293,11 @@ class JournalFiles:
         """
         await self._run_in_worker(partial(self._write_metadata, GAPS_FILE, blocks.encode_checksummed(indexes)))
 
-    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through: int, *, sync: bool) -> None:
+    async def append(self, segment: Segment, rows: Sequence[Row], size: int, through_index: int, *, sync: bool) -> None:
         """Append rows to a segment, creating it if necessary. See `blocks.encode_write`. May raise SegmentLost."""
 
         def write() -> None:
-            new_blocks = blocks.encode_write(rows, size, through)
+            new_blocks = blocks.encode_write(rows, size, through_index)
             data = blocks.encode(block for block, _ in new_blocks)
             if segment.size:
                 self._require_size(segment, segment.size)
@@ -310,8 +312,8 @@ class JournalFiles:
                 self._files.sync_dir(self._path)
             segment.size += len(data)
             if isinstance(index, GrowingIndex):
-                for block, its_rows in new_blocks:
-                    index.add(block, its_rows)
+                for block, block_rows in new_blocks:
+                    index.add(block, block_rows)
                 self._indexes[segment], segment.value_bytes = index, index.value_bytes
 
         await self._run_in_worker(write)
@@ -334,8 +336,8 @@ class JournalFiles:
         def remove() -> None:
             for segment in segments:
                 self._indexes.pop(segment, None)
-                self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
-                self._remove_if_there(self._file(segment))
+                self._remove_if_exists(self._file(segment) + INDEX_SUFFIX)
+                self._remove_if_exists(self._file(segment))
             if self._files.is_dir(self._path):
                 self._files.sync_dir(self._path)
 
@@ -349,10 +351,10 @@ class JournalFiles:
 
     # --- erasing values -----------------------------------------------------------------------------------------------
 
-    async def keep_only(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> int:
+    async def keep_only_prefixes(self, segments: Sequence[Segment], prefixes: tuple[bytes, ...]) -> int:
         """Erase the values that `prefixes` do not cover, and return their size. Call this before the first `append`."""
         erased_bytes = 0
-        saved_prefixes = _parse_prefixes(await self._run_in_worker(partial(self._read_if_there, PREFIXES_FILE)))
+        saved_prefixes = _parse_prefixes(await self._run_in_worker(partial(self._read_if_exists, PREFIXES_FILE)))
         if saved_prefixes is None or not all(prefix.startswith(prefixes) for prefix in saved_prefixes):
             for segment in segments:
                 erased_bytes += await self._run_in_worker(
@@ -390,8 +392,8 @@ class JournalFiles:
 
         def read() -> dict[ValueOwner, int]:
             try:
-                decoded = blocks.decode(self._read_if_there(segment.name) or b"")
-                return largest_owners(row for block in decoded for row in block.rows())
+                decoded_blocks = blocks.decode(self._read_if_exists(segment.name) or b"")
+                return largest_owners(row for block in decoded_blocks for row in block.rows())
             except DecodeError:
                 return {}
 
@@ -411,7 +413,7 @@ class JournalFiles:
 
         def newest_ns() -> int:
             try:
-                read = blocks.decode(self._read_if_there(segment.name) or b"")
+                read = blocks.decode(self._read_if_exists(segment.name) or b"")
                 return max((row[TIME_NS] for block in read for row in block.rows()), default=0)
             except DecodeError:
                 return 0
@@ -421,28 +423,28 @@ class JournalFiles:
         return segment.newest_ns < time_ns
 
     def _scrub_values(
-        self, segment: Segment, should_keep: KeepPredicate | None, only_with: Sequence[bytes] = (b"",)
+        self, segment: Segment, should_keep: KeepPredicate | None, if_contains_any: Sequence[bytes] = (b"",)
     ) -> int:
         """Rewrite a segment with only the values that `should_keep` allows, and return the size of the others.
 
-        Skip it if it contains none of `only_with`.
+        Skip it if it contains none of `if_contains_any`.
         """
-        if (before := self._read_if_there(segment.name)) is None:
+        if (old_data := self._read_if_exists(segment.name)) is None:
             segment.value_bytes = 0
             return 0
-        if not any(key in before for key in only_with):
+        if not any(key in old_data for key in if_contains_any):
             return 0
         try:
-            data = blocks.scrub_segment(before, should_keep)
+            data = blocks.scrub_segment(old_data, should_keep)
             # A segment that has no index yet, such as the last one after a start, does not know its values' size.
-            old_value_bytes = segment.value_bytes or (build_index(before).value_bytes if data != before else 0)
+            old_value_bytes = segment.value_bytes or (build_index(old_data).value_bytes if data != old_data else 0)
         except DecodeError:
             data, old_value_bytes = b"", 0  # its first reader reports the damage
-        if data == before:
+        if data == old_data:
             return 0
         is_growing = isinstance(self._indexes.pop(segment, None), GrowingIndex)
         segment.index_bytes = 0
-        self._remove_if_there(self._file(segment) + INDEX_SUFFIX)
+        self._remove_if_exists(self._file(segment) + INDEX_SUFFIX)
         self._files.write_atomic(self._file(segment), data)
         index = build_index(data)
         segment.value_bytes = index.value_bytes
@@ -484,7 +486,7 @@ class JournalFiles:
         self._indexes[segment], segment.index_bytes, segment.value_bytes = index, index.size, index.value_bytes
 
     async def find(
-        self, segments: Sequence[Segment], wanted: BlockFilter, after: int, through_index: int
+        self, segments: Sequence[Segment], block_filter: BlockFilter, after_index: int, through_index: int
     ) -> list[FoundBlocks]:
         """Read the wanted blocks from the first of `segments`, stopping once about `BLOCK_BYTES` have been read."""
         # Take the ends now, on the event loop. The open segment may grow before the caller sees the result. If the
@@ -496,7 +498,9 @@ class JournalFiles:
             size = 0
             for segment, end in zip(segments, end_indexes, strict=True):
                 try:
-                    read = self._find_blocks(segment, min(end, segment.last_block), wanted, after, through_index)
+                    read = self._find_blocks(
+                        segment, min(end, segment.last_block), block_filter, after_index, through_index
+                    )
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
                 except (FileNotFoundError, DecodeError):
                     return [*results, FoundBlocks(segment, end, None)]
@@ -508,13 +512,13 @@ class JournalFiles:
         return await self._run_in_worker(find)
 
     def _find_blocks(
-        self, segment: Segment, end: int, block_filter: BlockFilter, after: int, through_index: int
+        self, segment: Segment, end: int, block_filter: BlockFilter, after_index: int, through_index: int
     ) -> list[Block]:
         """Return the wanted blocks of a segment, or all its blocks if it has no usable index. Raises DecodeError."""
         parts = None
         if (index := self._indexes.get(segment)) is not None and index.last_indexes and index.last_indexes[-1] >= end:
             try:
-                parts = index.parts(block_filter, after, through_index)
+                parts = index.parts(block_filter, after_index, through_index)
             except (FileNotFoundError, DecodeError):
                 del self._indexes[segment]
                 segment.index_bytes = 0

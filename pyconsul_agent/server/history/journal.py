@@ -128,7 +128,7 @@ class Journal:
         """What `_written_index` will be when the write in progress completes."""
         self._unwritten_gaps: list[int] = []
         self._saved_gaps: set[int] = set()
-        self._gap, self._gap_ns = 0, 0
+        self._gap_index, self._gap_ns = 0, 0
         """Index and time of the newest gap."""
         self._unwritten_bytes = 0
         self._tail_sizes: list[tuple[int, int]] = []
@@ -147,22 +147,22 @@ class Journal:
             self.segments.live, terms, floors = await self._folder.load()
             self.terms = Terms(terms)
             if saved_setting := await self._folder.load_setting():
-                changed_at, text = saved_setting
+                change_index, text = saved_setting
                 self.setting = setting.decode(text)
-                self.values.change(self.setting.effective(self._config).prefixes, changed_at)
+                self.values.change(self.setting.effective(self._config).prefixes, change_index)
             self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
             self.truncation_reason, self._unreadable = REASON_DAMAGED, True
         if self.segments.live:
-            first, last = self.segments.live[0], self.segments.live[-1]
-            self.since, self._since_ns = first.after, first.began_ns
-            self.recorded_index = self._written_index = self._tail_base_index = last.through
-            self._last_run_ns = last.began_ns
+            first_segment, last_segment = self.segments.live[0], self.segments.live[-1]
+            self.since, self._since_ns = first_segment.after, first_segment.began_ns
+            self.recorded_index = self._written_index = self._tail_base_index = last_segment.through
+            self._last_run_ns = last_segment.began_ns
             for segment, next_segment in pairwise(self.segments.live):
                 if segment.ends_at_gap:
-                    self._gap, self._gap_ns = next_segment.after, next_segment.began_ns
-            if last.through == last.after:
+                    self._gap_index, self._gap_ns = next_segment.after, next_segment.began_ns
+            if last_segment.through == last_segment.after:
                 self.segments.dropped.append(self.segments.live.pop())
 
     def start(self, last_index: int) -> None:
@@ -190,13 +190,13 @@ class Journal:
     def add(self, rows: Sequence[Row], size: int, index: int) -> None:
         """Append the rows of the entry at `index`, which take `size` bytes, and schedule a write."""
         self._tail += rows
-        before = self._unwritten_bytes
+        old_unwritten_bytes = self._unwritten_bytes
         self._unwritten_bytes += size
-        if before > UNWRITTEN_BYTES_MAX:
+        if old_unwritten_bytes > UNWRITTEN_BYTES_MAX:
             self.reset_after(index, REASON_WRITE_FAILED)
-        elif before + size > WRITE_AFTER_BYTES and not self.write_error:
+        elif old_unwritten_bytes + size > WRITE_AFTER_BYTES and not self.write_error:
             self._write_due.set()
-        elif not before:
+        elif not old_unwritten_bytes:
             self._schedule_write(WRITE_AFTER_S)
 
     def change_setting(self, index: int, text: str) -> None:
@@ -236,7 +236,7 @@ class Journal:
         if index <= highest_index or not self.has_rows() or len(self._unwritten_gaps) >= UNWRITTEN_GAPS_MAX:
             self.reset_after(index, REASON_REPLACED)
             return
-        self.recorded_index, self._gap, self._gap_ns = index, index, self._estimated_time_ns()
+        self.recorded_index, self._gap_index, self._gap_ns = index, index, self._estimated_time_ns()
         self._unwritten_gaps.append(index)
         # Another server may have committed `kv forget` while this one was behind. The snapshot skips that entry, and
         # does not say which key it named, so all earlier values must be erased.
@@ -258,12 +258,12 @@ class Journal:
     @property
     def has_gap(self) -> bool:
         """Whether the journal has rows from before a snapshot replaced the state."""
-        return self._gap > self.since
+        return self._gap_index > self.since
 
     @property
     def complete_after(self) -> int:
         """The index after which the journal has every change."""
-        return max(self.since, self._gap)
+        return max(self.since, self._gap_index)
 
     @property
     def complete_since_ns(self) -> int:
@@ -271,15 +271,17 @@ class Journal:
         return self._gap_ns if self.has_gap else self.since_ns
 
     @property
-    def why_incomplete(self) -> str:
+    def incomplete_reason(self) -> str:
         """The reason why the journal is incomplete up to index `complete_after`."""
         return REASON_REPLACED if self.has_gap else self.truncation_reason
 
     @property
-    def is_young(self) -> bool:
+    def peers_may_have_more(self) -> bool:
         """Whether changes are missing for a reason other than the limits, so that another server may have them."""
         return (
-            self.complete_after > 0 and self.why_incomplete != REASON_FULL and self.complete_since_ns > self.oldest_ns
+            self.complete_after > 0
+            and self.incomplete_reason != REASON_FULL
+            and self.complete_since_ns > self.oldest_ns
         )
 
     @property
@@ -315,7 +317,7 @@ class Journal:
         return self.segments.sizes
 
     @property
-    def tail_after(self) -> int:
+    def tail_after_index(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
         scan_floor = (
             min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index) if len(self._tail) > TAIL_SCAN_ROWS else 0
@@ -325,27 +327,30 @@ class Journal:
     def has_erased(self, index: int) -> bool:
         """Return whether all erasures requested by entries up to `index` have been applied to the files."""
         is_waiting = bool(self.segments.dropped) or any(
-            forgotten_at <= index for forgotten_at in self.values.forgotten.values()
+            forget_index <= index for forget_index in self.values.forgotten.values()
         )
         is_waiting |= self.values.forgotten_through > 0 or bool(self._unsaved_settings)
-        is_waiting |= any(forgotten_at <= index for forgotten_at in self.values.forgotten_prefixes.values())
+        is_waiting |= any(forget_index <= index for forget_index in self.values.forgotten_prefixes.values())
         return not index or (self.applied() >= index and not is_waiting)
 
-    def tail(self, after: int, through_index: int) -> list[Row]:
-        """Return the in-memory rows in (`after`, `through_index`]. `after` must be at least `tail_after`."""
+    def tail(self, after_index: int, through_index: int) -> list[Row]:
+        """Return the in-memory rows in (`after_index`, `through_index`]. Needs `after_index >= tail_after_index`."""
         rows = self._tail
-        return rows[bisect_right(rows, after, key=_ROW_INDEX) : bisect_right(rows, through_index, key=_ROW_INDEX)]
+        return rows[bisect_right(rows, after_index, key=_ROW_INDEX) : bisect_right(rows, through_index, key=_ROW_INDEX)]
 
-    async def read(self, wanted: BlockFilter, after: int, through: int, *, newest: bool) -> list[FoundBlocks]:
+    async def read(
+        self, block_filter: BlockFilter, after_index: int, through_index: int, *, newest: bool
+    ) -> list[FoundBlocks]:
         """Return the wanted blocks of the first (or last) segments between two indexes. Raises OSError.
 
-        Both indexes must lie between `since` and `tail_after`.
+        Both indexes must lie between `since` and `tail_after_index`.
         """
-        first, last = (
-            bisect_right(self.segments.live, index, key=attrgetter("through")) for index in (after, through - 1)
+        first_position, last_position = (
+            bisect_right(self.segments.live, index, key=attrgetter("through"))
+            for index in (after_index, through_index - 1)
         )
-        segments = self.segments.live[first : last + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
-        results = await self._folder.find(segments, wanted, after, through)
+        segments = self.segments.live[first_position : last_position + 1][:: -1 if newest else 1][:SEGMENTS_PER_READ]
+        results = await self._folder.find(segments, block_filter, after_index, through_index)
         for segment in results:
             if segment.blocks is None:
                 self.drop_damaged(segment.segment)
@@ -374,7 +379,7 @@ class Journal:
         self.segments.dropped += self.segments.live
         self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
-        self._gap, self._unwritten_gaps = 0, []
+        self._gap_index, self._unwritten_gaps = 0, []
         self.truncation_reason, self._since_ns, self._unwritten_bytes = reason, self._wall_ns(), 0
         self._reset_count += 1
         self.write_now(sync=True)
@@ -400,9 +405,9 @@ class Journal:
         """Drop the oldest segments that exceed `max_bytes` or `max_age`."""
         if count := self.segments.count_over_limit():
             self._drop_oldest_segments(count, REASON_FULL)
-        oldest_ns = self._expiry_cutoff_ns
+        cutoff_ns = self._expiry_cutoff_ns
         # Check both ends of a segment. If the clock was set back while it was open, its end looks older than it is.
-        while len(self.segments.live) > 1 and max(segment.began_ns for segment in self.segments.live[:2]) <= oldest_ns:
+        while len(self.segments.live) > 1 and max(segment.began_ns for segment in self.segments.live[:2]) <= cutoff_ns:
             self._drop_oldest_segments(1, REASON_TOO_OLD)
 
     # --- writing ------------------------------------------------------------------------------------------------------
@@ -419,24 +424,24 @@ class Journal:
 
     async def _write_loop(self) -> None:
         """Run the writer task: write whenever a write is due, and once more after `stop`."""
-        goes_on = True
-        while goes_on:
+        should_continue = True
+        while should_continue:
             await self._write_due.wait()
             self._write_due.clear()
             # Read the flag before writing. If `stop` is called during this write, rows may have arrived after the write
             # took its share, and one more round must flush them.
-            goes_on = self._running
+            should_continue = self._running
             try:
                 await self._write()
             except OSError as error:
-                self._write_failed(error)
+                self._on_write_failed(error)
             self._schedule_write(
                 WRITE_AFTER_S
                 if self._unwritten_bytes or self.write_error
                 else min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT)
             )
 
-    def _write_failed(self, error: OSError) -> None:
+    def _on_write_failed(self, error: OSError) -> None:
         if isinstance(error, SegmentLost):
             self.drop_damaged(error.segment)
             # The metadata files may have been removed too.
@@ -459,7 +464,7 @@ class Journal:
         await self.segments.remove_dropped()
         if not self._is_scrubbed:
             await self._save_metadata()
-            await self._keep_only(self.values.prefixes)
+            await self._keep_only_prefixes(self.values.prefixes)
             self._is_scrubbed = True
         await self._save_metadata()
         if self._unwritten_bytes or self._sync or self._should_close_segment(self.segments.open):
@@ -474,9 +479,9 @@ class Journal:
             self.write_error = ""
             self._log.info("the journal is writable again")
 
-    async def _keep_only(self, prefixes: tuple[bytes, ...]) -> None:
+    async def _keep_only_prefixes(self, prefixes: tuple[bytes, ...]) -> None:
         """Erase the values outside `prefixes` from the files, and warn if there were any."""
-        if erased_bytes := await self._folder.keep_only(list(self.segments.live), prefixes):
+        if erased_bytes := await self._folder.keep_only_prefixes(list(self.segments.live), prefixes):
             self._log.warn(
                 "erased the earlier values of keys that history.kv_prefixes or `kv keep` no longer covers",
                 bytes=erased_bytes,
@@ -497,7 +502,7 @@ class Journal:
             while self._unsaved_settings:
                 index, new_setting = self._unsaved_settings[0]
                 await self._folder.save_setting(index, new_setting.encode())
-                await self._keep_only(new_setting.effective(self._config).prefixes)
+                await self._keep_only_prefixes(new_setting.effective(self._config).prefixes)
                 await self.segments.remove_dropped()
                 del self._unsaved_settings[0]
             metadata = terms.all, values.floors
@@ -544,32 +549,32 @@ class Journal:
             await self._folder.save_gaps(gaps)
             self._saved_gaps = set(gaps)
             await self._save_metadata()
-        gap = self._unwritten_gaps[0] if self._unwritten_gaps else 0
-        end_index, resets = gap or self.head, self._reset_count
+        gap_index = self._unwritten_gaps[0] if self._unwritten_gaps else 0
+        end_index, reset_count = gap_index or self.head, self._reset_count
         rows = self.tail(self._written_index, end_index)
-        size = sum(map(row_size, rows)) if gap else self._unwritten_bytes
+        size = sum(map(row_size, rows)) if gap_index else self._unwritten_bytes
         if (segment := self.segments.open) is None:
             # Wait until dropped files are removed. One from another history may have the same name as the new segment,
             # or would appear to precede it after a crash.
             if self.segments.dropped:
                 return
             # Do not use the entries' timestamps: a leader with a wrong clock would make earlier segments expire.
-            began_ns = self._estimated_time_ns() if self.segments.live else self.since_ns
-            segment = self.segments.open = Segment(self._written_index, max(began_ns, 0), self._written_index)
+            started_ns = self._estimated_time_ns() if self.segments.live else self.since_ns
+            segment = self.segments.open = Segment(self._written_index, max(started_ns, 0), self._written_index)
             self.segments.live.append(segment)
-        should_close = bool(gap) or self._should_close_segment(segment, size)
+        should_close = bool(gap_index) or self._should_close_segment(segment, size)
         # Clear the flag before the write. A snapshot taken during the write sets it again for rows that this write does
         # not include, and clearing it afterwards would leave those rows unsynced.
-        sync, self._sync = self._sync or should_close, False
+        must_sync, self._sync = self._sync or should_close, False
         self._writing_index = end_index
-        await self._folder.append(segment, rows, size, end_index - 1 if gap else end_index, sync=sync)
+        await self._folder.append(segment, rows, size, end_index - 1 if gap_index else end_index, sync=must_sync)
         # During the write, the journal may have started over, or a reader may have found this segment damaged and
         # dropped it. The counters below then describe other rows, and must not be advanced.
-        if resets != self._reset_count or segment is not self.segments.open:
+        if reset_count != self._reset_count or segment is not self.segments.open:
             return
         segment.has_rows |= bool(rows)
         segment.through = self._written_index = end_index
-        if gap:
+        if gap_index:
             segment.ends_at_gap = True
             del self._unwritten_gaps[0]
             self.write_now(sync=True)

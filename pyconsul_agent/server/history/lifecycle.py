@@ -29,7 +29,7 @@ The journal refers to raft indexes, so it must be moved and deleted together wit
 """
 INDEXES_PER_MS = 100
 """An upper bound on the rate at which any cluster commits."""
-ASKS_MAX, ASK_PAUSE_S, ASK_PAUSE_S_MAX = 12, 0.2, 30.0
+FETCH_ATTEMPTS_MAX, FETCH_PAUSE_S, FETCH_PAUSE_S_MAX = 12, 0.2, 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
 FetchJournalHead = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
@@ -63,12 +63,12 @@ class JournalLifecycle:
         self._is_restoring = False
         self._path = f"{config.data_dir}/{FOLDER}" if config.data_dir else ""
         if config.history is not None:
-            folder = JournalFiles(MemoryStorage(), FOLDER, run_inline)
+            journal_files = JournalFiles(MemoryStorage(), FOLDER, run_inline)
             if self._path:
-                folder = JournalFiles(env.files, self._path, env.blocking.worker("journal"))
+                journal_files = JournalFiles(env.files, self._path, env.blocking.worker("journal"))
             self.journal = Journal(
                 config.history,
-                folder,
+                journal_files,
                 log,
                 applied=lambda: raft.applied_index,
                 wall_ns=env.clock.wall_ns,
@@ -127,27 +127,31 @@ class JournalLifecycle:
         finally:
             self._is_restoring = False
 
-    def index_after_restore(self, saved: SnapshotMeta) -> int:
+    def index_after_restore(self, saved_meta: SnapshotMeta) -> int:
         """Return the index after which the log continues when this snapshot is restored.
 
         compat: Consul continues after the snapshot's index. But if the snapshot comes from another log, that log may
         have advanced further, and a reader's index from there would look like a valid index of the new log. So skip
         every index that the other log can have reached since the snapshot was taken.
         """
-        taken_ms = saved.id.rpartition("-")[2]
+        taken_ms = saved_meta.id.rpartition("-")[2]
         if self.journal is None or not (taken_ms.isascii() and taken_ms.isdigit() and len(taken_ms) < 19):
-            return saved.index
+            return saved_meta.index
         taken_ns = (int(taken_ms) + 1) * NANOSECONDS_PER_MS
-        if saved.index <= self._raft.applied_index and self.journal.terms.had_term(saved.index, saved.term, taken_ns):
-            return saved.index
-        return saved.index + INDEXES_PER_MS * max(self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0)
+        if saved_meta.index <= self._raft.applied_index and self.journal.terms.had_term(
+            saved_meta.index, saved_meta.term, taken_ns
+        ):
+            return saved_meta.index
+        return saved_meta.index + INDEXES_PER_MS * max(
+            self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0
+        )
 
     def _caught_up_index(self) -> int | None:
         """Return where the cluster's log ended when this server caught up, or None if it has not yet."""
         # A new leader may accept writes before its first commit, which then covers both its no-op and those writes.
         # They are not replayed entries, and their values must be kept. So use the index of the no-op if that is lower.
-        caught_up_at = self._raft.caught_up_at
-        return min(caught_up_at, self._first_leader_index or caught_up_at) if caught_up_at else None
+        caught_up_index = self._raft.caught_up_index
+        return min(caught_up_index, self._first_leader_index or caught_up_index) if caught_up_index else None
 
     def _on_empty_entry(self, entry: LogEntry) -> None:
         if self._first_leader_index is None and self._raft.is_leader and entry.term == self._raft.term:
@@ -158,8 +162,8 @@ class JournalLifecycle:
         self._recorder.on_state_replaced(
             index, at_start, missed_entries=not (self._is_restoring and self._raft.is_leader)
         )
-        is_asking, self._attempts_left = self._attempts_left > 0, ASKS_MAX
-        if not is_asking:
+        is_fetching, self._attempts_left = self._attempts_left > 0, FETCH_ATTEMPTS_MAX
+        if not is_fetching:
             self._tasks.start(self._fetch_term_start(journal), "journal history lookup")
 
     async def _fetch_term_start(self, journal: Journal) -> None:
@@ -168,7 +172,7 @@ class JournalLifecycle:
         If the leader never responds, the history stays unknown until the next election.
         """
         while self._attempts_left and not journal.terms.history_at(journal.head):
-            await sleep(backoff_s(ASKS_MAX - self._attempts_left, ASK_PAUSE_S, ASK_PAUSE_S_MAX))
+            await sleep(backoff_s(FETCH_ATTEMPTS_MAX - self._attempts_left, FETCH_PAUSE_S, FETCH_PAUSE_S_MAX))
             try:
                 head = await self.ask(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:

@@ -16,7 +16,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.history import blocks, row_types
 from pyconsul_agent.server.history.blocks import Block
 from pyconsul_agent.server.history.row_types import (
-    CATALOG_FORMS,
+    CATALOG_ROW_TYPES,
     KEY_SET,
     KEYS_DELETED,
     Row,
@@ -66,22 +66,24 @@ def time_key(time_ns: int) -> bytes:
 
 def index_keys(rows: Sequence[Row]) -> set[bytes]:
     """Return all index keys for these rows."""
-    forms = {row[row_types.FORM] for row in rows}
+    present_types = {row[row_types.FORM] for row in rows}
     times = {row[row_types.TIME_NS] >> TIME_SHIFT_BITS for row in rows}
     actors = {row[row_types.ACTOR] for row in rows}
     subjects = {KEY + row[row_types.KEY] for row in rows if row[row_types.FORM] == KEY_SET}
-    subjects.update([FORM + bytes((form,)) for form in forms], [time_key(time << TIME_SHIFT_BITS) for time in times])
+    subjects.update(
+        [FORM + bytes((row_type,)) for row_type in present_types], [time_key(time << TIME_SHIFT_BITS) for time in times]
+    )
     subjects.update([ACTOR + exact_key(actor) for actor in actors])
-    if forms == {KEY_SET}:
+    if present_types == {KEY_SET}:
         return subjects
     for row in rows:
-        form = row[row_types.FORM]
-        if form == KEY_SET:
+        row_type = row[row_types.FORM]
+        if row_type == KEY_SET:
             continue
-        if form == KEYS_DELETED:
+        if row_type == KEYS_DELETED:
             subjects.update(KEY + key for key in as_keys_deleted(row).keys)
             is_deleted = True
-        elif form & CATALOG_FORMS:
+        elif row_type & CATALOG_ROW_TYPES:
             change = as_catalog(row)
             subjects.update((NODE_NAME + exact_key(change.node), NODE_FOLDED + change.node_folded))
             subjects.add(SERVICE_NAME + exact_key(change.service_name))
@@ -110,18 +112,18 @@ class SegmentIndex:
         """Return the numbers of the blocks that meet `condition`. Raises DecodeError or OSError."""
         raise NotImplementedError
 
-    def parts(self, wanted: BlockFilter, after: int, through_index: int) -> list[tuple[int, int]]:
-        """Return the byte ranges of the wanted blocks that may have rows in (`after`, `through_index`].
+    def parts(self, block_filter: BlockFilter, after_index: int, through_index: int) -> list[tuple[int, int]]:
+        """Return the byte ranges of the wanted blocks that may have rows in (`after_index`, `through_index`].
 
         Adjacent blocks are merged.
         """
         block_numbers: set[int] = set()
-        for first, *other_conditions in wanted:
-            meeting = self.blocks_with(first)
+        for first_condition, *other_conditions in block_filter:
+            matching_blocks = self.blocks_with(first_condition)
             for condition in other_conditions:
-                meeting = meeting and meeting & self.blocks_with(condition)
-            block_numbers |= meeting
-        low, high = bisect_right(self.last_indexes, after), bisect_right(self.last_indexes, through_index)
+                matching_blocks = matching_blocks and matching_blocks & self.blocks_with(condition)
+            block_numbers |= matching_blocks
+        low, high = bisect_right(self.last_indexes, after_index), bisect_right(self.last_indexes, through_index)
         parts: list[tuple[int, int]] = []
         for number in sorted(number for number in block_numbers if low <= number <= high):
             start, end = self.offsets[number], self.offsets[number + 1]
@@ -142,14 +144,16 @@ class GrowingIndex(SegmentIndex):
         """Index the segment's next block."""
         number, blocks_by_subject = len(self.last_indexes), self._blocks_by_subject
         subjects = index_keys(rows)
-        new = subjects.difference(blocks_by_subject)
-        for subject in subjects - new:
-            if isinstance(numbers := blocks_by_subject[subject], list):
-                numbers.append(number)
+        new_subjects = subjects.difference(blocks_by_subject)
+        for subject in subjects - new_subjects:
+            if isinstance(block_numbers := blocks_by_subject[subject], list):
+                block_numbers.append(number)
             else:
-                blocks_by_subject[subject] = [*numbers, number]
-        blocks_by_subject.update(dict.fromkeys(new, (number,)))  # most keys occur only once, and can share this tuple
-        self._unordered_subjects += new
+                blocks_by_subject[subject] = [*block_numbers, number]
+        blocks_by_subject.update(
+            dict.fromkeys(new_subjects, (number,))
+        )  # most keys occur only once, and can share this tuple
+        self._unordered_subjects += new_subjects
         self.offsets.append(self.offsets[-1] + block.size)
         self.last_indexes.append(block.last)
         self.value_bytes += value_bytes_of(rows)
@@ -177,8 +181,15 @@ class GrowingIndex(SegmentIndex):
             subjects[offset : offset + SUBJECTS_PER_PAGE] for offset in range(0, len(subjects), SUBJECTS_PER_PAGE)
         ]
         pages = [blocks.encode_checksummed((chunk, [*map(self._blocks_by_subject.get, chunk)])) for chunk in chunks]
-        firsts, page_ends = [chunk[0] for chunk in chunks], [*accumulate(map(len, pages), initial=0)]
-        head = (file_size, self.offsets.tolist(), self.last_indexes.tolist(), self.value_bytes, firsts, page_ends)
+        first_subjects, page_ends = [chunk[0] for chunk in chunks], [*accumulate(map(len, pages), initial=0)]
+        head = (
+            file_size,
+            self.offsets.tolist(),
+            self.last_indexes.tolist(),
+            self.value_bytes,
+            first_subjects,
+            page_ends,
+        )
         return b"".join((blocks.encode_checksummed(head), *pages))
 
 
@@ -190,27 +201,30 @@ class StoredIndex(SegmentIndex):
         self._read = read
         self._pages_offset = blocks.checksummed_size(read([(0, blocks.FRAME_BYTES)])[0])
         head = blocks.decode_checksummed(read([(0, self._pages_offset)])[0])
-        file_size, offsets, last_indexes, value_bytes, firsts, page_ends = head[:6]
+        file_size, offsets, last_indexes, value_bytes, first_subjects, page_ends = head[:6]
         super().__init__(offsets, last_indexes, value_bytes)
         self.file_size: int = file_size
-        self._page_first_subjects: Sequence[bytes] = firsts
+        self._page_first_subjects: Sequence[bytes] = first_subjects
         self._page_ends = array("Q", page_ends)
         self.size = self._pages_offset + self._page_ends[-1]
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        firsts, start, page_ends = self._page_first_subjects, self._pages_offset, self._page_ends
-        spans = [range(max(bisect_right(firsts, low) - 1, 0), bisect_left(firsts, high)) for low, high in condition]
-        numbers = sorted(set().union(*spans))
+        first_subjects, start, page_ends = self._page_first_subjects, self._pages_offset, self._page_ends
+        page_ranges = [
+            range(max(bisect_right(first_subjects, low) - 1, 0), bisect_left(first_subjects, high))
+            for low, high in condition
+        ]
+        page_numbers = sorted(set().union(*page_ranges))
         data = (
-            self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in numbers])
-            if numbers
+            self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in page_numbers])
+            if page_numbers
             else ()
         )
-        pages = dict(zip(numbers, map(blocks.decode_checksummed, data), strict=True))
+        pages = dict(zip(page_numbers, map(blocks.decode_checksummed, data), strict=True))
         block_numbers: set[int] = set()
-        for (low, high), span in zip(condition, spans, strict=True):
-            for subjects, lists in map(pages.__getitem__, span):
-                block_numbers.update(*lists[bisect_left(subjects, low) : bisect_left(subjects, high)])
+        for (low, high), page_range in zip(condition, page_ranges, strict=True):
+            for subjects, block_lists in map(pages.__getitem__, page_range):
+                block_numbers.update(*block_lists[bisect_left(subjects, low) : bisect_left(subjects, high)])
         return block_numbers
 
 

@@ -117,16 +117,16 @@ class KeptValues:
         """Restore the saved start indexes (`floors`) of the prefixes whose values are still kept."""
         self.floors = {prefix: floor for prefix, floor in floors.items() if prefix.startswith(self.prefixes)}
         for prefix in self.prefixes:
-            if wider := [floor for floor_key, floor in floors.items() if prefix.startswith(floor_key)]:
-                self.floors[prefix] = min(wider)
+            if covering_floors := [floor for floor_key, floor in floors.items() if prefix.startswith(floor_key)]:
+                self.floors[prefix] = min(covering_floors)
 
     def start_recording_after(self, index: int) -> None:
         """Start recording new prefixes after `index`, the end of the cluster's log when this server caught up."""
-        if new := [prefix for prefix in self.prefixes if prefix not in self.floors]:
-            self.floors = self.floors | dict.fromkeys(new, max(index, self.changed_at))
+        if new_prefixes := [prefix for prefix in self.prefixes if prefix not in self.floors]:
+            self.floors = self.floors | dict.fromkeys(new_prefixes, max(index, self.changed_at))
             self.is_saved = False
 
-    def recorded_at(self, index: int) -> tuple[bytes, ...]:
+    def prefixes_at_index(self, index: int) -> tuple[bytes, ...]:
         """Return the prefixes whose values are recorded for the entry at `index`."""
         return tuple(prefix for prefix, floor in self.floors.items() if floor < index)
 
@@ -143,7 +143,7 @@ def is_forgotten(prefixes: Mapping[bytes, int], index: int, key: bytes) -> bool:
 
 
 OWNERS_PER_SEGMENT_MAX = 16
-BUSY_SHARE = 4
+BUSY_SHARE_DIVISOR = 4
 """A key or a prefix is busy if it has at least a quarter of all kept values."""
 
 
@@ -174,9 +174,9 @@ def without_owner(sizes: Mapping[ValueOwner, int], erased_owner: ValueOwner) -> 
     """Return what `largest_owners` would find after one owner's values have been erased."""
     remaining_sizes = {owner: size for owner, size in sizes.items() if not erased_owner.covers(owner.name)}
     return {
-        owner: remaining
+        owner: remaining_bytes
         for owner, size in remaining_sizes.items()
-        if (remaining := size - (sizes.get(erased_owner, 0) if owner.covers(erased_owner.name) else 0)) > 0
+        if (remaining_bytes := size - (sizes.get(erased_owner, 0) if owner.covers(erased_owner.name) else 0)) > 0
     }
 
 
@@ -185,5 +185,5 @@ def busiest_owner(segments: Iterable[Mapping[ValueOwner, int]], total_bytes: int
     sizes: Counter[ValueOwner] = Counter()
     for owners in segments:
         sizes.update(owners)
-    busy = [owner for owner, size in sizes.items() if size * BUSY_SHARE >= total_bytes]
-    return max(busy, key=lambda owner: (not owner.is_prefix, sizes[owner]), default=None)
+    busy_owners = [owner for owner, size in sizes.items() if size * BUSY_SHARE_DIVISOR >= total_bytes]
+    return max(busy_owners, key=lambda owner: (not owner.is_prefix, sizes[owner]), default=None)

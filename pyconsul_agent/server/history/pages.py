@@ -24,7 +24,7 @@ from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.structs.history import LIMIT_DEFAULT, LIMIT_MAX, Change, ChangesRequest
 
 PAGE_BYTES = 4 * 1024 * 1024
-READS_AT_ONCE = 2
+CONCURRENT_READS_MAX = 2
 """How many readers may hold blocks from disk in memory at once."""
 INLINE_ROWS_MAX = 16
 """The maximum number of rows that are processed without yielding to the event loop."""
@@ -80,14 +80,14 @@ class Page:
         self.changes.append(change)
         self._bytes += _change_size(change)
 
-    def add_changes(self, rows: Sequence[Row], after: int, through_index: int) -> None:
-        """Add the matching changes with an index in (`after`, `through_index`], oldest first."""
+    def add_changes(self, rows: Sequence[Row], after_index: int, through_index: int) -> None:
+        """Add the matching changes with an index in (`after_index`, `through_index`], oldest first."""
         after_key, changes = self.behind, self.changes
         for row in self.selection.candidates(rows):
             if changes and row[INDEX] != changes[-1].index and self.is_full:
                 self.is_closed = True
                 return
-            if (not after_key or row[FORM] == KEYS_DELETED) and after < row[INDEX] <= through_index:
+            if (not after_key or row[FORM] == KEYS_DELETED) and after_index < row[INDEX] <= through_index:
                 for change in self.selection.changes(row, after_key):
                     self._add(change)
                     if row[FORM] == KEYS_DELETED and (
@@ -96,13 +96,13 @@ class Page:
                         self.rest, self.is_closed = change.key, True
                         return
 
-    def add_newest(self, rows: Sequence[Row], after: int, through_index: int) -> None:
-        """Add the matching changes in (`after`, `through_index`], newest first.
+    def add_newest_first(self, rows: Sequence[Row], after_index: int, through_index: int) -> None:
+        """Add the matching changes in (`after_index`, `through_index`], newest first.
 
         The page may end in the middle of a commit.
         """
         for row in reversed(self.selection.candidates(rows)):
-            if after < row[INDEX] <= through_index:
+            if after_index < row[INDEX] <= through_index:
                 for change in reversed(list(self.selection.changes(row))):
                     self._add(change)
                     if self.is_full:
@@ -116,65 +116,65 @@ class Reader:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._pacer = Pacer()
-        self._slots = asyncio.Semaphore(READS_AT_ONCE)
+        self._slots = asyncio.Semaphore(CONCURRENT_READS_MAX)
 
-    async def forward(self, page: Page, after: int, through_index: int) -> bool:
-        """Fill the page, oldest first. Returns False if changes after `after` are no longer in the journal."""
+    async def forward(self, page: Page, after_index: int, through_index: int) -> bool:
+        """Fill the page, oldest first. Returns False if changes after `after_index` are no longer in the journal."""
         journal = self._journal
-        while after < through_index and not page.is_closed and not page.is_full:
+        while after_index < through_index and not page.is_closed and not page.is_full:
             # Check this on every round. While the previous round waited for the disk, the journal may have dropped the
             # segment that comes next. Continuing at the new start would silently skip changes.
-            if after < journal.since:
+            if after_index < journal.since:
                 return False
             if not page.selection.forms:
                 break
-            if after >= journal.tail_after:
-                await self._add_from_tail(page, after, through_index, newest=False)
+            if after_index >= journal.tail_after_index:
+                await self._add_from_tail(page, after_index, through_index, newest=False)
                 break
-            after = await self._add_from_segments(page, after, through_index, newest=False)
+            after_index = await self._add_from_segments(page, after_index, through_index, newest=False)
         return True
 
-    async def read_backward(self, page: Page, after: int, through_index: int) -> None:
+    async def read_backward(self, page: Page, after_index: int, through_index: int) -> None:
         """Fill the page with the newest changes, going back as far as the journal reaches."""
         journal = self._journal
-        while through_index > max(after, journal.since) and page.selection.forms and not page.is_closed:
-            if through_index > (start := journal.tail_after):
-                await self._add_from_tail(page, max(after, start), through_index, newest=True)
+        while through_index > max(after_index, journal.since) and page.selection.forms and not page.is_closed:
+            if through_index > (start := journal.tail_after_index):
+                await self._add_from_tail(page, max(after_index, start), through_index, newest=True)
                 through_index = start
             else:
-                through_index = await self._add_from_segments(page, after, through_index, newest=True)
+                through_index = await self._add_from_segments(page, after_index, through_index, newest=True)
         page.changes.reverse()
 
-    async def _add_from_tail(self, page: Page, after: int, through_index: int, *, newest: bool) -> None:
-        take = page.add_newest if newest else page.add_changes
+    async def _add_from_tail(self, page: Page, after_index: int, through_index: int, *, newest: bool) -> None:
+        add_rows = page.add_newest_first if newest else page.add_changes
         # Take the rows before the first await. The writer may trim the tail while this reader yields, and a later read
         # of the same range would silently miss rows.
-        rows = self._journal.tail(after, through_index)
+        rows = self._journal.tail(after_index, through_index)
         if (
             len(rows) <= INLINE_ROWS_MAX
             and sum(len(as_keys_deleted(row).keys) for row in rows if row[FORM] == KEYS_DELETED) <= INLINE_ROWS_MAX
         ):
-            take(rows, after, through_index)
+            add_rows(rows, after_index, through_index)
             return
         await self._pacer.wait_turn()
         if after_key := page.behind:
             rows = [row for row in rows if row[FORM] == KEYS_DELETED and as_keys_deleted(row).keys[-1] > after_key]
         for run in split_rows(reversed(rows) if newest else rows):
-            take(run[::-1] if newest else run, after, through_index)
+            add_rows(run[::-1] if newest else run, after_index, through_index)
             if page.is_closed:
                 return
             await self._pacer.wait_turn()
 
-    async def _add_from_segments(self, page: Page, after: int, through_index: int, *, newest: bool) -> int:
+    async def _add_from_segments(self, page: Page, after_index: int, through_index: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
-        journal, take = self._journal, page.add_newest if newest else page.add_changes
-        reached_index = through_index if newest else after
+        journal, add_rows = self._journal, page.add_newest_first if newest else page.add_changes
+        reached_index = through_index if newest else after_index
         async with self._slots:
             # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the
             # range no longer adjoins the reader's position, report no progress, so that the caller evaluates its
             # position again.
-            low, high = max(after, journal.since), min(through_index, journal.tail_after)
-            if low >= high or (high < through_index if newest else low > after):
+            low, high = max(after_index, journal.since), min(through_index, journal.tail_after_index)
+            if low >= high or (high < through_index if newest else low > after_index):
                 return reached_index
             try:
                 results = await journal.read(page.selection.wanted(), low, high, newest=newest)
@@ -192,7 +192,7 @@ class Reader:
                         ]
                     for block in reversed(blocks) if newest else blocks:
                         if block.last > low and block.forms & page.selection.forms and not page.is_closed:
-                            take(block.rows(), low, end)
+                            add_rows(block.rows(), low, end)
                             if (size := size + len(block.packed)) >= YIELD_AFTER_BYTES:
                                 size = 0
                                 await self._pacer.wait_turn()

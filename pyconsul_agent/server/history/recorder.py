@@ -81,14 +81,14 @@ class JournalRecorder:
         """The prefixes whose values are kept for the current entry."""
         self._is_entry_expired = self._lacks_term = False
 
-    def on_apply(self, entry: LogEntry, actor: str, forgets: bytes) -> None:
+    def on_apply(self, entry: LogEntry, actor: str, key_to_forget: bytes) -> None:
         """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
         self._entry, self._actor = entry, actor
         if self._is_replaying:
             self._prepare_replayed(entry.index)
-        if forgets:
-            self._journal.forget(forgets, entry.index)
-            self._add_row(forget_row(entry.index, self._entry_time_ns(), forgets, actor, is_prefix=False))
+        if key_to_forget:
+            self._journal.forget(key_to_forget, entry.index)
+            self._add_row(forget_row(entry.index, self._entry_time_ns(), key_to_forget, actor, is_prefix=False))
         if actor.startswith((RESTORE_NOTE_PREFIX, FORGET_TREE_NOTE)):
             self._apply_note(entry.index, actor)
 
@@ -118,7 +118,7 @@ class JournalRecorder:
             self._journal.values.start_recording_after(caught_up_index)
             self._is_replaying = index <= max([caught_up_index, *self._journal.values.floors.values()])
         self._is_entry_expired = self._is_replaying and self._entry_time_ns() < self._journal.oldest_ns
-        self._recorded_prefixes = () if self._is_entry_expired else self._journal.values.recorded_at(index)
+        self._recorded_prefixes = () if self._is_entry_expired else self._journal.values.prefixes_at_index(index)
         if self._is_entry_expired and index > self._journal.recorded_index and not self._journal.has_rows():
             self._journal.reset_after(index, REASON_TOO_OLD)
 

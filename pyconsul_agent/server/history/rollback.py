@@ -17,8 +17,8 @@ from pyconsul_agent.wire.runtime_keys import ProgramFinder, ProgramState, runtim
 KEYS_MAX = 10_000
 BYTES_MAX = 4 * 1024 * 1024
 """The limit on the size of keys and values, because the transaction is a single log entry."""
-TOO_MANY_KEYS = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
-TOO_LARGE = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
+TOO_MANY_KEYS_ERROR = f"more than {KEYS_MAX} keys have changed: roll back smaller prefixes"
+TOO_LARGE_ERROR = f"more than {BYTES_MAX >> 20} MiB would be written in one transaction: roll back smaller prefixes"
 WRITTEN_SINCE_PLAN = "a key under the prefix was written after the plan was made"
 VALUES_NOT_KEPT = "the earlier values of some keys are not kept (see `kv keep`, history.max_age and max_value_bytes)"
 WAS_TEMPORARY = "the key had an expiry or belonged to a session"
@@ -56,67 +56,75 @@ class Plan:
                 )
                 self._bytes += len(change.key) + len(change.previous_value or b"")
         if len(self._first_changes) > KEYS_MAX:
-            self.refusal = TOO_MANY_KEYS
+            self.refusal = TOO_MANY_KEYS_ERROR
         elif self._bytes > BYTES_MAX:
-            self.refusal = TOO_LARGE
+            self.refusal = TOO_LARGE_ERROR
         else:
             self.refusal = ""
 
     @property
     def lacks_values(self) -> bool:
         """Whether the earlier value of some key is unknown."""
-        return any(not (first.is_new or first.previous_index) for first in self._first_changes.values())
+        return any(
+            not (first_change.is_new or first_change.previous_index) for first_change in self._first_changes.values()
+        )
 
     def complete_from(self, other: Plan) -> None:
         """Fill in missing earlier values from another server's plan for the same changes."""
-        for key, first in other._first_changes.items():
+        for key, first_change in other._first_changes.items():
             if (
                 key in self._first_changes
-                and (first.is_new or first.previous_index)
+                and (first_change.is_new or first_change.previous_index)
                 and not self._first_changes[key].previous_index
             ):
-                self._first_changes[key] = first
-                self._bytes += len(first.previous_value or b"")
+                self._first_changes[key] = first_change
+                self._bytes += len(first_change.previous_value or b"")
         if self._bytes > BYTES_MAX or other.refusal:
-            self.refusal = other.refusal or TOO_LARGE
+            self.refusal = other.refusal or TOO_LARGE_ERROR
 
     def steps_for(
-        self, keys: Table[DirEntry], expiring: Container[bytes], index: int, prefix: bytes, planned_at: int
+        self, keys: Table[DirEntry], expiring_keys: Container[bytes], index: int, prefix: bytes, planned_index: int
     ) -> tuple[RollbackReply, tuple[TxnOp, ...]]:
         """Return the steps that roll back `keys`, which are the state at `index`, and the operations to perform.
 
         Every operation is a check-and-set. If a client writes a key between planning and applying, the whole
-        transaction fails and that write is preserved. `planned_at` is the index of an earlier dry run, or 0.
+        transaction fails and that write is preserved. `planned_index` is the index of an earlier dry run, or 0.
         """
-        programs = self._runtime_keys(keys)
+        runtime_states = self._runtime_keys(keys)
         skip_reasons = {
-            state.root: state.reason for state in programs.values() if not state.is_named_by(_decode_key(prefix))
+            state.root: state.reason for state in runtime_states.values() if not state.is_named_by(_decode_key(prefix))
         }
-        rewound = {state.root: state.reason for state in programs.values() if state.root not in skip_reasons}
+        rewound_reasons = {
+            state.root: state.reason for state in runtime_states.values() if state.root not in skip_reasons
+        }
         changed_keys = sorted(
-            key for key in self._first_changes if key not in programs or programs[key].root in rewound
+            key
+            for key in self._first_changes
+            if key not in runtime_states or runtime_states[key].root in rewound_reasons
         )
-        if planned_at and any(self._last_indexes[key] > planned_at for key in changed_keys):
+        if planned_index and any(self._last_indexes[key] > planned_index for key in changed_keys):
             return RollbackReply(index=index, refusal=WRITTEN_SINCE_PLAN), ()
         steps, ops, locked_keys, missing = [], [], [], []
         for key in changed_keys:
-            first, now = self._first_changes[key], keys.get(key)
-            value, flags = first.previous_value or b"", first.previous_flags
-            is_same = first.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
-            if is_same or (first.is_new and now is None):
+            first_change, now = self._first_changes[key], keys.get(key)
+            value, flags = first_change.previous_value or b"", first_change.previous_flags
+            is_same = (
+                first_change.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
+            )
+            if is_same or (first_change.is_new and now is None):
                 continue
             if now is not None and now.session:
                 locked_keys.append(key)
-            elif reason := _runtime_state_reason(key, first, now, expires=key in expiring):
+            elif reason := _runtime_state_reason(key, first_change, now, expires=key in expiring_keys):
                 skip_reasons[_decode_key(key)] = reason
-            elif now is not None and first.is_new:
+            elif now is not None and first_change.is_new:
                 steps.append(RollbackStep(key=key, action="delete"))
                 ops.append(_kv_txn_op("delete-cas", DirEntry(key=key, modify_index=now.modify_index)))
-            elif first.previous_index:
+            elif first_change.previous_index:
                 steps.append(RollbackStep(key=key, action="update" if now else "create", flags=flags, value=value))
-                locks, current_index = (now.lock_index, now.modify_index) if now else (0, 0)
+                lock_index, current_index = (now.lock_index, now.modify_index) if now else (0, 0)
                 entry = DirEntry(
-                    key=key, value=value or None, flags=flags, lock_index=locks, modify_index=current_index
+                    key=key, value=value or None, flags=flags, lock_index=lock_index, modify_index=current_index
                 )
                 ops.append(_kv_txn_op("cas", entry))
             else:
@@ -127,7 +135,7 @@ class Plan:
             locked=tuple(locked_keys),
             missing=tuple(missing),
             skipped=_to_runtime_keys(skip_reasons),
-            rewound=_to_runtime_keys(rewound),
+            rewound=_to_runtime_keys(rewound_reasons),
             refusal=VALUES_NOT_KEPT if missing else "",
         )
         return reply, tuple(ops)
@@ -140,20 +148,20 @@ class Plan:
             return None if entry is None else entry.value or b""
 
         def earlier(key: str) -> bytes | None:
-            first = self._first_changes.get(_encode_key(key))
-            return None if first is None or first.is_new else first.previous_value or b""
+            first_change = self._first_changes.get(_encode_key(key))
+            return None if first_change is None or first_change.is_new else first_change.previous_value or b""
 
         finder = ProgramFinder(present, earlier)
         return {key: state for key in self._first_changes if (state := finder.state_of(_decode_key(key)))}
 
 
-def _runtime_state_reason(key: bytes, first: Change, now: DirEntry | None, *, expires: bool) -> str | None:
+def _runtime_state_reason(key: bytes, first_change: Change, now: DirEntry | None, *, expires: bool) -> str | None:
     """Return why the version that a rollback would delete or restore is runtime state, or None if it is a setting."""
-    if first.is_new and now is not None:
+    if first_change.is_new and now is not None:
         return runtime_state_reason(_decode_key(key), now.flags, expires=expires)
-    if first.was_temporary or (first.previous_session and now is None):
+    if first_change.was_temporary or (first_change.previous_session and now is None):
         return WAS_TEMPORARY
-    return runtime_state_reason(_decode_key(key), first.previous_flags)
+    return runtime_state_reason(_decode_key(key), first_change.previous_flags)
 
 
 def _to_runtime_keys(reasons: dict[str, str]) -> tuple[RuntimeKeys, ...]:

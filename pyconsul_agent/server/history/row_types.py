@@ -32,10 +32,10 @@ INDEX, TIME_NS, FORM, ACTOR = 0, 1, 2, -1
 
 KEY_SET, KEYS_DELETED, NODE, SERVICE, CHECK, CONFIG, ACL, RESTORE = 1, 2, 4, 8, 16, 32, 64, 128
 """The row types. Each is one bit, so that a set of types fits in a byte."""
-KEY_FORMS = KEY_SET | KEYS_DELETED
-CATALOG_FORMS = NODE | SERVICE | CHECK
-FORMS_BY_KIND = {
-    "kv": KEY_FORMS,
+KEY_ROW_TYPES = KEY_SET | KEYS_DELETED
+CATALOG_ROW_TYPES = NODE | SERVICE | CHECK
+ROW_TYPES_BY_KIND = {
+    "kv": KEY_ROW_TYPES,
     "node": NODE,
     "service": SERVICE,
     "check": CHECK,

@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul_agent.server.history import fields
 from pyconsul_agent.server.history.row_types import (
     ACL,
-    CATALOG_FORMS,
+    CATALOG_ROW_TYPES,
     CHECK,
     CONFIG,
     FORGET,
@@ -54,13 +54,13 @@ KEYS_PER_ROW = 256
 ROW_OVERHEAD_BYTES = 160
 """The estimated memory of a row, not counting its strings."""
 KEY_BYTES = VERSION_BYTES = 48
-OUTPUT_CHARACTERS = 1024
+OUTPUT_CHARACTERS_MAX = 1024
 SNAPSHOT_ID_CHARACTERS = 64
 RESTORE_NOTE_PREFIX = "restore:"
 FORGET_TREE_NOTE = "forget-tree:"
 
-_FORM_BY_TABLE = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
-_FORM_BY_TABLE |= dict.fromkeys(fields.ACL_TYPES, ACL)
+_ROW_TYPE_BY_TABLE = {"kvs": KEY_SET, "nodes": NODE, "services": SERVICE, "checks": CHECK, "config-entries": CONFIG}
+_ROW_TYPE_BY_TABLE |= dict.fromkeys(fields.ACL_TYPES, ACL)
 _V1_ROW_LENGTHS = {KEY_SET: 8, KEYS_DELETED: 5, NODE: 12, SERVICE: 12, CHECK: 12}
 _ALL_BUT_OUTPUT = attrgetter("status", "node", "name", "notes", "service_id", "service_tags", "definition")
 _SERVICE_NAME_POSITION = 2
@@ -97,18 +97,18 @@ class CommitRowBuilder:
         before: dict[tuple[str, bytes], ReplacedRow] = {}
         for write in replaced_rows:
             table, key, _ = write
-            if table.name in _FORM_BY_TABLE:
+            if table.name in _ROW_TYPE_BY_TABLE:
                 before.setdefault((table.name, key), write)
         trees = [(keys, rows) for table, keys, rows, _ in cleared_rows if table.name == "kvs"]
         keys, rows = _merge_deleted_trees(trees, copy=bool(before))
         deleted_entries: list[DirEntry] = []
         for table, key, old in before.values():
-            form, new = _FORM_BY_TABLE[table.name], table.rows.get(key)
-            if form & CATALOG_FORMS:
-                self._add_catalog(form, old, new)
+            row_type, new = _ROW_TYPE_BY_TABLE[table.name], table.rows.get(key)
+            if row_type & CATALOG_ROW_TYPES:
+                self._add_catalog(row_type, old, new)
                 continue
-            if form != KEY_SET:
-                self._add_config_or_acl(form, table, old, new)
+            if row_type != KEY_SET:
+                self._add_config_or_acl(row_type, table, old, new)
                 continue
             # The transaction deleted a tree that contained this key, and also wrote the key. Report only the net
             # change, from the version that existed before the transaction.
@@ -129,14 +129,14 @@ class CommitRowBuilder:
             )
         return self.rows
 
-    def _add_kv_write(self, old: DirEntry | None, new: DirEntry, expiring: Container[bytes]) -> None:
+    def _add_kv_write(self, old: DirEntry | None, new: DirEntry, expiring_keys: Container[bytes]) -> None:
         if old is not None and new.key.startswith(REPORTS_PREFIX):
             return
         should_keep_value = new.key.startswith(self._kept_prefixes)
         if should_keep_value and self._value_bytes_left <= 0:
             should_keep_value, self.has_omitted_values = False, True
         row = key_set_row(self._time_ns, old, new, should_keep_value, self._actor)
-        size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring else row)
+        size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring_keys else row)
         self._value_bytes_left -= size if should_keep_value else 0
 
     def _add(self, row: Row) -> int:
@@ -144,11 +144,13 @@ class CommitRowBuilder:
         self.size += (size := row_size(row))
         return size
 
-    def _add_keys_deleted(self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring: Container[bytes]) -> None:
+    def _add_keys_deleted(
+        self, keys: Sequence[bytes], rows: Sequence[DirEntry], expiring_keys: Container[bytes]
+    ) -> None:
         versions = self._previous_versions(rows) if self._kept_prefixes else ()
-        temporary = [row.key for row in rows if row.session or row.key in expiring]
+        temp_keys = [row.key for row in rows if row.session or row.key in expiring_keys]
         self._add(
-            with_temporary_keys((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temporary)
+            with_temporary_keys((self._index, self._time_ns, KEYS_DELETED, keys, versions, self._actor), temp_keys)
         )
 
     def _previous_versions(self, rows: Sequence[DirEntry]) -> VersionColumns:
@@ -171,27 +173,27 @@ class CommitRowBuilder:
         self.has_omitted_values |= self._value_bytes_left < 0
         return columns if self._value_bytes_left >= 0 else ()
 
-    def _add_catalog(self, form: int, old: Any, new: Any) -> None:
-        old_names, now = _catalog_names(form, old), _catalog_names(form, new)
+    def _add_catalog(self, row_type: int, old: Any, new: Any) -> None:
+        old_names, now = _catalog_names(row_type, old), _catalog_names(row_type, new)
         if old is not None and (new is None or old_names[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
-            self._add_catalog_row(form, old_names, "delete", previous=old.status if form == CHECK else "")
+            self._add_catalog_row(row_type, old_names, "delete", previous=old.status if row_type == CHECK else "")
             old = None
-        if new is None or (form == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
+        if new is None or (row_type == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return
         action, diff = "create", b""
         if old is not None:
             action = "update"
-            diff = fields.diff_registration(*((old.service, new.service) if form == SERVICE else (old, new)))
-        status = new.status if form == CHECK else ""
-        previous = old.status if form == CHECK and old is not None else ""
-        output = new.output[:OUTPUT_CHARACTERS] if status != previous else ""
-        self._add_catalog_row(form, now, action, status, previous, output, diff)
+            diff = fields.diff_registration(*((old.service, new.service) if row_type == SERVICE else (old, new)))
+        status = new.status if row_type == CHECK else ""
+        previous = old.status if row_type == CHECK and old is not None else ""
+        output = new.output[:OUTPUT_CHARACTERS_MAX] if status != previous else ""
+        self._add_catalog_row(row_type, now, action, status, previous, output, diff)
 
     def _add_catalog_row(
         self,
-        form: int,
+        row_type: int,
         names: tuple[str, ...],
         action: str,
         status: str = "",
@@ -201,15 +203,15 @@ class CommitRowBuilder:
     ) -> None:
         node, service_id, service_name, _ = names
         services: tuple[str, ...] = ()
-        if form == CHECK and not service_id:
+        if row_type == CHECK and not service_id:
             services = tuple(sorted({row.service.service for row in self._tables.services.scan(node_prefix(node))}))
-        head = self._index, self._time_ns, form, action == "delete"
+        head = self._index, self._time_ns, row_type, action == "delete"
         folded_names = fold(node), fold(service_name)
         self._add(
             (*head, *names, status, previous, *folded_names, action, output, changed_fields, services, self._actor)
         )
 
-    def _add_config_or_acl(self, form: int, table: Table[Any], old: Any, new: Any) -> None:
+    def _add_config_or_acl(self, row_type: int, table: Table[Any], old: Any, new: Any) -> None:
         """Add the row of a config entry or an ACL object."""
         if old is None and new is None:
             return
@@ -221,7 +223,7 @@ class CommitRowBuilder:
             action = "update"
         latest_row = new or old
         entry = previous = None
-        if form == ACL:
+        if row_type == ACL:
             names, diff = fields.acl_names(table.name, latest_row), fields.diff_acl(old, new)
         else:
             names, diff = fields.config_names(latest_row), fields.diff_config_entry(old, new)
@@ -231,17 +233,17 @@ class CommitRowBuilder:
             else:
                 self.has_omitted_values = True
         self._value_bytes_left -= self._add(
-            (self._index, self._time_ns, form, new is None, *names, action, diff, entry, previous, self._actor)
+            (self._index, self._time_ns, row_type, new is None, *names, action, diff, entry, previous, self._actor)
         )
 
 
-def _catalog_names(form: int, row: Any) -> tuple[str, ...]:
+def _catalog_names(row_type: int, row: Any) -> tuple[str, ...]:
     """Return the node, service ID, service name and check ID of a catalog object."""
     if row is None:
         return ()
-    if form == CHECK:
+    if row_type == CHECK:
         return row.node, row.service_id, row.service_name, row.check_id
-    return (row.node, row.service.id, row.service.service, "") if form == SERVICE else (row.node, "", "", "")
+    return (row.node, row.service.id, row.service.service, "") if row_type == SERVICE else (row.node, "", "", "")
 
 
 def _merge_deleted_trees(
@@ -317,7 +319,7 @@ def key_action(row: KeySetRow) -> str:
     return "create" if row.previous_session is None else "update"
 
 
-def is_of_first_format(row: Row) -> bool:
+def is_v1_row(row: Row) -> bool:
     """Return whether a row was written by a release that did not record actors."""
     return len(row) == _V1_ROW_LENGTHS.get(row[FORM])
 
@@ -342,15 +344,15 @@ def upgrade_row(row: Row) -> Row:
 
 def row_size(row: Row) -> int:
     """Estimate how many bytes a row takes in memory."""
-    form = row[FORM]
-    if form == KEY_SET:
+    row_type = row[FORM]
+    if row_type == KEY_SET:
         key_set = as_key_set(row)
         size = ROW_OVERHEAD_BYTES + len(key_set.key)
         if key_set.value is None:
             return size
         _, _, previous_value = key_set.previous or _NO_VERSION
         return size + len(key_set.value) + len(previous_value)
-    if form == KEYS_DELETED:
+    if row_type == KEYS_DELETED:
         deletion = as_keys_deleted(row)
         return (
             ROW_OVERHEAD_BYTES
@@ -358,7 +360,7 @@ def row_size(row: Row) -> int:
             + sum(map(len, deletion.keys))
             + _versions_size(deletion.previous)
         )
-    if form & CATALOG_FORMS:
+    if row_type & CATALOG_ROW_TYPES:
         return (
             ROW_OVERHEAD_BYTES
             + sum(map(len, row[_CATALOG_TEXT_COLUMNS]))

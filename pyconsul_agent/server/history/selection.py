@@ -20,19 +20,19 @@ from pyconsul_agent.server.history.metadata import KeptValues
 from pyconsul_agent.server.history.row_types import (
     ACL,
     ACTOR,
-    CATALOG_FORMS,
+    CATALOG_ROW_TYPES,
     CHECK,
     CONFIG,
     FORGET,
     FORM,
-    FORMS_BY_KIND,
     INDEX,
     KEY,
-    KEY_FORMS,
+    KEY_ROW_TYPES,
     KEY_SET,
     KEYS_DELETED,
     NODE,
     RESTORE,
+    ROW_TYPES_BY_KIND,
     SERVICE,
     TIME_NS,
     CatalogRow,
@@ -54,7 +54,7 @@ from pyconsul_agent.structs.history import HIDDEN, UNKNOWN, Change, ChangesReque
 
 RANGES_MAX = 256
 """The limit on index ranges for one token. Beyond it, one range covers them all; rows are still authorized."""
-_KIND_BY_FORM = {form: kind for kind, form in FORMS_BY_KIND.items()}
+_KIND_BY_ROW_TYPE = {form: kind for kind, form in ROW_TYPES_BY_KIND.items()}
 _OPS_BY_DELETED = {True: ("", "delete"), False: ("", "set")}
 """Maps whether a row is a deletion to the `op` filter values that match it."""
 
@@ -82,12 +82,12 @@ class Selection:
     )
 
     def __init__(
-        self, request: ChangesRequest, rights: Authorizer, kept_values: KeptValues, oldest_ns: int, *, lists: bool
+        self, request: ChangesRequest, authorizer: Authorizer, kept_values: KeptValues, cutoff_ns: int, *, lists: bool
     ) -> None:
         self._request = request
-        self._rights = rights
+        self._rights = authorizer
         self._kept_values = kept_values
-        self.oldest_ns = oldest_ns
+        self.oldest_ns = cutoff_ns
         self._required_key_level = LIST if lists and not request.key else READ
         self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
         self._actor = "" if request.actor == UNKNOWN else request.actor or None
@@ -96,31 +96,36 @@ class Selection:
         """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
         """Whether a change was skipped only because its actor is unknown."""
-        self.forms = KEY_FORMS | CATALOG_FORMS if request.follows else KEY_FORMS | CATALOG_FORMS | RESTORE
+        self.forms = (
+            KEY_ROW_TYPES | CATALOG_ROW_TYPES if request.follows else KEY_ROW_TYPES | CATALOG_ROW_TYPES | RESTORE
+        )
         if request.kinds:
-            self.forms = sum({RESTORE if kind == FORGET else FORMS_BY_KIND.get(kind, 0) for kind in request.kinds})
-        for is_asked, forms in (
-            (request.key or request.prefix, KEY_FORMS | RESTORE if FORGET in (request.kinds or ()) else KEY_FORMS),
-            (request.node, CATALOG_FORMS),
+            self.forms = sum({RESTORE if kind == FORGET else ROW_TYPES_BY_KIND.get(kind, 0) for kind in request.kinds})
+        for is_requested, row_type_mask in (
+            (
+                request.key or request.prefix,
+                KEY_ROW_TYPES | RESTORE if FORGET in (request.kinds or ()) else KEY_ROW_TYPES,
+            ),
+            (request.node, CATALOG_ROW_TYPES),
             (request.service, SERVICE | CHECK),
             (request.type or request.name, CONFIG | ACL),
             (request.op == "set", ~KEYS_DELETED),
             (request.op == "delete", ~KEY_SET),
             # Skip whole forms that the token cannot read, so that their rows are never loaded.
-            (rights.keys.highest_below(request.key or request.prefix) < READ, ~KEY_FORMS),
-            (rights.nodes.highest < READ, ~CATALOG_FORMS),
-            (not rights.acl_read(), ~ACL),
-            (not _sees_restores(rights), ~RESTORE),
+            (authorizer.keys.highest_level_under(request.key or request.prefix) < READ, ~KEY_ROW_TYPES),
+            (authorizer.nodes.highest < READ, ~CATALOG_ROW_TYPES),
+            (not authorizer.acl_read(), ~ACL),
+            (not _can_see_restores(authorizer), ~RESTORE),
         ):
-            if is_asked:
-                self.forms &= forms
+            if is_requested:
+                self.forms &= row_type_mask
 
     def watch(self) -> WatchSet:
         """Return the parts of the state that a commit must touch to produce a matching row."""
         watch, request = WatchSet(), self._request
-        if self.forms & KEY_FORMS and request.key:
+        if self.forms & KEY_ROW_TYPES and request.key:
             watch.row("kvs", request.key)
-        elif self.forms & KEY_FORMS:
+        elif self.forms & KEY_ROW_TYPES:
             watch.prefix("kvs", request.prefix)
         if self.forms & NODE:
             watch.prefix("nodes", self._node)
@@ -156,49 +161,53 @@ class Selection:
         return [[*shared_conditions, *conditions] for conditions in self._block_filter]
 
     def _build_block_filter(self) -> BlockFilter:
-        request, rights = self._request, self._rights
+        request, authorizer = self._request, self._rights
         keys: list[Condition] = []
         if request.key:
             keys.append([exact_range(lookup.KEY + request.key)])
-        elif request.prefix or rights.keys.lowest < self._required_key_level:
-            keys.append(_readable_ranges(lookup.KEY, rights.keys, self._required_key_level, request.prefix))
+        elif request.prefix or authorizer.keys.lowest < self._required_key_level:
+            keys.append(_readable_ranges(lookup.KEY, authorizer.keys, self._required_key_level, request.prefix))
         if keys and (ranges := keys[0]):
             (low, _), (_, high) = ranges[0], ranges[-1]
             if high.startswith(lookup.KEY):
                 self._key_bounds = low.removeprefix(lookup.KEY), high.removeprefix(lookup.KEY)
-        catalog: list[Condition] = [
-            [exact_range(letter + name)]
-            for letter, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
+        catalog_conditions: list[Condition] = [
+            [exact_range(subject_tag + name)]
+            for subject_tag, name in ((lookup.SERVICE_FOLDED, self._service), (lookup.NODE_FOLDED, self._node))
             if name
         ]
-        if rights.nodes.lowest < READ:
-            catalog.append(_readable_ranges(lookup.NODE_NAME, rights.nodes, READ))
-        if rights.services.lowest < READ:
-            catalog.append(
-                [exact_range(lookup.SERVICE_NAME), *_readable_ranges(lookup.SERVICE_NAME, rights.services, READ)]
+        if authorizer.nodes.lowest < READ:
+            catalog_conditions.append(_readable_ranges(lookup.NODE_NAME, authorizer.nodes, READ))
+        if authorizer.services.lowest < READ:
+            catalog_conditions.append(
+                [exact_range(lookup.SERVICE_NAME), *_readable_ranges(lookup.SERVICE_NAME, authorizer.services, READ)]
             )
         name_conditions: list[Condition] = [[exact_range(lookup.NAME_FOLDED + self._name)]] if self._name else []
         alternatives = []
         for family, conditions in (
-            (KEY_FORMS, keys),
-            (CATALOG_FORMS, catalog),
+            (KEY_ROW_TYPES, keys),
+            (CATALOG_ROW_TYPES, catalog_conditions),
             (CONFIG | ACL | RESTORE, name_conditions),
         ):
-            if forms := self.forms & family:
-                bits = [exact_range(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if forms & 1 << bit]
-                alternatives.append(conditions if conditions and forms == family else [bits, *conditions])
+            if row_type_mask := self.forms & family:
+                row_type_ranges = [
+                    exact_range(lookup.FORM + bytes((1 << bit,))) for bit in range(8) if row_type_mask & 1 << bit
+                ]
+                alternatives.append(
+                    conditions if conditions and row_type_mask == family else [row_type_ranges, *conditions]
+                )
         return alternatives
 
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
-        forms, selects_key = self.forms, self._selects_key
+        row_type_mask, selects_key = self.forms, self._selects_key
         # A key outside these bounds needs no ACL evaluation.
         if self._key_bounds is not None:
             low, high = self._key_bounds
             rows = [row for row in rows if row[FORM] != KEY_SET or low <= row[KEY] < high]
-        return [row for row in rows if row[FORM] & forms and (row[FORM] != KEY_SET or selects_key(row[KEY]))]
+        return [row for row in rows if row[FORM] & row_type_mask and (row[FORM] != KEY_SET or selects_key(row[KEY]))]
 
     def changes(self, row: Row, behind: bytes = b"") -> Iterator[Change]:
         """Yield the changes in a row that the caller may see. Deleted keys up to and including `behind` are skipped."""
@@ -218,14 +227,14 @@ class Selection:
                 yield self._key_set_change(as_key_set(row))
         elif form == KEYS_DELETED:
             deletion, head = as_keys_deleted(row), self._common_fields(row, "kv", "delete")
-            keys, temporary = deletion.keys, set(temporary_keys(row))
+            keys, temp_keys = deletion.keys, set(temporary_keys(row))
             for position in range(bisect_right(keys, after_key), len(keys)):
                 if self._selects_key(keys[position]):
                     previous = self._previous_fields(row, keys[position], deleted_version(deletion, position))
                     yield Change(
-                        deleted=True, key=keys[position], was_temporary=keys[position] in temporary, **head, **previous
+                        deleted=True, key=keys[position], was_temporary=keys[position] in temp_keys, **head, **previous
                     )
-        elif form & CATALOG_FORMS:
+        elif form & CATALOG_ROW_TYPES:
             registration = as_catalog(row)
             if self._request.op in _OPS_BY_DELETED[registration.deleted] and self._selects_catalog(registration):
                 yield self._catalog_change(registration)
@@ -265,8 +274,8 @@ class Selection:
         if self._node and row.node_folded != self._node:
             return False
         if self._service and row.service_folded != self._service:
-            on_node = row.node_services if self._request.node_checks else ()
-            if not any(fold(name) == self._service and rights.service_read(name) for name in on_node):
+            node_services = row.node_services if self._request.node_checks else ()
+            if not any(fold(name) == self._service and rights.service_read(name) for name in node_services):
                 return False
         has_service = bool(row.service_name) or row.form == SERVICE
         return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
@@ -300,7 +309,7 @@ class Selection:
             previous_status=row.previous_status,
             output=row.output,
             fields=row.fields,
-            **self._common_fields(row, _KIND_BY_FORM[row.form], row.action),
+            **self._common_fields(row, _KIND_BY_ROW_TYPE[row.form], row.action),
         )
 
     def _named_change(self, row: NamedRow) -> Change:
@@ -317,7 +326,7 @@ class Selection:
             value=entry if values else None,
             previous_index=previous_index,
             previous_value=previous_entry if values else None,
-            **self._common_fields(row, _KIND_BY_FORM[row.form], row.action),
+            **self._common_fields(row, _KIND_BY_ROW_TYPE[row.form], row.action),
         )
 
     def _shows_values(self, row: Row, key: bytes) -> bool:
@@ -347,28 +356,32 @@ class Selection:
         return {"previous_index": index, "previous_flags": flags, "previous_value": visible_value}
 
 
-def _sees_restores(rights: Authorizer) -> bool:
+def _can_see_restores(authorizer: Authorizer) -> bool:
     """Return whether the caller may read anything that a restore replaces, or the state of the cluster."""
-    return max(rights.keys.highest, rights.nodes.highest) >= READ or rights.acl_read() or rights.operator_read()
+    return (
+        max(authorizer.keys.highest, authorizer.nodes.highest) >= READ
+        or authorizer.acl_read()
+        or authorizer.operator_read()
+    )
 
 
-def _readable_ranges(letter: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
+def _readable_ranges(subject_tag: bytes, rules: NameRules[Any], level: int, prefix: bytes = b"") -> Condition:
     """Return the index ranges of the names under `prefix` to which `rules` grant at least `level`.
 
     The level can only change at the start or end of a rule, so it is enough to test one name between each pair of
     edges.
     """
-    is_text = letter != lookup.KEY
-    first, end = prefix_range(letter + prefix)
-    edges = {first, end}
+    is_text = subject_tag != lookup.KEY
+    start, end = prefix_range(subject_tag + prefix)
+    edges = {start, end}
     for name in rules.names():
-        subject = letter + (exact_key(name) if is_text else name)
-        edges.update(edge for edge in (*exact_range(subject), prefix_range(subject)[1]) if first < edge < end)
+        subject = subject_tag + (exact_key(name) if is_text else name)
+        edges.update(edge for edge in (*exact_range(subject), prefix_range(subject)[1]) if start < edge < end)
     sorted_edges = sorted(edges)
     # As bytes, since an edge may end inside a character.
-    as_bytes: NameRules[bytes] = rules.as_bytes() if is_text else rules
+    byte_rules: NameRules[bytes] = rules.as_bytes() if is_text else rules
     ranges: list[lookup.Range] = []
     for low, high in pairwise(sorted_edges):
-        if as_bytes.level(low[1:]) >= level:
+        if byte_rules.level(low[1:]) >= level:
             ranges.append((ranges.pop()[0] if ranges and ranges[-1][1] == low else low, high))
     return ranges if len(ranges) <= RANGES_MAX else [(ranges[0][0], ranges[-1][1])]

@@ -85,7 +85,7 @@ class Autopilot:
         """Create the autopilot.
 
         `has_sessions` returns whether a node has sessions that outlive its failure (see `session_ttl`). With
-        `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (see `worth_removing`).
+        `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (see `quorum_reducing_removals`).
         """
         self._keeps_voters = keeps_voters
         self._raft = raft
@@ -123,14 +123,14 @@ class Autopilot:
         """
         self._server_states = {}
         self._running_since = self._clock.monotonic()
-        next_search = self._running_since + REMOVAL_INTERVAL_S
+        next_removal_at = self._running_since + REMOVAL_INTERVAL_S
         try:
             while True:
                 await self._try_change(partial(self._promote, await self._update_server_states()))
                 now = self._clock.monotonic()
-                if now >= next_search or self._wake.is_set():
+                if now >= next_removal_at or self._wake.is_set():
                     self._wake.clear()
-                    next_search = now + REMOVAL_INTERVAL_S if now >= next_search else next_search
+                    next_removal_at = now + REMOVAL_INTERVAL_S if now >= next_removal_at else next_removal_at
                     await self._try_change(self._remove_dead)
                 await sleep(STATE_INTERVAL_S)
         finally:
@@ -143,11 +143,11 @@ class Autopilot:
         server_ids = [server.id for server in configuration.servers or () if server.id in known_servers]
         leader = LeaderPosition(self._own_id, self._raft.last_term, self._raft.last_index)
         self._server_errors = {}
-        answers = await asyncio.gather(*(self._fetch_stats(known_servers[server_id]) for server_id in server_ids))
-        stats_by_id = {id_: stats for id_, stats in zip(server_ids, answers, strict=True) if stats is not None}
-        config, before = self._config(), self._server_states
+        responses = await asyncio.gather(*(self._fetch_stats(known_servers[server_id]) for server_id in server_ids))
+        stats_by_id = {id_: stats for id_, stats in zip(server_ids, responses, strict=True) if stats is not None}
+        config, old_states = self._config(), self._server_states
         self._server_states = evaluate_servers(
-            configuration, known_servers, stats_by_id, leader, config, self._now(), before, self._server_errors
+            configuration, known_servers, stats_by_id, leader, config, self._now(), old_states, self._server_errors
         )
         self.on_evaluated()
         return {server_id: known_servers[server_id] for server_id in stats_by_id}
@@ -170,9 +170,9 @@ class Autopilot:
                 server = ServerAddress(info.name, info.address, info.port, info.datacenter)
                 return await self._pool.call(server, STATUS_RAFT_STATS, Empty())
         except (ConsulError, TimeoutError) as error:
-            words = str(error) or DEADLINE_EXCEEDED
+            error_text = str(error) or DEADLINE_EXCEEDED
             self._server_errors[info.id] = strip_error_prefixes(str(error)) or f"no response in {STATE_INTERVAL_S:g} s"
-            self._log.warn("Error getting server health from server", server=info.name, error=words)
+            self._log.warn("Error getting server health from server", server=info.name, error=error_text)
             return None
 
     async def _try_change(self, change: Callable[[], Awaitable[None]]) -> None:
@@ -208,10 +208,10 @@ class Autopilot:
         configuration, _ = self._membership.configuration()
         known_servers = servers_by_id(self._members(), self._datacenter)
         voters = [server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER]
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(self._fetch_stats(known_servers[voter]) for voter in voters if voter in known_servers)
         )
-        return 2 * sum(answer is not None for answer in answers) > len(voters)
+        return 2 * sum(response is not None for response in responses) > len(voters)
 
     async def _remove_dead(self) -> None:
         configuration, _ = self._membership.configuration()
@@ -221,12 +221,12 @@ class Autopilot:
                 return
             configuration, _ = self._membership.configuration()
             known_servers = servers_by_id(self._members(), self._datacenter)
-        dead = self._removable_servers(configuration, known_servers)
+        dead_servers = self._removable_servers(configuration, known_servers)
         peers = {server.id for server in configuration.servers or ()}
         ids = {info.name: server_id for server_id, info in known_servers.items()}
-        for name in dead.failed_names:
+        for name in dead_servers.failed_names:
             await self._remove_failed(name, ids[name])
-        for server_id in dead.stale_ids:
+        for server_id in dead_servers.stale_ids:
             if server_id != self._own_id:
                 self._log.info("Attempting removal of stale raft server", id=server_id)
                 await self._membership.remove_server(server_id)
@@ -236,8 +236,10 @@ class Autopilot:
                     await self._remove_failed(info.name, server_id)
 
     def _removable_servers(self, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
-        dead = removable_servers(configuration, known_servers, self._config())
-        return worth_removing(dead, configuration, known_servers) if self._keeps_voters else dead
+        dead_servers = removable_servers(configuration, known_servers, self._config())
+        return (
+            quorum_reducing_removals(dead_servers, configuration, known_servers) if self._keeps_voters else dead_servers
+        )
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
         """Mark a server as `left`, removing it from raft and the catalog, or only from raft if it has lasting sessions.
@@ -259,8 +261,10 @@ class Autopilot:
         return info is not None and info.status is MemberStatus.FAILED
 
 
-def worth_removing(dead: Removals, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
-    """Return `dead` without the voters whose removal would not make the quorum smaller.
+def quorum_reducing_removals(
+    dead_servers: Removals, configuration: Configuration, known_servers: Mapping[str, ServerInfo]
+) -> Removals:
+    """Return `dead_servers` without the voters whose removal would not make the quorum smaller.
 
     The quorum is two whether there are two voters or three. If a dead third server keeps its vote, it can return with
     its data and form a quorum with either of the others. Voters are therefore removed only down to an odd number, and
@@ -269,15 +273,17 @@ def worth_removing(dead: Removals, configuration: Configuration, known_servers: 
     voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
     ids = {info.name: server_id for server_id, info in known_servers.items()}
     dead_voters = [
-        server_id for server_id in (*dead.stale_ids, *(ids[name] for name in dead.failed_names)) if server_id in voters
+        server_id
+        for server_id in (*dead_servers.stale_ids, *(ids[name] for name in dead_servers.failed_names))
+        if server_id in voters
     ]
-    remaining = max(len(voters) - len(dead_voters), VOTERS_MIN)
-    if remaining % 2 == 0:
-        remaining += 1
-    retained_ids = dead_voters[max(len(voters) - remaining, 0) :]
+    remaining_count = max(len(voters) - len(dead_voters), VOTERS_MIN)
+    if remaining_count % 2 == 0:
+        remaining_count += 1
+    retained_ids = dead_voters[max(len(voters) - remaining_count, 0) :]
     return Removals(
-        stale_ids=tuple(server_id for server_id in dead.stale_ids if server_id not in retained_ids),
-        failed_names=tuple(name for name in dead.failed_names if ids[name] not in retained_ids),
+        stale_ids=tuple(server_id for server_id in dead_servers.stale_ids if server_id not in retained_ids),
+        failed_names=tuple(name for name in dead_servers.failed_names if ids[name] not in retained_ids),
     )
 
 

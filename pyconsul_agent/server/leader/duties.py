@@ -102,7 +102,7 @@ def make_leader_loop(
             await sleep(CONNECT_POLL_S)
         from pyconsul_agent.server.leader.transparent_mode import TransparentMode
 
-        await TransparentMode(store, raft, features, log, import_again=partial(loop.restart, "peering")).run()
+        await TransparentMode(store, raft, features, log, reimport=partial(loop.restart, "peering")).run()
 
     loop = LeaderLoop(
         raft,
@@ -149,13 +149,13 @@ def make_leader_loop(
             ("API gateways", partial(_control_api_gateways, core, VersionGate(config.presented, servers))),
             ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
         ),
-        after_reconciling=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
+        post_reconcile_duties=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
         measure=meter,
     )
     return loop
 
 
-async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
+async def _watch_external_checks(core: Core, version_gate: VersionGate) -> None:
     """Periodically check for external checks that no agent runs, while this datacenter is known to use any."""
     duty = None
     while True:
@@ -165,11 +165,11 @@ async def _watch_external_checks(core: Core, gate: VersionGate) -> None:
             continue
         from pyconsul_agent.server.leader.external_checks import UnattendedChecks
 
-        duty = duty or UnattendedChecks(core.store, core.raft, gate, core.env.clock.monotonic, core.log)
+        duty = duty or UnattendedChecks(core.store, core.raft, version_gate, core.env.clock.monotonic, core.log)
         await duty.fail_unattended()
 
 
-async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
+async def _control_api_gateways(core: Core, version_gate: VersionGate) -> None:
     """Update the statuses and bindings of API gateways after each change of a config entry. Raises RPCError."""
     store = core.store
     while True:
@@ -179,7 +179,7 @@ async def _control_api_gateways(core: Core, gate: VersionGate) -> None:
             watch.table(config_entry.CONFIG_ENTRIES)  # gateways also depend on certificates and service protocols
         token = store.watchers.register(watch, change_event.set)
         try:
-            is_blocked = is_used and bool(gate.refusal("later_entries", "an API gateway"))
+            is_blocked = is_used and bool(version_gate.refusal("later_entries", "an API gateway"))
             if is_used and not is_blocked:
                 from pyconsul_agent.server.leader.api_gateways import reconcile_gateways
 
@@ -221,9 +221,9 @@ class InitialWrites:
         if system.autopilot_config(self._store, WatchSet())[1] is not None:
             return
         request = AutopilotSetConfigRequest(datacenter=self._config.datacenter, config=self._config.autopilot)
-        answer = await self._proposer.apply(CommandType.AUTOPILOT, msgpack.encode(request))
-        if isinstance(answer, Exception):
-            raise ConsulError(str(answer))
+        result = await self._proposer.apply(CommandType.AUTOPILOT, msgpack.encode(request))
+        if isinstance(result, Exception):
+            raise ConsulError(str(result))
 
     async def _establish_intentions(self) -> None:
         if self._connect_enabled():

@@ -26,10 +26,10 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import (
     BOUND_API_GATEWAY,
+    CONSUL_1_10_KINDS,
     EXPORTED_SERVICES,
     KINDS,
     MESH,
-    REFERENCE_KINDS,
     SERVICE_INTENTIONS,
     ConfigEntry,
     entry_kind,
@@ -47,7 +47,7 @@ from pyconsul_agent.structs.methods import CONFIG_ENTRY_GET, CONFIG_ENTRY_LIST_A
 PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
 """The kinds that are specific to each datacenter and are not replicated."""
-SINCE_1_9 = (SERVICE_INTENTIONS, MESH)
+KINDS_SINCE_1_9 = (SERVICE_INTENTIONS, MESH)
 """The config entry kinds that pre-1.9 servers cannot decode.
 
 They are only replicated after intentions have been migrated, which proves that no such server remains.
@@ -65,7 +65,7 @@ class EntryReplication:
         config: ServerConfig,
         log: Log,
         token: Callable[[], str],
-        gate: VersionGate,
+        version_gate: VersionGate,
     ) -> None:
         self._store = store
         self._proposer = proposer
@@ -73,7 +73,7 @@ class EntryReplication:
         self._config = config
         self._log = log
         self._token = token
-        self._version_gate = gate
+        self._version_gate = version_gate
         self._logged_refusals: set[str] = set()
 
     async def run(self) -> None:
@@ -87,16 +87,18 @@ class EntryReplication:
                 index, failures = 0, failures + 1
             await sleep(backoff_s(failures, PAUSE_S, PAUSE_MAX_S))
 
-    async def _replicate_once(self, after: int) -> int:
-        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
+    async def _replicate_once(self, after_index: int) -> int:
+        """Wait until the primary's index exceeds `after_index`, copy the differences, and return the new index."""
         # Without a token, the reply would be empty and all local entries would be deleted.
         if self._config.acl and not self._token():
             raise RPCError("there is no replication token")
         from pyconsul_agent.state import config_order
 
         is_migrated = in_config_entries(self._store.tables)
-        kinds = tuple(kind for kind in KINDS if kind not in LOCAL_KINDS and (is_migrated or kind not in SINCE_1_9))
-        reply = await self._fetch_entries(kinds, after)
+        kinds = tuple(
+            kind for kind in KINDS if kind not in LOCAL_KINDS and (is_migrated or kind not in KINDS_SINCE_1_9)
+        )
+        reply = await self._fetch_entries(kinds, after_index)
         remote_entries = config_order.entries_by_key(
             self._storable_entries(entry for entry in reply.entries or () if entry is not None)
         )
@@ -114,12 +116,12 @@ class EntryReplication:
             await asyncio.gather(*(self._propose(op, entry) for op, entry in writes))
         return reply.index
 
-    async def _fetch_entries(self, kinds: tuple[str, ...], after: int) -> IndexedGenericConfigEntries:
+    async def _fetch_entries(self, kinds: tuple[str, ...], after_index: int) -> IndexedGenericConfigEntries:
         request = ConfigEntryListAllRequest(
             datacenter=self._config.primary_datacenter,
             kinds=kinds,
             token=self._token(),
-            min_query_index=after,
+            min_query_index=after_index,
             max_query_time=duration(WAIT_S),
             knows_header_fields=True,
         )
@@ -127,7 +129,7 @@ class EntryReplication:
             return await self._call_remote(CONFIG_ENTRY_LIST_ALL, request)
         except UnknownEntryKind:
             # Older pyconsul releases reject kinds that they do not know.
-            reference_kinds = tuple(kind for kind in kinds if kind in REFERENCE_KINDS)
+            reference_kinds = tuple(kind for kind in kinds if kind in CONSUL_1_10_KINDS)
             return await self._call_remote(CONFIG_ENTRY_LIST_ALL, replace(request, kinds=reference_kinds))
 
     async def _warn_of_hidden(self, unlisted_entries: Iterable[ConfigEntry]) -> None:
@@ -150,12 +152,12 @@ class EntryReplication:
         An intention that would become more permissive on an older server is changed to deny.
         """
         from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
-        from pyconsul_agent.structs.header_patterns import entry_for_earlier_agents
+        from pyconsul_agent.structs.header_patterns import entry_for_older_agents
 
         storable_entries, logged_lines, self._logged_refusals = [], self._logged_refusals, set()
         lacks_mesh_fields = self._version_gate.lacking_server("later_mesh_fields", "")
         for original in entries:
-            entry = entry_for_earlier_agents(original) if lacks_mesh_fields else original
+            entry = entry_for_older_agents(original) if lacks_mesh_fields else original
             problem = (part := first_newer_part(entry)) and self._version_gate.refusal("later_entries", part)
             if not problem and (requirement := required_feature(entry)) and requirement[0] != "later_entries":
                 problem = self._version_gate.lacking_server(*requirement)
@@ -169,8 +171,8 @@ class EntryReplication:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
                 storable_entries.append(without_peers_and_jwts(entry))
-            elif old := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
-                storable_entries.append(old)
+            elif stored_entry := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
+                storable_entries.append(stored_entry)
         return storable_entries
 
     async def _apply_all(self, changes: list[tuple[str, ConfigEntry]]) -> list[tuple[str, ConfigEntry]]:

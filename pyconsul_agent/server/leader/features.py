@@ -15,7 +15,7 @@ from pyconsul_agent.server import metadata_tables
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, enabled_at
+from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.raft import Configuration
 from pyconsul_agent.version import Presented, presented_for_release
 
@@ -49,8 +49,10 @@ class FeatureEnabler:
         """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing_features():
             versions = {server.id: presented_for_release(server.build) for server in self._servers()}
-            complete = all(server.id in versions for server in self._raft_configuration().servers or ())
-            if complete and all(feature in self._supported_features(version) for version in versions.values()):
+            knows_all_versions = all(server.id in versions for server in self._raft_configuration().servers or ())
+            if knows_all_versions and all(
+                feature in self._supported_features(version) for version in versions.values()
+            ):
                 await self._enable(feature)
                 self._log.info("enabled a feature that all servers now support", feature=feature)
 
@@ -63,15 +65,15 @@ class FeatureEnabler:
     def servers_without_virtual_ips(self) -> list[str]:
         """Return the names of the servers that may not support virtual IPs. Unknown servers are listed by address."""
         known_servers = {server.id: server for server in self._servers()}
-        unknown = [
+        unknown_servers = [
             server.address for server in self._raft_configuration().servers or () if server.id not in known_servers
         ]
-        return sorted(servers_lacking(known_servers.values(), Capability.VIRTUAL_IPS) + unknown)
+        return sorted(servers_lacking(known_servers.values(), Capability.VIRTUAL_IPS) + unknown_servers)
 
     async def enable_virtual_ips(self) -> None:
         """Enable virtual IPs even though the presented Consul version lacks them. Raises RPCError."""
         for feature in (VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS):
-            if not enabled_at(self._store.tables, feature):
+            if not feature_enabled_index(self._store.tables, feature):
                 await self._enable(feature)
 
     async def _enable(self, feature: str) -> None:
@@ -86,9 +88,11 @@ class FeatureEnabler:
         return [
             feature
             for feature in self._supported_features(self._config.presented)
-            if not enabled_at(self._store.tables, feature)
+            if not feature_enabled_index(self._store.tables, feature)
         ]
 
     def _supported_features(self, version: Presented) -> list[str]:
-        mesh = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
-        return mesh + ([NODE_INDEXES] if version.node_indexes else [])
+        mesh_features = (
+            [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
+        )
+        return mesh_features + ([NODE_INDEXES] if version.node_indexes else [])

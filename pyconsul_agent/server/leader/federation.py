@@ -24,7 +24,7 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state import health, system
-from pyconsul_agent.state.keys import kind_index
+from pyconsul_agent.state.keys import kind_index_name
 from pyconsul_agent.state.registration import same_check
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
@@ -43,7 +43,7 @@ FEATURE_TAG = "fs"
 UPSERT, DELETE = "upsert", "delete"
 PAUSE_S = 5.0
 """The minimum time between writes of this datacenter's state, and between checks that all servers support them."""
-COPY_PAUSE_S = 1.0
+REPLICATION_PAUSE_S = 1.0
 PRUNE_INTERVAL_S = 3600.0
 BACKOFF_MAX_S = 256.0
 
@@ -94,21 +94,21 @@ class Federation:
 
         await self._repeat_with_backoff(turn, "error performing anti-entropy sync of federation state")
 
-    async def _report_once(self, after: int) -> int:
-        """Wait for a change after index `after`, report it if the gateways differ, and return the new index."""
+    async def _report_once(self, after_index: int) -> int:
+        """Wait for a change after index `after_index`, report it if the gateways differ, and return the new index."""
         latest_read: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
 
         def query(watch: WatchSet) -> QueryMeta:
             state_index, state = system.federation_state(self._store, watch, self._datacenters.own)
-            name = kind_index(MESH_GATEWAY)
+            name = kind_index_name(MESH_GATEWAY)
             # Watch the kind's index, which reflects every change. Watching the tables would wake us for any
             # registration.
             watch.row(INDEX_TABLE, name.encode())
-            catalog, rows = run_steps(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
+            catalog_index, rows = run_steps(health.service_dump(self._store, WatchSet(), MESH_GATEWAY))
             latest_read[:] = [(state, tuple(rows) or None)]
-            return QueryMeta(index=max(state_index, catalog))
+            return QueryMeta(index=max(state_index, catalog_index))
 
-        reply = await self._blocking.run(QueryOptions(min_query_index=after, allow_stale=True), query)
+        reply = await self._blocking.run(QueryOptions(min_query_index=after_index, allow_stale=True), query)
         ((state, gateways),) = latest_read
         if state is None or not same_gateways(state.mesh_gateways, gateways):
             await self._write(gateways)
@@ -147,14 +147,14 @@ class Federation:
         async def turn() -> None:
             nonlocal index
             index = await self._replicate_once(index)
-            await sleep(COPY_PAUSE_S)
+            await sleep(REPLICATION_PAUSE_S)
 
         await self._repeat_with_backoff(turn, "federation state replication error (will retry if still leader)")
 
-    async def _replicate_once(self, after: int) -> int:
-        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
+    async def _replicate_once(self, after_index: int) -> int:
+        """Wait until the primary's index exceeds `after_index`, copy the differences, and return the new index."""
         request = DCSpecificRequest(
-            datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after, token=self._token()
+            datacenter=self._datacenters.primary, allow_stale=True, min_query_index=after_index, token=self._token()
         )
         reply = await self._call_remote(methods.FEDERATION_STATE_LIST, request)
         remote_states = {row.datacenter: row for row in reply.states or ()}
@@ -165,7 +165,7 @@ class Federation:
             local_state = local_states.get(name)
             if local_state is None or local_state.primary_modify_index != row.modify_index:
                 await self._apply(UPSERT, replace(row, primary_modify_index=row.modify_index))
-        return 0 if reply.index < after else reply.index
+        return 0 if reply.index < after_index else reply.index
 
     async def prune(self) -> None:
         """Delete the states of datacenters that are gone, once an hour until cancelled."""
@@ -186,15 +186,15 @@ class Federation:
         request = FederationStateRequest(datacenter=self._datacenters.own, op=op, state=row)
         await propose(self._proposer, CommandType.FEDERATION_STATE, request)
 
-    async def _repeat_with_backoff(self, turn: Callable[[], Awaitable[None]], complaint: str) -> None:
-        """Run `turn` repeatedly, with exponential backoff after consecutive failures."""
+    async def _repeat_with_backoff(self, run_once: Callable[[], Awaitable[None]], error_message: str) -> None:
+        """Run `run_once` repeatedly, with exponential backoff after consecutive failures."""
         failures = 0
         while True:
             try:
-                await turn()
+                await run_once()
                 failures = 0
             except ConsulError as error:
-                self._log.error(complaint, error=str(error))
+                self._log.error(error_message, error=str(error))
                 failures += 1
                 await sleep(backoff_s(failures, 1.0, BACKOFF_MAX_S))
 

@@ -40,8 +40,8 @@ class Duty(Protocol):
 class LeaderLoop:
     """Starts and stops the leader's duties. `establish` runs once per term, before consistent reads are allowed.
 
-    The duties in `after_reconciling` start once the members are reconciled, so that, as in Consul, their writes come
-    after the servers' own registrations.
+    The duties in `post_reconcile_duties` start once the members are reconciled, so that, as in Consul, their writes
+    come after the servers' own registrations.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class LeaderLoop:
         establish: Sequence[Callable[[], Awaitable[None]]],
         duties: Sequence[tuple[str, Duty]],
         measure: Measure = discard_measurement,
-        after_reconciling: Sequence[tuple[str, Duty]] = (),
+        post_reconcile_duties: Sequence[tuple[str, Duty]] = (),
         on_ready: Callable[[], None] = lambda: None,
         on_lost: Callable[[], None] = lambda: None,
     ) -> None:
@@ -67,7 +67,7 @@ class LeaderLoop:
         self._establish_steps = establish
         self._duties = duties
         self._measure = measure
-        self._post_reconcile_duties = after_reconciling
+        self._post_reconcile_duties = post_reconcile_duties
         self._deferred_duties_due = False
         self._on_ready = on_ready
         self._on_lost = on_lost
@@ -113,21 +113,21 @@ class LeaderLoop:
         """Restart the duties after the state has been replaced, and wait until that is done. Raises RPCError."""
         if self._task is None:
             raise LeadershipLost
-        done = asyncio.get_running_loop().create_future()
-        self._reassert_waiters.append(done)
+        waiter = asyncio.get_running_loop().create_future()
+        self._reassert_waiters.append(waiter)
         if not self._events.full():
             self._events.put_nowait(None)
         try:
             async with timeout(REASSERT_TIMEOUT_S):
-                await done
+                await waiter
         except TimeoutError:
             raise RPCError("timed out waiting to re-run leader actions") from None
 
     def _cancel_loop(self) -> None:
         self.ready = False
-        for done in self._reassert_waiters:
-            if not done.done():
-                done.set_exception(LeadershipLost())
+        for waiter in self._reassert_waiters:
+            if not waiter.done():
+                waiter.set_exception(LeadershipLost())
         self._reassert_waiters.clear()
         if self._task is not None:
             self._task.cancel()
@@ -190,9 +190,9 @@ class LeaderLoop:
         await self._duty_tasks.close()
         await self._establish_all()
         await self._reconciler.correct_checks(self._members())
-        for done in self._reassert_waiters:
-            if not done.done():
-                done.set_result(None)
+        for waiter in self._reassert_waiters:
+            if not waiter.done():
+                waiter.set_result(None)
         self._reassert_waiters.clear()
 
     async def _supervise_duty(self, duty: Duty, name: str) -> None:

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.operator import (
     RaftStats,
 )
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
-from pyconsul_agent.telemetry.stopwatch import STALLED_S
+from pyconsul_agent.telemetry.stopwatch import STALL_THRESHOLD_S
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 LEADER, VOTER, NON_VOTER, STAGING = "leader", "voter", "non-voter", "staging"
@@ -36,7 +36,7 @@ ALIVE, FAILED, LEFT = "alive", "failed", "left"
 NEVER_CONTACTED = Duration(-1)
 """The last-contact value of a server that has never heard from a leader."""
 
-JUDGMENT_VALID_S = 15.0
+EVALUATION_TTL_S = 15.0
 """How long an evaluation stays valid.
 
 An older one means that autopilot is stuck, for example on an uncommitted change.
@@ -55,8 +55,10 @@ class Moment(Record):
     @property
     def go_time(self) -> GoTime:
         """The wall-clock time in the form that structs use."""
-        whole_seconds, rest = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
-        return GoTime(whole_seconds, rest, 0)  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
+        whole_seconds, nanoseconds = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
+        return GoTime(
+            whole_seconds, nanoseconds, 0
+        )  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
 
 
 class AwaitedEntry(Record):
@@ -129,7 +131,7 @@ def evaluate_servers(
     leader: LeaderPosition,
     config: AutopilotConfig,
     now: Moment,
-    before: Mapping[str, ServerState],
+    previous_states: Mapping[str, ServerState],
     errors: Mapping[str, str] | None = None,
 ) -> dict[str, ServerState]:
     """Evaluate every server in the configuration, and return the states by ID.
@@ -143,7 +145,7 @@ def evaluate_servers(
     server_states = {}
     for server in configuration.servers or ():
         info, stats = known_servers.get(server.id), stats_by_id.get(server.id)
-        state = _evaluate_server(server, info, stats, leader, config, now, before.get(server.id))
+        state = _evaluate_server(server, info, stats, leader, config, now, previous_states.get(server.id))
         if stats is None or state.node_status != ALIVE:
             reason = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
             state = replace(state, no_response_reason=(errors or {}).get(server.id, reason))
@@ -165,12 +167,16 @@ def _describe_lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotCon
 
 
 def _next_expected_entry(
-    stats: RaftStats, leader: LeaderPosition, now: float, before: ServerState | None
+    stats: RaftStats, leader: LeaderPosition, now: float, previous_state: ServerState | None
 ) -> AwaitedEntry | None:
     """Return the entry that the server is expected to store next. It stays the same until the server has stored it."""
     durable_index = stats.last_index if stats.evidence is None else stats.evidence.durable_index
-    if before is not None and before.awaited is not None and durable_index < before.awaited.index:
-        return before.awaited
+    if (
+        previous_state is not None
+        and previous_state.awaited is not None
+        and durable_index < previous_state.awaited.index
+    ):
+        return previous_state.awaited
     return AwaitedEntry(leader.index, now) if durable_index < leader.index else None
 
 
@@ -181,37 +187,41 @@ def _evaluate_server(
     leader: LeaderPosition,
     config: AutopilotConfig,
     now: Moment,
-    before: ServerState | None,
+    previous_state: ServerState | None,
 ) -> ServerState:
     last_contact, last_term, last_index = Duration(0), 0, 0
     if stats is not None:
         last_contact, last_term, last_index = parse_last_contact(stats.last_contact), stats.last_term, stats.last_index
-    elif before is not None:
-        last_contact, last_term, last_index = before.last_contact, before.last_term, before.last_index
+    elif previous_state is not None:
+        last_contact, last_term, last_index = (
+            previous_state.last_contact,
+            previous_state.last_term,
+            previous_state.last_index,
+        )
     node_status = _node_status(info)
-    lag, awaited_entry, evidence = "", None, None
+    lag_reason, awaited_entry, evidence = "", None, None
     if stats is not None:
-        lag = _describe_lag(stats, leader, config)
-        awaited_entry = _next_expected_entry(stats, leader, now.monotonic, before)
+        lag_reason = _describe_lag(stats, leader, config)
+        awaited_entry = _next_expected_entry(stats, leader, now.monotonic, previous_state)
         evidence = stats.evidence
-    if not lag and awaited_entry is not None and now.monotonic - awaited_entry.since >= STALLED_S:
-        lag = f"it has not stored a log entry that is {now.monotonic - awaited_entry.since:.0f} s old"
-    healthy = node_status == ALIVE and stats is not None and not lag
-    is_unchanged = before is not None and before.healthy == healthy
+    if not lag_reason and awaited_entry is not None and now.monotonic - awaited_entry.since >= STALL_THRESHOLD_S:
+        lag_reason = f"it has not stored a log entry that is {now.monotonic - awaited_entry.since:.0f} s old"
+    is_healthy = node_status == ALIVE and stats is not None and not lag_reason
+    is_unchanged = previous_state is not None and previous_state.healthy == is_healthy
     return ServerState(
         id=server.id,
         address=server.address,
         role=LEADER if server.id == leader.id else _role(server.suffrage),
-        healthy=healthy,
-        stable_since=before.stable_since if before is not None and is_unchanged else now,
-        name=info.name if info is not None else before.name if before is not None else "",
+        healthy=is_healthy,
+        stable_since=previous_state.stable_since if previous_state is not None and is_unchanged else now,
+        name=info.name if info is not None else previous_state.name if previous_state is not None else "",
         node_status=node_status,
-        version=_version(info) if info is not None else before.version if before is not None else "",
+        version=_version(info) if info is not None else previous_state.version if previous_state is not None else "",
         raft_version=info.raft_version if info is not None else 0,
         last_contact=last_contact,
         last_term=last_term,
         last_index=last_index,
-        lag=lag,
+        lag=lag_reason,
         evaluated_at=now.monotonic,
         awaited=awaited_entry,
         commits_stalled=evidence is not None and evidence.commits_stalled,
@@ -237,7 +247,7 @@ def _version(info: ServerInfo) -> str:
 
 def states_if_fresh(server_states: Mapping[str, ServerState], now: float) -> Mapping[str, ServerState]:
     """Return the health evaluation, or an empty one if it is stale."""
-    is_recent = all(now - server.evaluated_at < JUDGMENT_VALID_S for server in server_states.values())
+    is_recent = all(now - server.evaluated_at < EVALUATION_TTL_S for server in server_states.values())
     return server_states if is_recent else {}
 
 
@@ -255,10 +265,10 @@ def unproven_links(servers: Iterable[ServerState]) -> list[UnprovenLink]:
     If a server does not check its links, they are assumed to work, as in Consul. Otherwise a rolling upgrade would wait
     forever for a nonzero failure tolerance. The findings report such a server as unobserved.
     """
-    responding = [server for server in servers if not server.no_response_reason]
+    responding_servers = [server for server in servers if not server.no_response_reason]
     return [
         UnprovenLink(source, target, error)
-        for source, target in permutations(responding, 2)
+        for source, target in permutations(responding_servers, 2)
         if source.links is not None and (error := source.links.get(target.id, LINK_NOT_CHECKED))
     ]
 
@@ -272,9 +282,11 @@ def failure_tolerance(servers: Iterable[ServerState]) -> int:
     voters = [server for server in servers if server.has_vote]
     if any(server.commits_stalled for server in voters):
         return 0
-    healthy = [server for server in voters if server.healthy]
-    spare_voters = len(healthy) - (len(voters) // 2 + 1)
-    return _spare_voters_without([(link.source.id, link.target.id) for link in unproven_links(healthy)], spare_voters)
+    healthy_voters = [server for server in voters if server.healthy]
+    spare_voters = len(healthy_voters) - (len(voters) // 2 + 1)
+    return _spare_voters_without(
+        [(link.source.id, link.target.id) for link in unproven_links(healthy_voters)], spare_voters
+    )
 
 
 def _spare_voters_without(links: Sequence[tuple[str, str]], spare_voters: int) -> int:
@@ -290,9 +302,11 @@ def reported_healthy_ids(server_states: Mapping[str, ServerState]) -> set[str]:
     This is stricter than `ServerState.healthy`, which decides promotions and ignores links. A broken link must not
     block the promotion of a server that is meant to replace one of the affected servers.
     """
-    unreachable = {link.target.id for link in unproven_links(server_states.values()) if link.error != LINK_NOT_CHECKED}
-    working = {server.id for server in server_states.values() if server.healthy and not server.commits_stalled}
-    return working - unreachable
+    unreachable_ids = {
+        link.target.id for link in unproven_links(server_states.values()) if link.error != LINK_NOT_CHECKED
+    }
+    working_ids = {server.id for server in server_states.values() if server.healthy and not server.commits_stalled}
+    return working_ids - unreachable_ids
 
 
 def promotable_servers(
@@ -333,11 +347,11 @@ def removable_servers(
     raft_servers = sorted(configuration.servers or (), key=lambda server: server.id)
     for server in raft_servers:
         info = servers.get(server.id)
-        voter = server.suffrage == Suffrage.VOTER
+        is_voter = server.suffrage == Suffrage.VOTER
         if info is None:
-            stale_voters.append(server) if voter else stale.append(server.id)
+            stale_voters.append(server) if is_voter else stale.append(server.id)
         elif _node_status(info) != ALIVE:
-            failed_voters.append(server) if voter else failed_names.append(info.name)
+            failed_voters.append(server) if is_voter else failed_names.append(info.name)
     voters = sum(server.suffrage == Suffrage.VOTER for server in raft_servers)
     removals_left = (voters - 1) // 2
     for server in (*stale_voters, *failed_voters):
@@ -358,7 +372,7 @@ def removable_servers(
 
 def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthReply:
     """Build the reply to `Operator.ServerHealth`. Before the first evaluation it is unhealthy and lists no servers."""
-    healthy = reported_healthy_ids(server_states)
+    healthy_ids = reported_healthy_ids(server_states)
     servers = tuple(
         AutopilotServerHealth(
             id=server.id,
@@ -370,7 +384,7 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
             last_contact=server.last_contact,
             last_term=server.last_term,
             last_index=server.last_index,
-            healthy=server.id in healthy,
+            healthy=server.id in healthy_ids,
             voter=server.has_vote,
             stable_since=server.stable_since.go_time,
         )
@@ -386,11 +400,11 @@ def health_reply(server_states: Mapping[str, ServerState]) -> AutopilotHealthRep
 def state_reply(server_states: Mapping[str, ServerState]) -> AutopilotState:
     """Build the reply to `Operator.AutopilotState`."""
     voters = sorted((server for server in server_states.values() if server.has_vote), key=cmp_to_key(_compare_servers))
-    healthy = reported_healthy_ids(server_states)
+    healthy_ids = reported_healthy_ids(server_states)
     return AutopilotState(
         healthy=all_healthy(server_states),
         failure_tolerance=failure_tolerance(server_states.values()),
-        servers={id_: _server_state(server, id_ in healthy) for id_, server in server_states.items()} or None,
+        servers={id_: _server_state(server, id_ in healthy_ids) for id_, server in server_states.items()} or None,
         leader=next((server.id for server in server_states.values() if server.role == LEADER), ""),
         voters=tuple(server.id for server in voters) or None,
     )
@@ -427,9 +441,9 @@ def _compare_servers(server: ServerState, other: ServerState) -> int:
         return -1 if server.role == LEADER else 1
     if server.healthy != other.healthy:
         return -1 if server.healthy else 1
-    age = server.stable_since.monotonic - other.stable_since.monotonic
-    if age:
-        return (-1 if age < 0 else 1) * (1 if server.healthy else -1)
+    difference_s = server.stable_since.monotonic - other.stable_since.monotonic
+    if difference_s:
+        return (-1 if difference_s < 0 else 1) * (1 if server.healthy else -1)
     return -1 if server.id < other.id else 1
 
 

@@ -29,12 +29,12 @@ from pyconsul_agent.structs.session import Session
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SERF_CHECK = "serfHealth"
-UNKNOWN_S_MIN = 300.0
+UNKNOWN_NODE_WAIT_S_MIN = 300.0
 """The minimum time to wait for a node that gossip does not know, even if its session has no TTL."""
 TTL_FACTOR = 2
 """A session that is not renewed expires after its TTL multiplied by this factor."""
 
-DESTROY_TRIES = 6
+DESTROY_ATTEMPTS_MAX = 6
 RETRY_BASE_S = 10.0
 
 
@@ -54,7 +54,9 @@ def surviving_sessions(store: Store, node: str) -> list[Session]:
 
 def reap_delay_s(store: Store, node: str) -> float:
     """Return how long a node unknown to gossip stays in the catalog. It may be down, or have left unnoticed."""
-    return max((max(UNKNOWN_S_MIN, lifetime_s(session)) for session in surviving_sessions(store, node)), default=0.0)
+    return max(
+        (max(UNKNOWN_NODE_WAIT_S_MIN, lifetime_s(session)) for session in surviving_sessions(store, node)), default=0.0
+    )
 
 
 class SessionTimers:
@@ -152,8 +154,8 @@ class SessionExpiry:
         try:
             while True:
                 deadline = self._timers.next_deadline()
-                pause = self.POLL_S if deadline is None else min(self.POLL_S, max(0.0, deadline - self._now()))
-                await sleep(pause)
+                pause_s = self.POLL_S if deadline is None else min(self.POLL_S, max(0.0, deadline - self._now()))
+                await sleep(pause_s)
                 for session_id in self._timers.pop_expired(self._now()):
                     # Skip a session that was renewed while the earlier ones were being destroyed.
                     if not self._timers.has_timer(session_id):
@@ -175,7 +177,7 @@ class SessionExpiry:
         except RPCError as error:
             attempts = self._destroy_attempts[session_id] = self._destroy_attempts.get(session_id, 0) + 1
             self._log.error("Invalidation failed", error=str(error), session=session_id, tries=attempts)
-            if attempts < DESTROY_TRIES:
+            if attempts < DESTROY_ATTEMPTS_MAX:
                 self._timers.set(session_id, self._now() + backoff_s(attempts - 1, RETRY_BASE_S))
                 return
         finally:

@@ -32,7 +32,7 @@ class TransparentMode:
 
     A service receives its address when one of its rows is written, so existing rows are rewritten. Each write is a
     check-and-set that Consul servers apply in the same way. If it loses a race, the row was either deleted or received
-    its address from the other write. Imported rows do not support check-and-set, so `import_again` asks the peers to
+    its address from the other write. Imported rows do not support check-and-set, so `reimport` asks the peers to
     resend them.
     """
 
@@ -43,13 +43,13 @@ class TransparentMode:
         features: FeatureEnabler,
         log: Log,
         *,
-        import_again: Callable[[], Awaitable[None]],
+        reimport: Callable[[], Awaitable[None]],
     ) -> None:
         self._store = store
         self._proposer = proposer
         self._features = features
         self._log = log
-        self._reimport = import_again
+        self._reimport = reimport
 
     async def run(self) -> None:
         """Wait until transparent mode is first used, then assign every service a virtual IP. Raises RPCError."""

@@ -49,7 +49,7 @@ class Acceptor:
         if streams is None:
             raise GRPCError(Status.FAILED_PRECONDITION, "cannot establish a peering stream on a follower node")
         open_message = await _receive_open_message(receive)
-        peering = self._rows.with_id(open_message.peer_id)
+        peering = self._rows.find_by_id(open_message.peer_id)
         try:
             if peering is None or peering.has_ended:
                 await self._notify_deleted(open_message, peering, receive, send)

@@ -7,7 +7,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state import catalog, config_entry, health, mesh_exports
 from pyconsul_agent.state.config_exports import CHAIN_KINDS
 from pyconsul_agent.state.discovery_chain import is_http_like
-from pyconsul_agent.state.keys import exact_key, kind_index
+from pyconsul_agent.state.keys import exact_key, kind_index_name
 from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -28,7 +28,7 @@ ADDRESSES_MAX = 32
 
 def mesh_gateways(store: Store, watch: WatchSet) -> list[CheckServiceNode]:
     """Return the registered mesh gateways with their checks."""
-    watch.row(INDEX_TABLE, exact_key(kind_index(MESH_GATEWAY_KIND)))
+    watch.row(INDEX_TABLE, exact_key(kind_index_name(MESH_GATEWAY_KIND)))
     return [
         health.with_checks(store, row) for row in store.tables.services.lookup("kind", exact_key(MESH_GATEWAY_KIND))
     ]
@@ -44,8 +44,10 @@ def gateway_addresses(store: Store, *, wan: bool) -> tuple[str, ...]:
     """Return `host:port` of the mesh gateways, those with a critical check last."""
     rows = mesh_gateways(store, WatchSet())
     rows.sort(key=lambda row: any(check.status == "critical" for check in row.checks or ()))
-    places = (best_address(row, wan=wan) for row in rows)
-    return tuple(dict.fromkeys(hostport.endpoint(host, port) for host, port in places if host and port))[:ADDRESSES_MAX]
+    addresses = (best_address(row, wan=wan) for row in rows)
+    return tuple(dict.fromkeys(hostport.endpoint(host, port) for host, port in addresses if host and port))[
+        :ADDRESSES_MAX
+    ]
 
 
 def exported_proxies(store: Store, watch: WatchSet, peer: str, identity: Identity) -> list[CheckServiceNode]:
@@ -58,7 +60,7 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, identity: Identit
         return []
     meta = _peer_meta(chain, peer, identity)
     # compat: Consul reports only the gateway's health, so a peer finds out by failed calls that the service is down.
-    outage = () if _has_healthy_instance(store, watch, chain) else (HealthCheck(status="critical"),)
+    outage_checks = () if _has_healthy_instance(store, watch, chain) else (HealthCheck(status="critical"),)
     proxies = []
     for number, row in enumerate(gateways):
         assert row.service is not None
@@ -75,7 +77,7 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, identity: Identit
             ),
             connect=ServiceConnect(peer_meta=meta),
         )
-        proxies.append(replace(row, service=service, checks=(*(row.checks or ()), *outage)))
+        proxies.append(replace(row, service=service, checks=(*(row.checks or ()), *outage_checks)))
     return proxies
 
 

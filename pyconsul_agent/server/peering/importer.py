@@ -17,7 +17,13 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX
 from pyconsul_agent.server.peering.identity import address_problem, own_trust_bundle, roots_problem
-from pyconsul_agent.server.peering.instances import Command, Instance, import_commands, imported_form, without_oversized
+from pyconsul_agent.server.peering.instances import (
+    Command,
+    Instance,
+    import_commands,
+    to_imported_instance,
+    without_oversized,
+)
 from pyconsul_agent.server.peering.rows import PeeringRows
 from pyconsul_agent.server.peering.stream import TEXT_CHARACTERS_MAX, Resource, StreamError
 from pyconsul_agent.state.keys import peer_key
@@ -45,7 +51,7 @@ IMPORTED_BYTES_MAX = 128 * 1024 * 1024
 """The maximum total size of the instances imported from one peer."""
 WRITES_PER_BATCH = 64
 WRITES_PER_S, WRITES_BURST = 2_000.0, 20_000.0
-DECODED_BYTES_PER_TURN = 16 * 1024
+DECODED_BYTES_PER_STEP = 16 * 1024
 
 
 class Importer:
@@ -70,16 +76,16 @@ class Importer:
 
     async def apply(self, resources: Sequence[Resource]) -> None:
         """Apply a batch of resources from `PeerStream.take_resources`."""
-        first = resources[0]
+        first_resource = resources[0]
         try:
-            if first.type_url == SERVICE_TYPE_URL:
+            if first_resource.type_url == SERVICE_TYPE_URL:
                 await self._import_services(resources)
-            elif first.type_url == SERVICE_LIST_TYPE_URL:
-                await self._list(NAME_LIST.decode(first.payload).names or ())
-            elif first.type_url == BUNDLE_TYPE_URL:
-                await self._import_bundle(first.payload)
+            elif first_resource.type_url == SERVICE_LIST_TYPE_URL:
+                await self._list(NAME_LIST.decode(first_resource.payload).names or ())
+            elif first_resource.type_url == BUNDLE_TYPE_URL:
+                await self._import_bundle(first_resource.payload)
             else:
-                await self._import_addresses(NAME_LIST.decode(first.payload).names or ())
+                await self._import_addresses(NAME_LIST.decode(first_resource.payload).names or ())
         except DecodeError as error:
             raise StreamError(f"the peer sent a malformed resource: {error}") from None
 
@@ -109,8 +115,8 @@ class Importer:
             services[resource.name.lower()] = await run_paced(self._decode_instances(parts, resource.name))
         counts, lengths = zip((0, 0), *sizes.values(), strict=True)
         if len(sizes) > SERVICES_MAX or sum(counts) > INSTANCES_MAX or sum(lengths) > IMPORTED_BYTES_MAX:
-            limits = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {IMPORTED_BYTES_MAX >> 20} MiB"
-            raise StreamError(f"the peer exports more than {limits}")
+            limits_text = f"{SERVICES_MAX} services, {INSTANCES_MAX} instances or {IMPORTED_BYTES_MAX >> 20} MiB"
+            raise StreamError(f"the peer exports more than {limits_text}")
         tables = self._store.tables
         old_nodes = {
             row.node for name in services for row in tables.imported_services.lookup("name", peer_key(self._peer, name))
@@ -119,12 +125,12 @@ class Importer:
         await self._delete_empty_nodes(old_nodes)
 
     def _decode_instances(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
-        instances, since_pause = [], 0
+        instances, bytes_since_yield = [], 0
         for part in parts:
-            instances.append(imported_form(part, self._peer, service))
-            since_pause += len(part)
-            if since_pause > DECODED_BYTES_PER_TURN:
-                since_pause = 0
+            instances.append(to_imported_instance(part, self._peer, service))
+            bytes_since_yield += len(part)
+            if bytes_since_yield > DECODED_BYTES_PER_STEP:
+                bytes_since_yield = 0
                 yield
         return instances
 
@@ -171,7 +177,7 @@ class Importer:
             raise StreamError(f"the peer sent an invalid trust bundle: {problem}")
         if len(bundle.trust_domain) + len(bundle.exported_partition) > TEXT_CHARACTERS_MAX:
             raise StreamError("the peer sent a trust bundle whose name is too long")
-        peering = self._rows.with_id(self._id)
+        peering = self._rows.find_by_id(self._id)
         roots = tuple(pem.removesuffix("\n") + "\n" for pem in bundle.root_pems or ())
         own_bundle = own_trust_bundle(self._store)
         if own_bundle is not None and own_bundle.trust_domain == bundle.trust_domain.lower():
@@ -184,7 +190,7 @@ class Importer:
     async def _set_roots(self, roots: tuple[str, ...]) -> None:
         """Replace only the roots by which a dialer verifies the peer's servers."""
         await self._throttle(WRITES_PER_BATCH)
-        peering = self._rows.with_id(self._id)
+        peering = self._rows.find_by_id(self._id)
         if peering is not None and peering.dial_addresses and not peering.has_ended and roots != peering.peer_ca_pems:
             await self._rows.put(replace(peering, peer_ca_pems=roots))
 
@@ -192,7 +198,7 @@ class Importer:
         if len(addresses) > ADDRESSES_MAX or any(map(address_problem, addresses)):
             raise StreamError(f"the peer sent an invalid server address, or more than {ADDRESSES_MAX} addresses")
         await self._throttle(WRITES_PER_BATCH)
-        peering = self._rows.with_id(self._id)
+        peering = self._rows.find_by_id(self._id)
         if peering is not None and addresses and set(addresses) != set(peering.peer_server_addresses or ()):
             await self._rows.put(replace(peering, peer_server_addresses=addresses))
 
@@ -209,13 +215,13 @@ class Importer:
 
     async def _delete_empty_nodes(self, names: Iterable[str]) -> None:
         services = self._store.tables.imported_services
-        empty = [name for name in sorted(names) if not services.has_prefix(peer_key(self._peer, name, ""))]
-        await self._write(DeregisterRequest(node=name, peer_name=self._peer) for name in empty)
+        empty_nodes = [name for name in sorted(names) if not services.has_prefix(peer_key(self._peer, name, ""))]
+        await self._write(DeregisterRequest(node=name, peer_name=self._peer) for name in empty_nodes)
 
     async def _write(self, commands: Iterable[Command]) -> None:
         """Propose commands in order, one batch at a time, so that local writes never wait behind a long queue."""
-        remaining = iter(commands)
-        while batch := list(islice(remaining, WRITES_PER_BATCH)):
+        remaining_commands = iter(commands)
+        while batch := list(islice(remaining_commands, WRITES_PER_BATCH)):
             await self._throttle(len(batch))
             await run_all([self._propose(command) for command in batch])
 

@@ -43,19 +43,19 @@ def exported_form(row: CheckServiceNode) -> CheckServiceNode:
     return CheckServiceNode(node=node, service=service, checks=None if check is None else (check,))
 
 
-def without_oversized(encoded: Sequence[bytes], service: str) -> tuple[list[bytes], str | None]:
+def without_oversized(encoded_instances: Sequence[bytes], service: str) -> tuple[list[bytes], str | None]:
     """Return the encoded instances that may cross a peering, and the problem to report if any may not."""
-    instances = [data for data in encoded if len(data) <= INSTANCE_BYTES_MAX]
-    if len(instances) == len(encoded):
+    instances = [data for data in encoded_instances if len(data) <= INSTANCE_BYTES_MAX]
+    if len(instances) == len(encoded_instances):
         return instances, None
-    counts = f"{len(encoded) - len(instances)} of {len(encoded)}"
+    counts = f"{len(encoded_instances) - len(instances)} of {len(encoded_instances)}"
     return (
         instances,
         f"instances of {quote(service)} that exceed {INSTANCE_BYTES_MAX >> 10} KiB are left out ({counts})",
     )
 
 
-def imported_form(data: bytes, peer: str, service_name: str) -> Instance:
+def to_imported_instance(data: bytes, peer: str, service_name: str) -> Instance:
     """Decode an instance received from a peer into rows that are scoped to that peer. Raises StreamError."""
     error_prefix = f"the peer sent an invalid instance of {quote(service_name)}"
     try:

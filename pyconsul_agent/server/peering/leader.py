@@ -37,9 +37,9 @@ RETRY_S, RETRY_S_MAX = 0.25, 4.0
 BACKOFF_RESET_S = 10.0
 """How long a stream must stay up before the reconnect backoff is reset."""
 TERMINATION_WAIT_S = 2.0
-FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX = 2.0, 30.0
-TIDY_INTERVAL_S = 60.0
-STANDBY_REFUSALS = 2
+TERMINATION_RETRY_S, TERMINATION_RETRY_S_MAX = 2.0, 30.0
+HOUSEKEEPING_INTERVAL_S = 60.0
+REFUSALS_BEFORE_STANDBY = 2
 """How many times since its last stream a dialer must be refused as a duplicate before it considers itself a copy."""
 STANDBY_SILENCE_S = 30.0
 """How long the original cluster must have been silent before a known copy may take over its peering."""
@@ -85,10 +85,10 @@ class PeeringStreams:
         try:
             while True:
                 seen_version = self._change_notifier.version
-                self._start_and_stop()
+                self._reconcile_tasks()
                 await self._do_housekeeping()
                 with suppress(TimeoutError):
-                    async with timeout(TIDY_INTERVAL_S):
+                    async with timeout(HOUSEKEEPING_INTERVAL_S):
                         await self._change_notifier.after(seen_version)
         finally:
             self._has_term_ended = True
@@ -96,18 +96,18 @@ class PeeringStreams:
                 session.stop()
             await self._task_owner.close()
 
-    async def accept(self, peering: Peering, opened: Open, receive: Receive, send: Send) -> None:
+    async def accept(self, peering: Peering, open_request: Open, receive: Receive, send: Send) -> None:
         """Run a dialer's authenticated stream, unless another cluster has the peering. Raises ConsulError."""
         # A new secret comes from a new token, with which an operator has chosen the dialer.
         is_new_secret = not is_same_secret(
-            self._stream_secrets.get(peering.id, opened.stream_secret), opened.stream_secret
+            self._stream_secrets.get(peering.id, open_request.stream_secret), open_request.stream_secret
         )
-        if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=opened.is_standby):
+        if not is_new_secret and await self._is_duplicate_dialer(peering, is_standby=open_request.is_standby):
             self.link(peering).record_duplicate()
             raise GRPCError(Status.ALREADY_EXISTS, DUPLICATE_DIALER_ERROR)
-        if opened.is_standby:
+        if open_request.is_standby:
             self._takeover_log.emit(self._log.warn, TAKEOVER_WARNING, peer=peering.name)
-        self._stream_secrets[peering.id] = opened.stream_secret
+        self._stream_secrets[peering.id] = open_request.stream_secret
         await self._run_stream(peering, receive, send)
 
     async def _is_duplicate_dialer(self, peering: Peering, *, is_standby: bool) -> bool:
@@ -137,7 +137,7 @@ class PeeringStreams:
             await sleep(0)
         # During the wait above, leadership may have been lost or the peering deleted. A session started after that
         # would never be stopped.
-        current = self._rows.with_id(peering.id)
+        current = self._rows.find_by_id(peering.id)
         if self._has_term_ended or current is None or current.has_ended:
             raise StreamError(STOPPED_ERROR)
         link = self.link(current)
@@ -150,11 +150,11 @@ class PeeringStreams:
             raise
         finally:
             del self._sessions[peering.id]
-            if link.is_up and not self._has_term_ended and not _has_ended(self._rows.with_id(peering.id)):
+            if link.is_up and not self._has_term_ended and not _has_ended(self._rows.find_by_id(peering.id)):
                 link.record_failure("the connection was closed")  # a call whose connection breaks is cancelled
             link.is_up = False
 
-    def _start_and_stop(self) -> None:
+    def _reconcile_tasks(self) -> None:
         """Start and cancel tasks to match the stored peerings.
 
         A task's key includes everything that the task depends on, so any relevant change replaces the task.
@@ -191,10 +191,10 @@ class PeeringStreams:
 
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
         clock, failures, refusals = self._core.env.clock, 0, 0
-        while (peering := self._rows.with_id(peering_id)) is not None and not peering.has_ended:
+        while (peering := self._rows.find_by_id(peering_id)) is not None and not peering.has_ended:
             started_at = clock.monotonic()
             try:
-                await self._connect_once(peering, secret, is_standby=refusals >= STANDBY_REFUSALS)
+                await self._connect_once(peering, secret, is_standby=refusals >= REFUSALS_BEFORE_STANDBY)
                 refusals = 0
             except DialFailed as error:
                 refusals += error.status == Status.ALREADY_EXISTS
@@ -206,10 +206,10 @@ class PeeringStreams:
         failures = []
         for address in dial_addresses(self._core.store, peering):
             try:
-                opening = self._open_stream(peering, address, secret, is_standby=is_standby)
-                async with opening as (call, first):
+                stream_context = self._open_stream(peering, address, secret, is_standby=is_standby)
+                async with stream_context as (call, first_message):
                     with suppress(ConsulError):  # `_run_stream` has already recorded the error
-                        await self._run_stream(peering, _prepend_message(first, call.receive), call.send)
+                        await self._run_stream(peering, _prepend_message(first_message, call.receive), call.send)
                 return
             except DialFailed as error:
                 failures.append(error)
@@ -226,7 +226,7 @@ class PeeringStreams:
     async def _terminate_peering(self, peering_id: str) -> None:
         """Close a terminated peering's stream and delete its imports. If it is marked for deletion, delete it too."""
         failures = 0
-        while (peering := self._rows.with_id(peering_id)) is not None:
+        while (peering := self._rows.find_by_id(peering_id)) is not None:
             seen_version = self._change_notifier.version
             try:
                 await self._close_stream(peering)
@@ -265,7 +265,7 @@ class PeeringStreams:
         """Dial the peer to report a deletion that happened while no stream was open."""
         peering, failures = termination.peering, 0
         while not await self._send_termination(termination):
-            await sleep(backoff_s(failures, FAREWELL_RETRY_S, FAREWELL_RETRY_S_MAX))
+            await sleep(backoff_s(failures, TERMINATION_RETRY_S, TERMINATION_RETRY_S_MAX))
             failures += 1
         await self._rows.delete_pending_termination(peering.id)
 
@@ -319,8 +319,8 @@ def _has_ended(peering: Peering | None) -> bool:
     return peering is None or peering.has_ended
 
 
-def _prepend_message(first: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
-    pending_messages = [first]
+def _prepend_message(first_message: bytes, receive: Receive) -> Callable[[], Awaitable[bytes | None]]:
+    pending_messages = [first_message]
 
     async def next_message() -> bytes | None:
         return pending_messages.pop() if pending_messages else await receive()

@@ -59,7 +59,7 @@ class PeeringRows:
         row = stored.PEERINGS.get(self._store, fold(name))
         return None if row is None else PEERING.decode(row.data)
 
-    def with_id(self, peering_id: str) -> Peering | None:
+    def find_by_id(self, peering_id: str) -> Peering | None:
         """Return the peering with the given local ID, or None."""
         row = stored.PEERINGS.find(self._store, row_id(peering_id))
         return None if row is None else PEERING.decode(row.data)
@@ -131,8 +131,8 @@ class PeeringRows:
 
     async def put_pending_termination(self, termination: PendingTermination) -> None:
         """Remember a deleted peering."""
-        slim = replace(termination, peering=replace(termination.peering, meta=None))
-        await DELETED_PEERINGS.put(self._proposer, slim, termination.peering.id)
+        stripped_termination = replace(termination, peering=replace(termination.peering, meta=None))
+        await DELETED_PEERINGS.put(self._proposer, stripped_termination, termination.peering.id)
 
     async def delete_pending_termination(self, peering_id: str) -> None:
         """Forget a deleted peering, if it is stored."""

@@ -21,7 +21,7 @@ from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
 from pyconsul_agent.server.peering.leader import PeeringStreams, new_link_status
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
-from pyconsul_agent.server.peering.status import STORING_S_MAX
+from pyconsul_agent.server.peering.status import STORE_DURATION_S_MAX
 from pyconsul_agent.server.peering.tokens import PeeringLifecycle
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs import methods
@@ -32,7 +32,7 @@ from pyconsul_agent.wire.spiffe import SERVER
 
 CALLS_MAX = 512
 PORT_INTERVAL_S, PORT_RETRY_S = 30.0, 2.0
-FIRST_EXCHANGE_S = 5.0
+FIRST_EXCHANGE_TIMEOUT_S = 5.0
 
 
 class PeeringService:
@@ -123,7 +123,7 @@ class PeeringService:
         peering = await self.tokens.establish(request)
         if not request.await_imports:
             return
-        deadline = asyncio.get_running_loop().time() + FIRST_EXCHANGE_S
+        deadline = asyncio.get_running_loop().time() + FIRST_EXCHANGE_TIMEOUT_S
         await self._change_notifier.until(lambda: self._streams, deadline)
         if self._streams is not None:
             link = self._streams.link(peering)
@@ -173,7 +173,7 @@ class PeeringService:
         if link.is_stalled():
             state, cause = (
                 PeeringState.FAILING,
-                f"this cluster is taking more than {STORING_S_MAX:.0f} s to store an update",
+                f"this cluster is taking more than {STORE_DURATION_S_MAX:.0f} s to store an update",
             )
         elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem

@@ -12,7 +12,7 @@ from pyconsul_agent.structs.base import GoTime, to_go_time
 from pyconsul_agent.structs.peering import StreamStatus
 
 CAUSE_CHARACTERS_MAX = 500
-STORING_S_MAX = 30.0
+STORE_DURATION_S_MAX = 30.0
 
 
 class LinkStatus:
@@ -37,7 +37,7 @@ class LinkStatus:
         self._clock = clock
         self._log = log
         self._state_since = self._now()
-        self._heard_at = clock.monotonic()
+        self._last_contact_at = clock.monotonic()
         self._storing_since: float | None = None
         self._last_heartbeat: GoTime | None = None
         self._last_receive: GoTime | None = None
@@ -45,7 +45,7 @@ class LinkStatus:
 
     def record_received(self, *, is_heartbeat: bool, is_response: bool) -> None:
         """Record that a message was received from the peer."""
-        self._heard_at = self._clock.monotonic()
+        self._last_contact_at = self._clock.monotonic()
         if is_heartbeat:
             self._last_heartbeat = self._now()
         if is_response:
@@ -72,7 +72,7 @@ class LinkStatus:
 
     def is_stalled(self) -> bool:
         """Return whether imports are outdated because this cluster's writes do not finish, as with a hung disk."""
-        return self._storing_since is not None and self._clock.monotonic() - self._storing_since > STORING_S_MAX
+        return self._storing_since is not None and self._clock.monotonic() - self._storing_since > STORE_DURATION_S_MAX
 
     def record_sent(self) -> None:
         """Record that a message was sent to the peer."""
@@ -98,7 +98,7 @@ class LinkStatus:
 
     def silent_s(self) -> float:
         """Return the seconds since this leader last heard from the peer."""
-        return self._clock.monotonic() - self._heard_at
+        return self._clock.monotonic() - self._last_contact_at
 
     def status(self, cause: str) -> StreamStatus:
         """Return the status as the API shows it."""

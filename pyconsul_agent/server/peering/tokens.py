@@ -22,7 +22,7 @@ from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addres
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secrets_request
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.peering import (
-    TOKEN_REFUSED,
+    TOKEN_REFUSED_ERROR,
     ExchangeOutcome,
     ExchangeRequest,
     Peering,
@@ -46,7 +46,7 @@ MESH_GATEWAY_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
 
 The gateways need some time to learn the route to the peer.
 """
-CAUSES_SHOWN = 3
+LISTED_CAUSES_MAX = 3
 _PEER_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 
@@ -62,16 +62,16 @@ class PeeringLifecycle:
 
     async def generate(self, request: PeeringRequest) -> str:
         """Generate a token for the other cluster. It replaces any unused token for the same peering."""
-        core, external = self._core, request.server_external_addresses or ()
+        core, external_addresses = self._core, request.server_external_addresses or ()
         self._validate_and_find(request, dials=False)
-        if problem := _addresses_problem(external):
+        if problem := _addresses_problem(external_addresses):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
         await self._ensure_ca()
         bundle = identity.own_trust_bundle(core.store)
         addresses = identity.own_addresses(core.config, core.store, core.datacenters, core.lan)
         if bundle is None:
             raise RPCError("CA has not finished initializing")
-        if not (addresses or external) and peers_through_gateways(core.store):
+        if not (addresses or external_addresses) and peers_through_gateways(core.store):
             raise RPCError("the mesh entry sets PeerThroughMeshGateways, but no mesh gateway is registered")
         peering = self._validate_and_find(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
         peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
@@ -83,7 +83,7 @@ class PeeringLifecycle:
         self._log.info("generated a peering token", peer=peering.name)
         token = PeeringToken(
             ca=bundle.root_pems,
-            manual_server_addresses=external or None,
+            manual_server_addresses=external_addresses or None,
             server_addresses=addresses,
             server_name=server_name(core.config.datacenter, bundle.trust_domain),
             peer_id=peering.id,
@@ -108,7 +108,7 @@ class PeeringLifecycle:
         return ExchangeOutcome(stream_secret=secret)
 
     def _exchange_refusal(self, request: ExchangeRequest) -> str | None:
-        peering = self._rows.with_id(request.peer_id)
+        peering = self._rows.find_by_id(request.peer_id)
         if peering is None or peering.has_ended or peering.dial_addresses:
             return (
                 "the token's peering does not exist on the peer: it was deleted, or the token is from another cluster"
@@ -183,17 +183,19 @@ class PeeringLifecycle:
         store = self._core.store
         gateways = gateway_addresses(store, wan=False) if peers_through_gateways(store) else ()
         if not (gateways and is_new):
-            return await self._exchange_at_any(peering, secret, gateways, is_new=is_new)
+            return await self._exchange_at_any_address(peering, secret, gateways, is_new=is_new)
         await self._rows.put(peering)
         try:
-            return await self._exchange_at_any(peering, secret, gateways, is_new=True)
+            return await self._exchange_at_any_address(peering, secret, gateways, is_new=True)
         except RPCError:
             now = to_go_time(self._core.env.clock.wall_ns())
             await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
             await self._rows.delete(peering.name)
             raise
 
-    async def _exchange_at_any(self, peering: Peering, secret: str, gateways: tuple[str, ...], *, is_new: bool) -> str:
+    async def _exchange_at_any_address(
+        self, peering: Peering, secret: str, gateways: tuple[str, ...], *, is_new: bool
+    ) -> str:
         causes: dict[str, str] = {}
         loop = asyncio.get_running_loop()
         deadline = loop.time() + ESTABLISH_TIMEOUT_S
@@ -204,11 +206,11 @@ class PeeringLifecycle:
                 except DialFailed as error:
                     if error.status == Status.PERMISSION_DENIED:
                         suffix = "" if is_new else ". The existing peering is unchanged"
-                        raise RPCError(f"{TOKEN_REFUSED}: {error}{suffix}") from None
+                        raise RPCError(f"{TOKEN_REFUSED_ERROR}: {error}{suffix}") from None
                     causes[address] = f"our mesh gateway {error}" if address in gateways else str(error)
                 if loop.time() > deadline:
                     break
-        listed_causes = list(causes.values())[:CAUSES_SHOWN]
+        listed_causes = list(causes.values())[:LISTED_CAUSES_MAX]
         raise RPCError(f"cannot reach the peer, and nothing was stored: {'; '.join(listed_causes)}")
 
     def _read_token(self, text: str) -> PeeringToken:
@@ -235,9 +237,9 @@ class PeeringLifecycle:
             return
         secrets = self._rows.secrets(peering.id)
         if not peering.has_ended and (secret := secrets.active or secrets.pending):
-            until_s = core.agreed_time.estimate_s() + TERMINATION_TTL_S
+            expiry_s = core.agreed_time.estimate_s() + TERMINATION_TTL_S
             await self._rows.put_pending_termination(
-                PendingTermination(peering=peering, secret=secret, until_s=until_s)
+                PendingTermination(peering=peering, secret=secret, until_s=expiry_s)
             )
         now = to_go_time(core.env.clock.wall_ns())
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
@@ -282,7 +284,7 @@ class PeeringLifecycle:
         return existing
 
 
-async def _addresses_to_try(gateways: tuple[str, ...], direct: tuple[str, ...]) -> AsyncGenerator[str, None]:
+async def _addresses_to_try(gateways: tuple[str, ...], direct_addresses: tuple[str, ...]) -> AsyncGenerator[str, None]:
     """Yield the addresses to try: the local mesh gateways for a limited time, then the peer's own addresses."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + MESH_GATEWAY_WAIT_S
@@ -291,7 +293,7 @@ async def _addresses_to_try(gateways: tuple[str, ...], direct: tuple[str, ...]) 
         if loop.time() > deadline:
             break
         await sleep(ROUTE_RETRY_S / len(gateways))
-    for address in direct:
+    for address in direct_addresses:
         yield address
 
 

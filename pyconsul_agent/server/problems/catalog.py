@@ -25,10 +25,10 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import (
     CLUSTER,
     CRASH_LOOP,
+    LOST_WHILE_FAILING,
+    LOST_WITH_MACHINE,
     NODE,
     SERVICE,
-    WHILE_FAILING,
-    WITH_MACHINE,
     MissingService,
     Problem,
 )
@@ -36,8 +36,8 @@ from pyconsul_agent.structs.notifications import (
 DETAILS_MAX = 10
 MISSING_SUMMARIES = {
     CRASH_LOOP: "Service {} keeps appearing and disappearing without staying healthy.",
-    WHILE_FAILING: "Service {} is missing: its last instance was removed while it was failing.",
-    WITH_MACHINE: "Service {} is missing: its last instance went away with its machine.",
+    LOST_WHILE_FAILING: "Service {} is missing: its last instance was removed while it was failing.",
+    LOST_WITH_MACHINE: "Service {} is missing: its last instance went away with its machine.",
 }
 
 
@@ -66,28 +66,28 @@ class CatalogProblems:
     def __init__(
         self,
         store: Store,
-        expected: ExpectationTracker,
+        expectations: ExpectationTracker,
         required_services: Sequence[str],
         is_member: Callable[[str], bool],
     ) -> None:
         self._store = store
-        self._expectations = expected
+        self._expectations = expectations
         self._required_services = required_services
         self._is_member = is_member
-        self._enrolled_machines = expected.enrolled_machines()
-        self._absent_by_name = expected.absent_machines()
-        self._missing_services = {service.name.lower(): service for service in expected.missing_services()}
+        self._enrolled_machines = expectations.enrolled_machines()
+        self._absent_by_name = expectations.absent_machines()
+        self._missing_services = {service.name.lower(): service for service in expectations.missing_services()}
         self._node_checks: dict[str, list[HealthCheck]] = defaultdict(list)
         for check in failing_checks(store):
             if not check.service_id:
                 self._node_checks[check.node].append(check)
         instances = failing_instances(store)
         self._instances = [instance for instance in instances if instance.state != MAINTENANCE]
-        unusable = Counter(instance.service.lower() for instance in instances if instance.state != WARNING)
+        unusable_counts = Counter(instance.service.lower() for instance in instances if instance.state != WARNING)
         self._down_services = {
             name
             for name in {instance.service.lower() for instance in self._instances if instance.state == CRITICAL}
-            if unusable[name] == instance_count(store, name)
+            if unusable_counts[name] == instance_count(store, name)
         }
         self.exempt_machines = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
@@ -103,9 +103,9 @@ class CatalogProblems:
         services = {
             detection.problem.name.lower(): detection for detection in self._failing_services(explained_services)
         }
-        for name, missing in self._missing_services.items():
+        for name, missing_service in self._missing_services.items():
             if name not in explained_services:
-                services[name] = _missing_service_problem(missing, services.get(name))
+                services[name] = _missing_service_problem(missing_service, services.get(name))
         for name in self._required_services:
             if not instance_count(self._store, name) and name.lower() not in explained_services:
                 services.setdefault(name.lower(), _required_service_problem(name))
@@ -136,7 +136,7 @@ class CatalogProblems:
     def _absent_machines(self) -> Iterator[Detection]:
         missing_by_node: dict[str, list[MissingService]] = defaultdict(list)
         for service in self._missing_services.values():
-            if service.cause == WITH_MACHINE:
+            if service.cause == LOST_WITH_MACHINE:
                 missing_by_node[service.node.lower()].append(service)
         names = {key: services[0].node for key, services in missing_by_node.items()}
         names |= {
@@ -157,8 +157,8 @@ class CatalogProblems:
             state = (
                 "has failed" if has_failed else "has left the cluster" if absent_machine else "is not in the cluster"
             )
-            retire = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
-            action = f"Start its agent{retire if key in self._enrolled_machines else ''}."
+            retire_hint = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
+            action = f"Start its agent{retire_hint if key in self._enrolled_machines else ''}."
             if has_failed and not self._is_member(name):
                 # A restored server has never met the machines in its backup. They may be waiting for the takeover.
                 state = "is not in the cluster"
@@ -177,15 +177,15 @@ class CatalogProblems:
             yield Detection(problem, nodes=(name,))
 
     def _failing_services(self, explained_services: set[str]) -> Iterator[Detection]:
-        by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
+        failures_by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
         for instance in self._instances:
             name = instance.service.lower()
             own_checks = [check for check in instance.checks if check.service_id]
             if own_checks and not _has_gossip_failure(instance.checks):
-                by_service[name].append((instance, own_checks[0]))  # critical ones come first
+                failures_by_service[name].append((instance, own_checks[0]))  # critical ones come first
             elif name in self._down_services and name not in explained_services:  # its ephemeral machine has failed
-                by_service[name].append((instance, instance.checks[0]))
-        for key, failures in by_service.items():
+                failures_by_service[name].append((instance, instance.checks[0]))
+        for key, failures in failures_by_service.items():
             failures.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
             name, severity = failures[0][0].service, failures[0][1].status
             details = [
@@ -248,21 +248,21 @@ def truncate_lines(lines: Sequence[str]) -> tuple[str, ...]:
     return *lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])
 
 
-def _missing_service_problem(service: MissingService, failing: Detection | None) -> Detection:
-    """Return the problem of a missing service. In a crash loop, `failing` describes its current instances."""
-    last = f"{service.instance} on {service.node} was removed"
-    last += f" while critical: {service.output}" if service.output else "."
+def _missing_service_problem(service: MissingService, failing_detection: Detection | None) -> Detection:
+    """Return the problem of a missing service. In a crash loop, `failing_detection` describes its current instances."""
+    last_removal_text = f"{service.instance} on {service.node} was removed"
+    last_removal_text += f" while critical: {service.output}" if service.output else "."
     problem = Problem(
         kind=SERVICE,
         name=service.name,
         severity=CRITICAL,
         summary=MISSING_SUMMARIES.get(service.cause, "Service {} is missing.").format(service.name),
-        details=failing.problem.details if failing else (last,),
+        details=failing_detection.problem.details if failing_detection else (last_removal_text,),
         services=(service.name,),
         down=(service.name,),
         missing=(service.name,),
     )
-    nodes, output = (failing.nodes, failing.output) if failing else ((service.node,), "")
+    nodes, output = (failing_detection.nodes, failing_detection.output) if failing_detection else ((service.node,), "")
     return Detection(problem, nodes=nodes, output=output, explains=(f"service {service.name.lower()}",))
 
 

@@ -36,12 +36,12 @@ from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE, SERVICE_MAINTENANCE
+from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 from pyconsul_agent.structs.notifications import (
     CRASH_LOOP,
+    LOST_WHILE_FAILING,
+    LOST_WITH_MACHINE,
     SERVICES_LISTED_MAX,
-    WHILE_FAILING,
-    WITH_MACHINE,
     AbsentMachine,
     MissingService,
     RevivedServices,
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 
 LossT = TypeVar("LossT", MissingService, AbsentMachine)
 
-UNSTORED_KEPT_S = 60.0
+UNSTORED_RETENTION_S = 60.0
 """How long a follower waits for the leader to store a loss. After that, the leader has decided that it is none."""
 STABLE_RUN_S = 30.0
 """How long a service must stay registered for its run to count as a success."""
@@ -106,19 +106,19 @@ class LossTable(Generic[LossT]):
         """Drop the loss in memory that a commit has just written to this row of system metadata, if any."""
         if entry.key.startswith(self._table.prefix):
             name = entry.key.removeprefix(self._table.prefix)
-            unstored_losses = self._unstored_losses.get(name)
-            if unstored_losses and unstored_losses[0].index <= self._table.codec.decode(entry.value).index:
+            unstored_entry = self._unstored_losses.get(name)
+            if unstored_entry and unstored_entry[0].index <= self._table.codec.decode(entry.value).index:
                 del self._unstored_losses[name]
 
-    def drop_unstored(self, before: float) -> None:
+    def drop_unstored(self, cutoff_time: float) -> None:
         """Drop the losses in memory that were noted before a time."""
         for name, (_, noted_at) in list(self._unstored_losses.items()):
-            if noted_at < before:
+            if noted_at < cutoff_time:
                 del self._unstored_losses[name]
 
-    def discard(self, is_void: Callable[[LossT], bool]) -> list[str]:
+    def discard(self, should_discard: Callable[[LossT], bool]) -> list[str]:
         """Drop the matching losses that have not been stored, and return their lowercase names."""
-        names = [name for name, (loss, _) in self._unstored_losses.items() if is_void(loss)]
+        names = [name for name, (loss, _) in self._unstored_losses.items() if should_discard(loss)]
         for name in names:
             del self._unstored_losses[name]
         return names
@@ -129,13 +129,13 @@ class LossTable(Generic[LossT]):
         if self._table.entry(self._store.tables, name) is not None:
             await self._table.delete(proposer, name)
 
-    async def store(self, proposer: Proposer, is_over: Callable[[LossT], bool]) -> None:
+    async def store(self, proposer: Proposer, is_resolved: Callable[[LossT], bool]) -> None:
         """Store the new losses, and delete those that are over or exceed the limit. Raises RPCError."""
         losses = self.all()
         for position, (name, listed_loss) in enumerate(losses.items()):
             # The loss may have been replaced or dismissed during the previous write.
             loss = self._unstored_losses[name][0] if name in self._unstored_losses else listed_loss
-            if is_over(loss) or position < len(losses) - LOSSES_MAX:
+            if is_resolved(loss) or position < len(losses) - LOSSES_MAX:
                 await self.delete(proposer, name)
             elif name in self._unstored_losses:
                 await self._table.put(proposer, loss, name)
@@ -170,12 +170,16 @@ class ExpectationTracker:
     def absent_machines(self) -> dict[str, AbsentMachine]:
         """Return how each enrolled machine that is not in the catalog has left it, if that is known."""
         return {
-            name: machine for name, machine in self._absent_machines.all().items() if not self._is_machine_over(machine)
+            name: machine
+            for name, machine in self._absent_machines.all().items()
+            if not self._is_machine_loss_resolved(machine)
         }
 
     def missing_services(self) -> list[MissingService]:
         """Return the services that have gone without being stopped on purpose, or that are in a crash loop."""
-        return [service for service in self._missing_services.all().values() if not self._is_service_over(service)]
+        return [
+            service for service in self._missing_services.all().values() if not self._is_service_loss_resolved(service)
+        ]
 
     def is_at_limit(self) -> bool:
         """Return whether so many services are missing that earlier ones may have been forgotten."""
@@ -194,9 +198,9 @@ class ExpectationTracker:
         self._reset_after_restore()
         if is_leading:
             return
-        self._drop_unstored(self._now() - UNSTORED_KEPT_S)
-        self._missing_services.discard(self._is_service_over)  # the leader drops these without a write
-        self._absent_machines.discard(self._is_machine_over)
+        self._drop_unstored(self._now() - UNSTORED_RETENTION_S)
+        self._missing_services.discard(self._is_service_loss_resolved)  # the leader drops these without a write
+        self._absent_machines.discard(self._is_machine_loss_resolved)
         if revival := self._revived_reader.get():  # the leader has decided about these losses
             self._missing_services.discard(lambda service: service.index <= revival.index)
             self._absent_machines.discard(lambda machine: machine.index <= revival.index)
@@ -208,14 +212,14 @@ class ExpectationTracker:
             self._drop_unstored(math.inf)
             self._ended_loss_indexes.clear()
 
-    def _drop_unstored(self, before: float) -> None:
-        self._missing_services.drop_unstored(before)
-        self._absent_machines.drop_unstored(before)
+    def _drop_unstored(self, cutoff_time: float) -> None:
+        self._missing_services.drop_unstored(cutoff_time)
+        self._absent_machines.drop_unstored(cutoff_time)
 
     async def store(self, proposer: Proposer) -> None:
         """As the leader, bring the stored rows up to date. Raises RPCError."""
-        await self._absent_machines.store(proposer, self._is_machine_over)
-        await self._missing_services.store(proposer, self._is_service_over)
+        await self._absent_machines.store(proposer, self._is_machine_loss_resolved)
+        await self._missing_services.store(proposer, self._is_service_loss_resolved)
         count = self._server_count()
         if count >= RECOMMENDED_SERVER_COUNT and SERVER_COUNT.get(self._store.tables) != str(count):
             await SERVER_COUNT.put(proposer, str(count))
@@ -258,33 +262,33 @@ class ExpectationTracker:
         added_counts: dict[str, int] = defaultdict(int)
         removed_rows: list[ServiceRow] = []
         checks: dict[tuple[str, str], list[HealthCheck]] = defaultdict(list)
-        for table, key, old in replaced_rows:
+        for table, key, old_row in replaced_rows:
             if table is tables.services:
                 row = table.get(key)
-                if old is None and row is not None:
+                if old_row is None and row is not None:
                     added_counts[row.service.service.lower()] += 1
-                elif old is not None and row is None:
-                    removed_rows.append(old)
-            elif table is tables.checks and old is not None:
+                elif old_row is not None and row is None:
+                    removed_rows.append(old_row)
+            elif table is tables.checks and old_row is not None:
                 if (check := table.get(key)) is None:
-                    checks[old.node.lower(), old.service_id].append(old)
-                elif check.status == CRITICAL and old.status != CRITICAL:
+                    checks[old_row.node.lower(), old_row.service_id].append(old_row)
+                elif check.status == CRITICAL and old_row.status != CRITICAL:
                     self._failed_at.put(key, self._now())
         for name, count in added_counts.items():
-            if tables.services.count_under("name", fold(name)) == count:
+            if tables.services.count_by_index("name", fold(name)) == count:
                 self._start_run(name)
             # A replacement is registered, which ends the loss, and is deregistered before the leader's next pass
             # deletes the loss. The catalog then looks as it did before, so remember now that the loss is over.
-            if (loss := self._missing_services.get(name)) is not None and self._is_service_over(loss):
+            if (loss := self._missing_services.get(name)) is not None and self._is_service_loss_resolved(loss):
                 self._ended_loss_indexes.put(name, loss.index)
         for (node, service_id), node_checks in list(checks.items()):
             if not service_id and any(check.check_id == SERF_HEALTH for check in node_checks):
                 services = {row.service.service for row in removed_rows if row.node.lower() == node} - {SERVERS_SERVICE}
-                self._machine_removed(index, node_checks, sorted(services))
+                self._on_machine_removed(index, node_checks, sorted(services))
         for row in removed_rows:
             node = row.node.lower()
-            remaining = tables.checks.lookup("node_service", service_key(node, ""))
-            self._instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining])
+            remaining_checks = tables.checks.lookup("node_service", service_key(node, ""))
+            self._on_instance_removed(index, row, [*checks[node, row.service.id], *checks[node, ""], *remaining_checks])
 
     def on_metadata_stored(self, entry: SystemMetadataEntry) -> None:
         """Note a row of system metadata that has just been written."""
@@ -295,13 +299,15 @@ class ExpectationTracker:
         """Note a deleted row. A loss that is deleted before it is over was dismissed, so its runs no longer count."""
         name = entry.key.removeprefix(MISSING_SERVICES.prefix)
         is_tracked = entry.key.startswith(MISSING_SERVICES.prefix) and name in self._presence_periods
-        if is_tracked and not self._is_service_over(MISSING_SERVICES.codec.decode(entry.value)):
+        if is_tracked and not self._is_service_loss_resolved(MISSING_SERVICES.codec.decode(entry.value)):
             del self._presence_periods[name]
 
     def _start_run(self, name: str) -> None:
-        now, last = self._now(), self._presence_periods.get(name)
-        is_restart = last is not None and now - last.started_at < RESTART_PERIOD_S
-        self._presence_periods.put(name, PresencePeriod(now, last.short_runs if last and is_restart else 0))
+        now, last_period = self._now(), self._presence_periods.get(name)
+        is_restart = last_period is not None and now - last_period.started_at < RESTART_PERIOD_S
+        self._presence_periods.put(
+            name, PresencePeriod(now, last_period.short_runs if last_period and is_restart else 0)
+        )
 
     def _end_run(self, name: str) -> int:
         """Return the number of consecutive short runs, including the one that has just ended."""
@@ -322,21 +328,21 @@ class ExpectationTracker:
         is_probe = check.type not in ("", "ttl")
         return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < DEREGISTER_GRACE_S)
 
-    def _machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
-        gossip = next(check for check in checks if check.check_id == SERF_HEALTH)
-        failed_for_s = self._failed_for_s(gossip)
-        had_failed = gossip.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
-        if not self._is_retired(gossip.node):
+    def _on_machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
+        serf_check = next(check for check in checks if check.check_id == SERF_HEALTH)
+        failed_for_s = self._failed_for_s(serf_check)
+        had_failed = serf_check.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
+        if not self._is_retired(serf_check.node):
             machine = AbsentMachine(
-                name=gossip.node,
+                name=serf_check.node,
                 index=index,
-                has_left=not had_failed and self._has_left(gossip.node),
+                has_left=not had_failed and self._has_left(serf_check.node),
                 was_drained=combined_state(checks) == MAINTENANCE,
                 services=tuple(services[:SERVICES_LISTED_MAX]),
             )
             self._absent_machines.add(machine, self._now())
 
-    def _instance_removed(self, index: int, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
+    def _on_instance_removed(self, index: int, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
         name = row.service.service
         if name == SERVERS_SERVICE or row.service.kind == "connect-proxy" or self._has_instance_in_use(name):
             return
@@ -351,21 +357,25 @@ class ExpectationTracker:
         if existing_loss is not None and existing_loss.index < index and self._has_stable_run(name):
             self._ended_loss_indexes.put(name.lower(), existing_loss.index)
         short_runs = self._end_run(name.lower())
-        is_looping = short_runs >= CRASH_LOOP_RUNS
-        is_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
+        is_crash_looping = short_runs >= CRASH_LOOP_RUNS
+        is_lost_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
         # A scheduler waits longer after each crash, so a loop continues until a run is stable.
         if existing_loss is not None and existing_loss.cause == CRASH_LOOP and not self._has_ended(existing_loss):
-            is_looping |= short_runs > 0
-        if is_with_machine or is_looping or any(map(self._shows_failure, checks)):
+            is_crash_looping |= short_runs > 0
+        if is_lost_with_machine or is_crash_looping or any(map(self._shows_failure, checks)):
             service = MissingService(
                 name=name,
                 index=index,
-                cause=WITH_MACHINE if is_with_machine else CRASH_LOOP if is_looping else WHILE_FAILING,
+                cause=LOST_WITH_MACHINE
+                if is_lost_with_machine
+                else CRASH_LOOP
+                if is_crash_looping
+                else LOST_WHILE_FAILING,
                 node=row.node,
                 instance=row.service.id,
                 output=output_summary(failing_check) if failing_check else "",
                 was_enrolled=not self._is_retired(row.node)
-                or (is_with_machine and bool(self._enrolled_reader.values())),
+                or (is_lost_with_machine and bool(self._enrolled_reader.values())),
             )
             self._missing_services.add(service, self._now())
 
@@ -377,8 +387,8 @@ class ExpectationTracker:
     def _has_instance_in_use(self, name: str) -> bool:
         checks, revival = self._store.tables.checks, self._revived_reader.get()
         return any(
-            checks.get(check_key(row.node, NODE_MAINTENANCE)) is None
-            and checks.get(check_key(row.node, SERVICE_MAINTENANCE + row.service.id)) is None
+            checks.get(check_key(row.node, NODE_MAINTENANCE_CHECK_ID)) is None
+            and checks.get(check_key(row.node, SERVICE_MAINTENANCE_PREFIX + row.service.id)) is None
             for row in self._store.tables.services.iter_lookup("name", fold(name))
             if not _is_revived(row, revival)
         )
@@ -386,7 +396,7 @@ class ExpectationTracker:
     def _is_retired(self, node: str) -> bool:
         return MACHINES.entry(self._store.tables, node) is None
 
-    def _is_machine_over(self, machine: AbsentMachine) -> bool:
+    def _is_machine_loss_resolved(self, machine: AbsentMachine) -> bool:
         return self.has_agent(machine.name) or self._is_retired(machine.name)
 
     def _has_ended(self, service: MissingService) -> bool:
@@ -396,7 +406,7 @@ class ExpectationTracker:
         run = self._presence_periods.get(name.lower()) or PresencePeriod(self._started_at)
         return self._now() - run.started_at >= STABLE_RUN_S
 
-    def _is_service_over(self, service: MissingService) -> bool:
+    def _is_service_loss_resolved(self, service: MissingService) -> bool:
         if self._has_ended(service) or (service.was_enrolled and self._is_retired(service.node)):
             return True
         if service.cause != CRASH_LOOP:

@@ -23,7 +23,7 @@ from pyconsul_agent.server.metadata import deleted_entry, written_entry
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
 from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, describe_problem
 from pyconsul_agent.server.problems.expected import ExpectationTracker
-from pyconsul_agent.server.service_gauges import GONE_SHOWN_READS, SERVICES_MAX
+from pyconsul_agent.server.service_gauges import REMOVED_SERVICE_SAMPLES, SERVICES_MAX
 from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
@@ -141,18 +141,18 @@ class ProblemMonitor(RPCService):
 
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
-        catalog = CatalogProblems(
+        catalog_problems = CatalogProblems(
             self.store,
             self._expectations,
             self.notifier.listed_services() if self.notifier else (),
             is_member=lambda name: self._member(name) is not None,
         )
-        detections = list(catalog.detect())
+        detections = list(catalog_problems.detect())
         if len(self.store.tables.config_entries):
             from pyconsul_agent.server.problems.gateways import gateway_problems
 
             detections += gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)
-        return detections, catalog.exempt_machines
+        return detections, catalog_problems.exempt_machines
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
@@ -167,7 +167,10 @@ class ProblemMonitor(RPCService):
             for name, reads_left in self._down_reads_left.items()
             if reads_left and name not in down_services
         }
-        countdowns = [*dict.fromkeys(sorted(down_services), GONE_SHOWN_READS).items(), *recovered_services.items()]
+        countdowns = [
+            *dict.fromkeys(sorted(down_services), REMOVED_SERVICE_SAMPLES).items(),
+            *recovered_services.items(),
+        ]
         self._down_reads_left = dict(countdowns[: SERVICES_MAX // 2])
         for name in self._down_reads_left:
             yield "health.service_down", float(name in down_services), {"service": name}
@@ -178,22 +181,24 @@ class ProblemMonitor(RPCService):
 
         Raises PermissionDenied for a token that may read no problem at all, so that it cannot cause any work.
         """
-        rights = caller.authorizer
-        if max(rights.nodes.highest, rights.services.highest, rights.operator, rights.mesh) < READ:
+        authorizer = caller.authorizer
+        if max(authorizer.nodes.highest, authorizer.services.highest, authorizer.operator, authorizer.mesh) < READ:
             raise PermissionDenied(lacks="node:read")
-        is_member = rights.node_write(request.node) and self._member(request.node) is not None
+        is_member = authorizer.node_write(request.node) and self._member(request.node) is not None
         detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
-        visible = [_readable_part(detection, rights, is_member=is_member) for detection in detections]
-        problems = (*map(describe_problem, filter(None, visible)), *self._staleness_problems())
-        return ProblemList(problems=problems, hidden=visible.count(None))
+        visible_problems = [_readable_part(detection, authorizer, is_member=is_member) for detection in detections]
+        problems = (*map(describe_problem, filter(None, visible_problems)), *self._staleness_problems())
+        return ProblemList(problems=problems, hidden=visible_problems.count(None))
 
     def _staleness_problems(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
         if servers_lacking(self._servers(), Capability.SYSTEM_METADATA):
             summary = "Problems are neither remembered nor sent to receivers while a server runs Consul before 1.9."
             yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace that server.")
-        elif older := servers_lacking(self._servers(), Capability.PROBLEMS):
-            summary = f"Missing services are not remembered while one of these servers leads: {', '.join(older)}."
+        elif older_servers := servers_lacking(self._servers(), Capability.PROBLEMS):
+            summary = (
+                f"Missing services are not remembered while one of these servers leads: {', '.join(older_servers)}."
+            )
             yield Problem(kind=CLUSTER, severity=UNKNOWN, summary=summary, action="Upgrade or replace those servers.")
         if self._expectations.is_at_limit():
             summary = "So many services are missing that the servers forget the oldest of them."
@@ -249,25 +254,25 @@ def _share_a_member(first: Tables, second: Tables) -> bool:
     return any((node.id, node.create_index) in node_keys for node in second.nodes.scan())
 
 
-def _readable_part(detection: Detection, rights: Authorizer, *, is_member: bool) -> Problem | None:
+def _readable_part(detection: Detection, authorizer: Authorizer, *, is_member: bool) -> Problem | None:
     """Return the part of a problem that a token may read, or None. A member already knows all others from gossip."""
     problem = detection.problem
     if problem.kind == NODE:
-        is_visible = is_member or rights.node_read(problem.name)
+        is_visible = is_member or authorizer.node_read(problem.name)
     elif problem.kind == SERVICE:
-        is_visible = rights.service_read(problem.name)
+        is_visible = authorizer.service_read(problem.name)
     elif problem.kind == CLUSTER:
-        is_visible = is_member or rights.operator_read()
+        is_visible = is_member or authorizer.operator_read()
     else:
-        is_visible = rights.mesh_read() or rights.service_read_all()
+        is_visible = authorizer.mesh_read() or authorizer.service_read_all()
     if not is_visible:
         return None
-    if all(map(rights.node_read, detection.nodes)) and all(map(rights.service_read, problem.services)):
+    if all(map(authorizer.node_read, detection.nodes)) and all(map(authorizer.service_read, problem.services)):
         return problem
     return replace(
         problem,
         details=(),
-        services=tuple(filter(rights.service_read, problem.services)),
-        down=tuple(filter(rights.service_read, problem.down or ())),
-        missing=tuple(filter(rights.service_read, problem.missing)),
+        services=tuple(filter(authorizer.service_read, problem.services)),
+        down=tuple(filter(authorizer.service_read, problem.down or ())),
+        missing=tuple(filter(authorizer.service_read, problem.missing)),
     )

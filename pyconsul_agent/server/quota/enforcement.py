@@ -30,8 +30,8 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom
 
-POLL_S, TIGHT_POLL_S = 2.0, 0.5
-TIGHT_HEADROOM_BYTES = 256 * MIB
+POLL_S, NEAR_LIMIT_POLL_S = 2.0, 0.5
+NEAR_LIMIT_HEADROOM_BYTES = 256 * MIB
 """Writes are examined only below this headroom. It is more than a cluster can write between two measurements."""
 REPORT_DELAY_S = 10.0
 """How long admitted growth is subtracted from a headroom that was measured before it, at most."""
@@ -39,7 +39,7 @@ WARNING_BYTES_MIN = 8 * MIB
 SNAPSHOT_INTERVAL_S = 10.0
 SNAPSHOT_MARGIN_BYTES = 8 * MIB
 DESCRIPTION_INTERVAL_S = 10.0
-REFUSAL_REMEMBERED_S = 10.0
+REFUSAL_RETENTION_S = 10.0
 
 
 class Quota:
@@ -70,12 +70,12 @@ class Quota:
         self._disk_free_bytes = 0
         self._limiting_server: tuple[str, Headroom] | None = None
         """The name and the headroom of the tightest server in the roomiest quorum, as far as this server knows."""
-        self.is_tight = False
+        self.is_near_limit = False
         """Whether writes have to pass `admit`."""
         self._admitted_writes: deque[tuple[float, int, int]] = deque()
         """The time, the preceding log index and the size of each recent write that adds data."""
         self._admitted_bytes = 0
-        self._refused_at = -REFUSAL_REMEMBERED_S
+        self._refused_at = -REFUSAL_RETENTION_S
         self._lock_reserve = LockReserve()
         self._usage = Usage()
         self._usage_description = ""
@@ -87,7 +87,7 @@ class Quota:
             return endpoint
 
         def checked(request: Any, **caller: Any) -> Any:
-            if self.is_tight:
+            if self.is_near_limit:
                 self.admit(name, request, current_actor())
             return run(request, **caller)
 
@@ -122,7 +122,7 @@ class Quota:
 
         A restarted server can be elected before that, and its memory and its log then still look empty.
         """
-        return 0 < self._raft.caught_up_at <= headroom.index
+        return 0 < self._raft.caught_up_index <= headroom.index
 
     def _reserve_lock_key(self, request: object) -> bool:
         key = lock_key(request)
@@ -138,7 +138,7 @@ class Quota:
         return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._usage_description)
 
     def _is_refusing(self) -> bool:
-        return self._now() - self._refused_at < REFUSAL_REMEMBERED_S
+        return self._now() - self._refused_at < REFUSAL_RETENTION_S
 
     def _is_headroom_low(self, headroom: Headroom) -> bool:
         return headroom.growth_bytes < max(WARNING_BYTES_MIN, self._raft.snapshot_bytes // 2)
@@ -180,8 +180,8 @@ class Quota:
                 self._on_measured(self._own_headroom, free_bytes)
                 self.update_limit()
             await sleep(
-                TIGHT_POLL_S
-                if self._own_headroom and self._own_headroom.growth_bytes < TIGHT_HEADROOM_BYTES
+                NEAR_LIMIT_POLL_S
+                if self._own_headroom and self._own_headroom.growth_bytes < NEAR_LIMIT_HEADROOM_BYTES
                 else POLL_S
             )
 
@@ -215,10 +215,10 @@ class Quota:
         voters = sum(state.has_vote for state in self._server_states().values())
         needed_count = quorum_size(max(voters, 1)) - unlimited_count
         if needed_count <= 0:
-            self._limiting_server, self.is_tight = None, False
+            self._limiting_server, self.is_near_limit = None, False
             return
         self._limiting_server = sorted(headrooms, key=lambda server: -server[1].growth_bytes)[:needed_count][-1]
-        self.is_tight = self._limiting_server[1].growth_bytes < TIGHT_HEADROOM_BYTES
+        self.is_near_limit = self._limiting_server[1].growth_bytes < NEAR_LIMIT_HEADROOM_BYTES
 
     async def _snapshot_early(self) -> None:
         """While room is low, take snapshots early. They show what deletions have freed, and free it on the disk."""

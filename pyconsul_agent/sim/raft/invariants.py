@@ -35,14 +35,14 @@ from pyconsul_agent.structs.raft import (
 )
 
 
-class InvariantBroken(AssertionError):
+class InvariantViolation(AssertionError):
     """A Raft invariant was violated."""
 
 
 def require(condition: bool, invariant: str, *details: object) -> None:
     """Raise InvariantBroken if the condition is false."""
     if not condition:
-        raise InvariantBroken(f"{invariant}: {details!r}")
+        raise InvariantViolation(f"{invariant}: {details!r}")
 
 
 class HashStateMachine(MutableRecord):
@@ -149,8 +149,10 @@ class Disk(MutableRecord):
             if configuration is not None:
                 configurations.append((index, configuration))
         last_term = self.log[self.last].term if self.log else 0
-        unproven = self.kept is not None
-        return InitialState(self.hard, self.snapshot, self.first, self.last, last_term, tuple(configurations), unproven)
+        is_snapshot_unverified = self.kept is not None
+        return InitialState(
+            self.hard, self.snapshot, self.first, self.last, last_term, tuple(configurations), is_snapshot_unverified
+        )
 
 
 class Node(MutableRecord):
@@ -230,26 +232,37 @@ class InvariantChecker:
         raft = node.raft
         if raft is None:
             return
-        commit, applied_index = raft.commit_index, node.machine.index
-        require(applied_index <= commit <= raft.last_index, "I5 order", node.id, applied_index, commit, raft.last_index)
-        require(commit >= node.seen[0] and applied_index >= node.seen[1], "I5 index decreased", node.id, node.seen)
-        node.seen = (commit, applied_index)
+        commit_index, applied_index = raft.commit_index, node.machine.index
+        require(
+            applied_index <= commit_index <= raft.last_index,
+            "I5 order",
+            node.id,
+            applied_index,
+            commit_index,
+            raft.last_index,
+        )
+        require(
+            commit_index >= node.seen[0] and applied_index >= node.seen[1], "I5 index decreased", node.id, node.seen
+        )
+        node.seen = (commit_index, applied_index)
         if raft.role is not Role.LEADER:
             return
-        first = self.leaders.get(raft.term)
-        if first is None:
+        known_leader = self.leaders.get(raft.term)
+        if known_leader is None:
             self.leaders[raft.term] = node.id
             self._check_leader_completeness(node, raft)
-        require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, first, node.id)
-        is_settled = raft.term_at(commit) == raft.term  # before that its commit index may just be behind
+        require(self.leaders[raft.term] == node.id, "I1 two leaders", raft.term, known_leader, node.id)
+        is_settled = raft.term_at(commit_index) == raft.term  # before that its commit index may just be behind
         require(raft.uncommitted_configurations <= 1 or not is_settled, "I8 two concurrent membership changes", node.id)
         self.check_lease(node, now)
 
     def check_lease(self, node: Node, now: float) -> None:
         """Check that a server with a valid read lease has every acknowledged write (P3)."""
         if node.raft is not None and node.raft.lease_valid(now):
-            commit = node.raft.commit_index
-            require(commit >= self.acknowledged, "P3 stale default read", node.id, commit, self.acknowledged)
+            commit_index = node.raft.commit_index
+            require(
+                commit_index >= self.acknowledged, "P3 stale default read", node.id, commit_index, self.acknowledged
+            )
 
     def _check_leader_completeness(self, node: Node, raft: Raft) -> None:
         for index in range(max(1, self.committed - 16), self.committed + 1):

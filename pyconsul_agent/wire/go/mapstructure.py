@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
-from pyconsul_agent.structs.checks import WITHOUT_MEANING_IN_FILES, CheckType, Expectation
+from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
@@ -41,14 +41,16 @@ class DecodeResult:
         self.errors: list[str] = []
 
 
-def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[T, list[str]]:
+def decode(target_type: type[T], value: object, *, newer_fields: bool = True) -> tuple[T, list[str]]:
     """Build a struct from plain JSON values. Return it with the keys that were not used.
 
     Without `newer_fields`, fields that Consul 1.10 lacks count as unused. Raises ValueError with Consul's message.
     """
     outcome = DecodeResult()
     try:
-        result = _Decoder(outcome, _WEAK_RULES if newer_fields else _WEAK_REFERENCE_RULES).struct(form, value, "", 0)
+        result = _Decoder(outcome, _WEAK_RULES if newer_fields else _WEAK_LEGACY_RULES).struct(
+            target_type, value, "", 0
+        )
     except _Problems as error:
         raise ValueError(str(error)) from None
     if outcome.errors:
@@ -57,13 +59,13 @@ def decode(form: type[T], value: object, *, newer_fields: bool = True) -> tuple[
     return cast(T, result), outcome.unused
 
 
-def decode_file(form: type[T], value: object, path: str, outcome: DecodeResult) -> T:
+def decode_file(target_type: type[T], value: object, path: str, outcome: DecodeResult) -> T:
     """Build a struct from the block at `path` in a configuration file, recording problems in `outcome`."""
     try:
-        return cast(T, _Decoder(outcome, _STRICT_RULES).struct(form, value, path, 0))
+        return cast(T, _Decoder(outcome, _STRICT_RULES).struct(target_type, value, path, 0))
     except _Problems as error:
         outcome.errors.append(str(error))
-        return form()
+        return target_type()
 
 
 def go_kind(value: object) -> str:
@@ -93,29 +95,29 @@ def _fold_name(name: str) -> str:
 
 
 @cache
-def _go_fields(form: type, newer_fields: bool = True) -> dict[str, _Field]:
-    hints = typing.get_type_hints(form)
+def _go_fields(struct_type: type, newer_fields: bool = True) -> dict[str, _Field]:
+    hints = typing.get_type_hints(struct_type)
     return {
         _fold_name(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
-        for field in fields(form)
+        for field in fields(struct_type)
         if field.metadata["wire"] and (newer_fields or not field.metadata.get("own"))
     } | {
         _fold_name(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
-        for field in fields(form)
+        for field in fields(struct_type)
         if "alias" in field.metadata
     }
 
 
 @cache
-def _unset_values(form: type) -> dict[str, Any]:
-    return {field.name: field.metadata["unset"] for field in fields(form) if field.metadata.get("unset")}
+def _unset_values(struct_type: type) -> dict[str, Any]:
+    return {field.name: field.metadata["unset"] for field in fields(struct_type) if field.metadata.get("unset")}
 
 
 @cache
-def _file_fields(form: type) -> dict[str, _Field]:
-    hints = typing.get_type_hints(form)
+def _file_fields(struct_type: type) -> dict[str, _Field]:
+    hints = typing.get_type_hints(struct_type)
     fields_by_key = {}
-    for field in fields(form):
+    for field in fields(struct_type):
         if key := field.metadata.get("key", field.name):
             fields_by_key[key] = _Field(field.name, key, hints[field.name])
             if field.metadata.get("go_key"):
@@ -148,17 +150,17 @@ class _Decoder:
         self._outcome = outcome
         self._rules = rules
 
-    def struct(self, form: type, value: Any, path: str, depth: int) -> Any:
+    def struct(self, struct_type: type, value: Any, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
             raise _Problems("exceeded max depth")
         value = unwrap_single(value) if path else value
         if not isinstance(value, dict):
             raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
-        fields, fold, values = self._rules.fields(form), self._rules.fold, dict[str, Any]()
+        fields, fold, values = self._rules.fields(struct_type), self._rules.fold, dict[str, Any]()
         for key in sorted(value, key=lambda key: key not in fields or fields[key].shown != key):
             item = value[key]
             field = fields.get(fold(key))
-            if field is None and (form, fold(key)) in self._rules.passed_over:
+            if field is None and (struct_type, fold(key)) in self._rules.passed_over:
                 continue
             field_path = f"{path}.{field.shown if field else key}".lstrip(".")
             if field is not None and field.attribute in values and fold(key) != fold(field.shown):
@@ -166,24 +168,24 @@ class _Decoder:
             if field is None or field.attribute in values:
                 self._outcome.unused.append(f"{path}.{key}".lstrip("."))
             elif item is not None:
-                if form is Expectation and field.attribute == "status":
+                if struct_type is Expectation and field.attribute == "status":
                     item = _coerce_to_list(item, field_path)  # a single status code is treated as a one-element list
                 try:
                     values[field.attribute] = self.convert(field.hint, item, field_path, depth + 1)
                 except _Problems as error:
                     self._outcome.errors.append(str(error))
-        return form(**self._rules.unset(form) | values)
+        return struct_type(**self._rules.unset(struct_type) | values)
 
     def convert(self, hint: Any, value: Any, path: str, depth: int) -> Any:
         if depth > DEPTH_MAX:
             raise _Problems("exceeded max depth")
-        scalar = self._rules.scalars.get(hint)
-        if scalar is not None:
-            return ZERO_VALUES[hint] if value is None else scalar(value, path)
+        scalar_decoder = self._rules.scalars.get(hint)
+        if scalar_decoder is not None:
+            return ZERO_VALUES[hint] if value is None else scalar_decoder(value, path)
         origin, arguments = typing.get_origin(hint), typing.get_args(hint)
         if origin in (types.UnionType, typing.Union):
-            inner = next(argument for argument in arguments if argument is not type(None))
-            return None if value is None else self.convert(inner, value, path, depth)
+            inner_type = next(argument for argument in arguments if argument is not type(None))
+            return None if value is None else self.convert(inner_type, value, path, depth)
         if origin is tuple:
             return tuple(
                 self.convert(arguments[0], item, f"{path}[{position}]", depth + 1)
@@ -355,7 +357,7 @@ _WEAK_RULES = _DecodeRules(
     opaque=convert_untyped,
     unset=lambda form: {},
 )
-_WEAK_REFERENCE_RULES = _WEAK_RULES._replace(fields=lambda form: _go_fields(form, newer_fields=False))
+_WEAK_LEGACY_RULES = _WEAK_RULES._replace(fields=lambda form: _go_fields(form, newer_fields=False))
 
 
 # --- the types of files -------------------------------------------------------------------------------------------
@@ -412,10 +414,10 @@ def _blocks_as_objects(value: Any, depth: int) -> Any:
     """
     if depth > DEPTH_MAX:
         raise _Problems("exceeded max depth")
-    inner = unwrap_single(value)
-    if inner is value or not isinstance(inner, dict):
-        return inner
-    return {key: _blocks_as_objects(item, depth + 1) for key, item in inner.items()}
+    unwrapped_value = unwrap_single(value)
+    if unwrapped_value is value or not isinstance(unwrapped_value, dict):
+        return unwrapped_value
+    return {key: _blocks_as_objects(item, depth + 1) for key, item in unwrapped_value.items()}
 
 
 _STRICT_RULES = _DecodeRules(
@@ -431,5 +433,5 @@ _STRICT_RULES = _DecodeRules(
     mapped=unwrap_single,
     opaque=_blocks_as_objects,
     unset=_unset_values,
-    passed_over={(CheckType, name) for name in WITHOUT_MEANING_IN_FILES},
+    passed_over={(CheckType, name) for name in IGNORED_FILE_CHECK_KEYS},
 )

@@ -7,8 +7,8 @@ import json
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS
-from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_S
+from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS_PATH
+from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_INTERVAL_S
 from tests.sim.acl_logins_support import jwt_method, make_binding_rule, make_claims
 from tests.support.acl_cluster import USER_ADDRESS, rule, simulate
 from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
@@ -140,7 +140,7 @@ def test_jwks_keys_are_refreshed_with_throttling():
 
             provider.pages["/keys"] = HANGS
             provider.asked.clear()
-            await asyncio.sleep(REFETCH_S)
+            await asyncio.sleep(REFETCH_INTERVAL_S)
             reasons = await asyncio.gather(*(refusal(api, jwt(KEY, make_claims(site))) for _ in range(10)))
             assert len(provider.asked) == 1 and all("deadline exceeded" in reason for reason in reasons)
             await login(api, jwt(newer, make_claims(site)))
@@ -205,7 +205,7 @@ def test_kubernetes_login_resolves_service_account():
             kubernetes = {"Name": "m", "Type": "kubernetes", "Config": config}
             bound = make_binding_rule(name="${serviceaccount.name}", Selector="serviceaccount.namespace == shop")
             api = await start_login_server(site, kubernetes, bound)
-            provider.pages = {REVIEWS: review("system:serviceaccount:shop:cart"), account: {}}
+            provider.pages = {REVIEWS_PATH: review("system:serviceaccount:shop:cart"), account: {}}
             assert (await login(api, credential))["ServiceIdentities"] == [{"ServiceName": "cart"}]
             head, body = provider.asked[0]
             assert f"Bearer {reviewer_jwt}\r\n" in head and json.loads(body)["spec"] == {"token": credential}
@@ -219,7 +219,7 @@ def test_kubernetes_login_resolves_service_account():
                 (review("alice"), 500, "unexpected username format"),
                 ({"status": {"authenticated": False}}, 500, "service account jwt not valid"),
             ):
-                provider.pages[REVIEWS] = page
+                provider.pages[REVIEWS_PATH] = page
                 assert reason in await refusal(api, credential, status)
             for key, reason in (
                 ("CACert", "error parsing kubernetes ca cert"),

@@ -16,7 +16,7 @@ COPIED_FILES = ("node-id", "serf/local.snapshot", "serf/servers.json")
 
 async def example(world, lines):
     cluster = Cluster(world, verbose=lines.append)
-    cluster.add_example(performance={"raft_multiplier": 1})
+    cluster.add_example_nodes(performance={"raft_multiplier": 1})
     cluster.start()
     await cluster.ready()
     await cluster.until(

@@ -7,7 +7,7 @@ import hmac
 import pytest
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX
+from pyconsul_agent.server.enrollment.backup_directory import RESERVE_BYTES_MAX
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys, public_key_of
 from tests.sim.backup_support import FOLDER, list_backups, node_findings, read_backup_state

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
-from pyconsul_agent.structs.config_kinds import REFERENCE_KINDS
+from pyconsul_agent.structs.config_kinds import CONSUL_1_10_KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
@@ -229,7 +229,7 @@ def test_secondary_requests_only_kinds_older_primary_supports(monkeypatch):
     list_all, rejected_kinds = ConfigEntries.list_all, []
 
     def as_earlier(self, request, store, watch, *, caller):
-        if newer_kinds := [kind for kind in request.kinds or () if kind not in REFERENCE_KINDS]:
+        if newer_kinds := [kind for kind in request.kinds or () if kind not in CONSUL_1_10_KINDS]:
             rejected_kinds.append(newer_kinds)
             raise RPCError(f"invalid config entry kind: {newer_kinds[0]}")
         return list_all(self, request, store, watch, caller=caller)

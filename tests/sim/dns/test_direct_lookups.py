@@ -80,7 +80,7 @@ async def query_dns(node, data):
     if server._prepared is not None and (reply := server._prepared.get(data)) is not None:
         return reply
     server._on_datagram(data, ("192.0.2.7", 53), replies.append)
-    while server._in_flight or (server._shortcuts is not None and server._shortcuts.in_work):
+    while server._in_flight or (server._shortcuts is not None and server._shortcuts.in_flight_count):
         await asyncio.sleep(0.001)
     return replies[0] if replies else None
 
@@ -197,7 +197,7 @@ def test_malformed_query_matches_or_falls_back_to_general_parser():
         offset = draw.randrange(len(mutated) + 1)
         mutated[offset : offset + draw.choice([0, 1, 1, 1, 300])] = [draw.choice([0, 1, 4, 46, draw.randrange(256)])]
         data = bytes(mutated)
-        if (query := dns.parse_usual_query(data)) is not None:
+        if (query := dns.parse_simple_query(data)) is not None:
             assert replace(query, question=b"") == dns.parse_query(data)
             parsed_count += 1
     assert parsed_count > 500

@@ -118,7 +118,7 @@ def size_of_state(site):
             "checks": len(list(tables.checks.scan())),
             "members": len(server.statuses()),
             "roster": len(server.server._enrolling._roster.fingerprints()),
-            "sightings": len(server.server._enrolling._presence._sightings),
+            "sightings": len(server.server._enrolling._presence._observations),
         }
     return sizes
 

@@ -45,7 +45,7 @@ def test_join_secret_goes_only_to_verified_server_and_private_key_stays_local(se
         client_certificate = certificates.sign(
             identity_store.trust, "client", identity_store.key.public_key(), site.now + 999
         )
-        identity_store._use(replace(identity_store.identity.grant, certificate=client_certificate))
+        identity_store._apply_grant(replace(identity_store.identity.grant, certificate=client_certificate))
         assert "server's certificate is for client.dc1.consul" in await site.refusal(site.add(token))
         assert [call for call in sent[sent_before:] if call[0] is GRANT and call[2].secret] == []
         assert {method for method, host, _ in sent if host == foreign.ip} == {GREET}

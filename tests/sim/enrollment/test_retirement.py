@@ -133,7 +133,7 @@ def test_last_contact_survives_restart():
         alive = (await list_machines(site))["n2"]
         await client.leave()
         left = site.now
-        await asyncio.sleep(retirement.NOTED_AFTER_S + 10)
+        await asyncio.sleep(retirement.RECORD_ABSENCE_AFTER_S + 10)
         await server.stop()
         server.start()
         await wait_until_leader(site, server)

@@ -88,7 +88,7 @@ def test_incomplete_rollback_writes_nothing(monkeypatch):
         assert await roll_back(api, f"{kept_query}&cas={index + 1}") == (409, plan | {
             "Reason": rollback.WRITTEN_SINCE_PLAN, "Steps": [], "Missing": [],
         })  # fmt: skip
-        for limit, reason in (("KEYS_MAX", rollback.TOO_MANY_KEYS), ("BYTES_MAX", rollback.TOO_LARGE)):
+        for limit, reason in (("KEYS_MAX", rollback.TOO_MANY_KEYS_ERROR), ("BYTES_MAX", rollback.TOO_LARGE_ERROR)):
             with monkeypatch.context() as lower:
                 lower.setattr(rollback, limit, 1)
                 assert (await roll_back(api, kept_query))[1]["Reason"] == reason

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.server.leader.loop import RECONCILE_INTERVAL_S
-from pyconsul_agent.server.leader.session_ttl import UNKNOWN_S_MIN
+from pyconsul_agent.server.leader.session_ttl import UNKNOWN_NODE_WAIT_S_MIN
 from pyconsul_agent.structs.raft import Suffrage
 from tests.sim.cluster_support import another_leader, run_example
 
@@ -140,7 +140,7 @@ def test_restarted_leader_waits_for_unseen_node(returns):
         client.kill()
         server.kill()
         server.start()
-        await asyncio.sleep(UNKNOWN_S_MIN - 30)
+        await asyncio.sleep(UNKNOWN_NODE_WAIT_S_MIN - 30)
         assert "client1" not in server.statuses()
         assert await session_ids(run) == {session}
         assert await node_names(run, "/v1/health/state/critical") == {"client1"}

@@ -323,7 +323,7 @@ def test_without_trial_budget_request_is_cached_only_when_repeated(monkeypatch):
         line, server = await site.line(site.follower), site.leader.server
         await line.warm("/v1/kv/a")
         caches = [server._query_cache._results, server._dispatcher.encoded_replies._templates]
-        caches.append(site.follower.agent._http.shortcuts._forwarded._queries)
+        caches.append(site.follower.agent._http.shortcuts._forwarded_reads._queries)
         for expected in (0, 20):
             before = [len(cache) for cache in caches]
             for port in range(20):

@@ -7,7 +7,7 @@ from pyconsul_agent.agent.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.telemetry.log_limits import FORGET_S, LimitLog
+from pyconsul_agent.telemetry.log_limits import FORGET_AFTER_S, LimitLog
 from tests.support.acl_cluster import ROOT, simulate
 
 
@@ -27,7 +27,13 @@ def test_connection_limit_is_logged_once_with_config_key():
 def test_connection_limit_is_logged_again_after_quiet_period():
     now, logged_clients = [0.0], []
     log = LimitLog(lambda: now[0], lambda _, client, key: logged_clients.append(client), "limit")
-    for pause_s, client in ((0, "a"), (FORGET_S - 1, "a"), (0, "b"), (FORGET_S - 1, "a"), (FORGET_S, "a")):
+    for pause_s, client in (
+        (0, "a"),
+        (FORGET_AFTER_S - 1, "a"),
+        (0, "b"),
+        (FORGET_AFTER_S - 1, "a"),
+        (FORGET_AFTER_S, "a"),
+    ):
         now[0] += pause_s
         log.record_hit(client, "key")
     assert logged_clients == ["a", "b", "a"]

@@ -14,7 +14,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import CATALOG_SERVICE_NODES, HEALTH_SERVICE_NODES
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from pyconsul_agent.structs.system import TombstoneRequest
-from pyconsul_agent.telemetry.names import DECLARED, VARIABLE_NAME_METRICS
+from pyconsul_agent.telemetry.names import DECLARED_METRICS, VARIABLE_NAME_METRICS
 from pyconsul_agent.wire.msgpack import encode
 from tests.sim.acl_logins_support import jwt_method, make_binding_rule, make_claims
 from tests.sim.cluster_support import Example
@@ -349,6 +349,6 @@ async def exercise_all(world):
 def test_every_metric_is_updated_by_its_event():
     with World(7) as world:
         updated = world.run(exercise_all(world))
-    declared = {row.name for row in (*DECLARED, *VARIABLE_NAME_METRICS)}
+    declared = {row.name for row in (*DECLARED_METRICS, *VARIABLE_NAME_METRICS)}
     updated |= simulate(access_control)
     assert declared - updated - EVERYWHERE - TESTED_ELSEWHERE == set()

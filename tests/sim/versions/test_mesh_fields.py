@@ -11,7 +11,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.config_requests import ConfigEntryListAllRequest
-from pyconsul_agent.structs.header_patterns import for_earlier_agents
+from pyconsul_agent.structs.header_patterns import source_for_older_agents
 from pyconsul_agent.structs.intention import (
     Intention,
     IntentionHTTPHeaderPermission,
@@ -146,12 +146,12 @@ def with_header(**fields):
     ],
 )
 def test_each_match_type_converts_to_regex(fields, regex):
-    assert for_earlier_agents(with_header(**fields, invert=True)) == with_header(regex=regex, invert=True)
+    assert source_for_older_agents(with_header(**fields, invert=True)) == with_header(regex=regex, invert=True)
 
 
 @pytest.mark.parametrize("text", ["é", "a" * 65])
 def test_unconvertible_match_denies_on_older_agents(text):
-    assert for_earlier_agents(with_header(contains=text)) == Intention(action="deny")
+    assert source_for_older_agents(with_header(contains=text)) == Intention(action="deny")
 
 
 def test_intention_with_dropped_header_match_becomes_deny():

@@ -15,7 +15,7 @@ from pyconsul_agent.runtime.gossip.cipher import AESCipher
 from pyconsul_agent.serf.config import INTENTS_MAX, SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.serf.core import Serf
-from pyconsul_agent.serf.effects import QueryReceived, SendUser
+from pyconsul_agent.serf.effects import QueryReceived, SendUserMessage
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.swim.broadcast import QUEUE_MAX
 from pyconsul_agent.swim.config import LAN
@@ -120,8 +120,8 @@ class _Member:
             if not effects and not serf_effects:
                 return
             for serf_effect in serf_effects:
-                if isinstance(serf_effect, SendUser):
-                    self.swim.send_user(serf_effect.to, serf_effect.data)
+                if isinstance(serf_effect, SendUserMessage):
+                    self.swim.send_user_message(serf_effect.to, serf_effect.data)
                 elif isinstance(serf_effect, QueryReceived):
                     self.serf.respond(serf_effect.ltime, serf_effect.id, b"answer", self.now)
             for effect in effects:
@@ -335,9 +335,9 @@ def _feed_stream(member: _Member, data: bytes, rng: random.Random, cipher: AESCi
         offset = end
         if message is not None:
             if member.opened and rng.random() < 0.3:
-                member.swim.stream_answered(member.opened.pop(), message, member.now)
+                member.swim.handle_stream_response(member.opened.pop(), message, member.now)
             else:
-                member.swim.stream_requested(message, SOURCE, member.now)
+                member.swim.handle_stream_request(message, SOURCE, member.now)
             return
 
 

@@ -21,7 +21,7 @@ from pyconsul_agent.structs.member import MemberEvent, MemberEventKind
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import PingComplete
-from pyconsul_agent.swim.timing import NANOSECONDS, suspicion_timeout_ns
+from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, suspicion_timeout_ns
 from pyconsul_agent.wire.gossip import Address, Alive, NodeState, Suspect, address_bytes, decode_message, encode_message
 from pyconsul_agent.wire.gossip_packet import add_crc, open_packet_body, pack_compounds
 from pyconsul_agent.wire.serf import JoinIntent, encode, encode_coordinate, encode_tags
@@ -56,17 +56,17 @@ class Convergence:
     def failure_bound_s(self) -> float:
         """memberlist's upper bound on detection time: one probe, plus the longest suspicion timeout."""
         min_timeout_ns = suspicion_timeout_ns(
-            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS)
+            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS_PER_SECOND)
         )
-        return LAN.probe_interval_s + LAN.suspicion_max_timeout_mult * min_timeout_ns / NANOSECONDS
+        return LAN.probe_interval_s + LAN.suspicion_max_timeout_mult * min_timeout_ns / NANOSECONDS_PER_SECOND
 
     @property
     def failure_least_s(self) -> float:
         """The shortest suspicion timeout, which applies once all confirmations have arrived."""
         min_timeout_ns = suspicion_timeout_ns(
-            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS)
+            LAN.suspicion_mult, self.agents, round(LAN.probe_interval_s * NANOSECONDS_PER_SECOND)
         )
-        return min_timeout_ns / NANOSECONDS
+        return min_timeout_ns / NANOSECONDS_PER_SECOND
 
 
 def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:

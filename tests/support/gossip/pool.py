@@ -16,7 +16,7 @@ from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.serf.core import Serf
-from pyconsul_agent.serf.effects import AppendSnapshot, Reconnect, ReplaceSnapshot, SendUser, SerfEffect
+from pyconsul_agent.serf.effects import AppendSnapshot, Reconnect, ReplaceSnapshot, SendUserMessage, SerfEffect
 from pyconsul_agent.serf.intents import SerfState
 from pyconsul_agent.structs.member import MemberEvent, MemberStatus
 from pyconsul_agent.swim.config import LAN, SwimConfig
@@ -262,7 +262,7 @@ class PoolWorld:
         agents = [self.add(name) for name in names]
         states = tuple(state for agent in agents for state in _own_state(agent))
         for agent in agents:
-            agent.swim.stream_requested(PushPull(False, states, b""), agent.address, self.now)
+            agent.swim.handle_stream_request(PushPull(False, states, b""), agent.address, self.now)
             if at_rest:
                 agent.swim.forget_broadcasts()
             self.settle(agent)
@@ -330,8 +330,8 @@ class PoolWorld:
             case MemberEvent():
                 if self.on_event is not None:
                     self.on_event(agent, effect)
-            case SendUser(to, data):
-                agent.swim.send_user(to, data)
+            case SendUserMessage(to, data):
+                agent.swim.send_user_message(to, data)
             case Reconnect():
                 (number,) = agent.swim.join([(effect.name, effect.to)], self.now)
                 agent.joins[number] = _ignore_result
@@ -407,7 +407,7 @@ class PoolWorld:
             target.held.append(lambda: self._connect(agent, life, order))
             self.at(max(order.deadline, self.now), self._finish, agent, life, order, "i/o timeout")
         else:
-            answer = target.swim.stream_requested(decode_stream(order.request), agent.address, self.now)
+            answer = target.swim.handle_stream_request(decode_stream(order.request), agent.address, self.now)
             self.settle(target)
             result = "EOF" if answer is None else decode_stream(answer)
             self.after(self._delay(), self._finish, agent, life, order, result)
@@ -422,7 +422,7 @@ class PoolWorld:
             text = result if isinstance(result, str) else "i/o timeout"
             agent.swim.stream_failed(order.id, text, self.now, refused=text == "connection refused")
         else:
-            agent.swim.stream_answered(order.id, result, self.now)
+            agent.swim.handle_stream_response(order.id, result, self.now)
         self.settle(agent)
 
     # --- judging ----------------------------------------------------------------------------------------------------

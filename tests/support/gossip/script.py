@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul_agent.record import MutableRecord, field, fields, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.core import Serf
-from pyconsul_agent.serf.effects import QueryReceived, Reconnect, SendUser, SerfEffect
+from pyconsul_agent.serf.effects import QueryReceived, Reconnect, SendUserMessage, SerfEffect
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.config import LAN, SwimConfig
 from pyconsul_agent.swim.core import Swim
@@ -222,7 +222,7 @@ class GossipScript:
             )
         member = self.members[name]
         message = PushPull(join == "1", tuple(states), b"")
-        member.swim.stream_requested(message, self._address_of(by, ("10.9.9.9", 8301)), self.now)
+        member.swim.handle_stream_request(message, self._address_of(by, ("10.9.9.9", 8301)), self.now)
         self._settle(member)
 
     def _give_serf(self, name: str, message: wire_serf.Message) -> None:
@@ -349,7 +349,7 @@ class GossipScript:
         member = self.members[name]
         self._emit(f"{name}: health {member.swim.health_score}, {member.swim.queued_broadcasts()} queued")
         for node in member.swim.nodes():
-            ends_at = member.swim.suspicion_ends_at(node.name)
+            ends_at = member.swim.suspicion_deadline(node.name)
             suffix = f" until +{ends_at - self.now:.3f}" if ends_at is not None else ""
             self._emit(f"  {node.name} {node.state.name.lower()} inc={node.incarnation} {node.address}{suffix}")
 
@@ -409,8 +409,8 @@ class GossipScript:
 
     def _do_serf(self, member: _Member, effect: SerfEffect) -> None:
         match effect:
-            case SendUser(to, data):
-                member.swim.send_user(to, data)
+            case SendUserMessage(to, data):
+                member.swim.send_user_message(to, data)
             case MemberEvent(kind, about):
                 self._emit(f"{member.name} ! {kind.value} {about.name} ({about.status.label})")
             case UserEvent(ltime, name, payload):
@@ -451,12 +451,12 @@ class GossipScript:
         if peer is None or frozenset((member.name, name)) in self.cuts:
             member.dials.append(order)
             return
-        answer = peer.swim.stream_requested(decode_stream(order.request), member.address, self.now)
+        answer = peer.swim.handle_stream_request(decode_stream(order.request), member.address, self.now)
         self._settle(peer)
         if answer is None:
             member.swim.stream_failed(order.id, "EOF", self.now)
         else:
-            member.swim.stream_answered(order.id, decode_stream(answer), self.now)
+            member.swim.handle_stream_response(order.id, decode_stream(answer), self.now)
 
     def _name_at(self, address: Address) -> str:
         for member in self.members.values():

@@ -15,7 +15,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node, Unmet
+from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, ConditionNotMet, Node
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.history import Violation
 from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request
@@ -104,7 +104,7 @@ class WatchRun:
         self._archive = b""
         tokens = {"initial_management": MANAGEMENT, "agent": MANAGEMENT}
         self._cluster = Cluster(world, verbose=log)
-        self._cluster.add_example(
+        self._cluster.add_example_nodes(
             performance={"raft_multiplier": 1},
             connect={"enabled": True},
             use_streaming_backend=draw.random() < 0.75,
@@ -114,7 +114,7 @@ class WatchRun:
         self._client = self._cluster.nodes["client1"]
 
     async def scenario(self, rounds: int) -> None:
-        self._cluster.start(between_s=0.1)
+        self._cluster.start(interval_s=0.1)
         await self._cluster.ready()
         await asyncio.sleep(3)
         await self._writes.set_up(self._create)
@@ -122,7 +122,7 @@ class WatchRun:
             await self._write(self._writes.local(), node)
         self._archive = (await self._request(self._client, "GET /v1/snapshot")).body
         self._place_watchers()
-        self._world.loop.postponed_steps = self._draw.choice((0.05, 0.2, 0.4))
+        self._world.loop.postpone_probability = self._draw.choice((0.05, 0.2, 0.4))
         await run_until_first_done(self._rounds(rounds), *map(self._watch, self._watchers))
         await self._cluster.stop()
         if self._cluster.bug_log_lines:
@@ -163,7 +163,7 @@ class WatchRun:
     async def _create(self, line: str, body: Any) -> Any:
         answer = await self._request(self._client, line, body)
         if answer.status != 200:
-            raise Unmet(f"{line}: {answer.status} {answer.body!r}")
+            raise ConditionNotMet(f"{line}: {answer.status} {answer.body!r}")
         return json.loads(answer.body)
 
     async def _write(self, write: Write, agent: Node | None = None, after_s: float = 0.0) -> None:

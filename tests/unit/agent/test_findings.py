@@ -22,7 +22,7 @@ from pyconsul_agent.structs.observations import (
 )
 from pyconsul_agent.structs.peering import Peering, PeeringState, StreamStatus
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.gossip_crypto import NO_KEY_FITS
+from pyconsul_agent.wire.gossip_crypto import NO_MATCHING_KEY_ERROR
 
 NOW_S = 1_800_000_000
 
@@ -74,7 +74,7 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         ({"unseen": ("its disk",)}, "unknown not-observed a"),
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
         ({"join_error": "refused", "leaderless": "alone"}, "critical join-failed a, critical no-leader a"),
-        ({"join_error": NO_KEY_FITS, "leaderless": "alone"}, "critical gossip-key-wrong a"),
+        ({"join_error": NO_MATCHING_KEY_ERROR, "leaderless": "alone"}, "critical gossip-key-wrong a"),
         (
             {"is_enrolled": True, "leaderless": "missing is b (x509: certificate signed by unknown authority)"},
             "critical certificate-refused a, critical no-leader a",
@@ -123,7 +123,9 @@ def test_stalled_cluster_omits_failure_tolerance_warning():
 
 @pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((make_peer("b"),), False)])
 def test_unknown_callers_suggest_wiped_founder(peers, is_warned):
-    ledger = make_tracker(**leader_observations(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_KEY_FITS})
+    ledger = make_tracker(
+        **leader_observations(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_MATCHING_KEY_ERROR}
+    )
     assert ledger.findings[0].summary.endswith("a join token from the original cluster.") == is_warned
 
 

@@ -344,11 +344,11 @@ def test_rejected_service_does_not_block_others():
 
         servers.call = judging
         state.add_service(replace(WEB, id="bad"))
-        for number in range(3 * antientropy.WRITES_AT_ONCE):
+        for number in range(3 * antientropy.CONCURRENT_WRITES_MAX):
             state.add_service(replace(WEB, id=f"web{number}"))
         state.add_check(CHECK)
         await asyncio.sleep(1)
-        assert len(servers.services) == 3 * antientropy.WRITES_AT_ONCE
+        assert len(servers.services) == 3 * antientropy.CONCURRENT_WRITES_MAX
         state.add_check(replace(CHECK, status="critical"))
         await asyncio.sleep(1)
         assert servers.checks["c"].status == "critical"
@@ -451,9 +451,9 @@ def test_sync_that_overlaps_a_restore_does_not_count_as_a_comparison():
 
         servers.call = call_before_restore
         await asyncio.sleep(0.001)
-        assert (servers.reads, sync.has_compared) == (1, False)
+        assert (servers.reads, sync.has_compared_catalog) == (1, False)
         await asyncio.sleep(antientropy.SERVER_UP_STAGGER_S + 0.1)
-        assert (servers.reads, sync.has_compared) == (2, True)
+        assert (servers.reads, sync.has_compared_catalog) == (2, True)
 
     drive(scenario)
 

@@ -36,7 +36,7 @@ def test_watchers_are_notified_only_on_change():
     tokens.watch(lambda: notifications.append(tokens.default))
     tokens.set_secret("default", "d")
     tokens.set_secret("default", "new")
-    tokens.configure({"default": "new"}, keep_given=False)
+    tokens.configure({"default": "new"}, keep_runtime_secrets=False)
     assert notifications == ["new"]
 
 
@@ -56,7 +56,7 @@ def test_empty_token_falls_back_to_config_on_restart(tmp_path):
     asyncio.run(token_file(tokens, tmp_path).set_secret("default", ""))
     assert tokens.default == ""
     assert load_tokens(RealFiles(), str(tmp_path)) == {}
-    tokens.configure({"default": "configured"}, keep_given=True)
+    tokens.configure({"default": "configured"}, keep_runtime_secrets=True)
     assert tokens.default == "configured"
 
 
@@ -65,7 +65,7 @@ def test_reload_resets_tokens_without_persistence(tmp_path):
     asyncio.run(token_file(tokens, tmp_path, keeps=False).set_secret("default", "given"))
     assert tokens.default == "given"
     assert not (tmp_path / FILE_NAME).exists()
-    tokens.configure({"default": "configured"}, keep_given=False)
+    tokens.configure({"default": "configured"}, keep_runtime_secrets=False)
     assert tokens.default == "configured"
 
 

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.watch import handler, shapes
 from pyconsul_agent.watch.handler import HTTP, Script
-from pyconsul_agent.watch.plan import RETRY_S_MAX, TYPES, BadWatch, Failure, WatchUpdate, parse
+from pyconsul_agent.watch.plan import RETRY_S_MAX, TYPES, Failure, InvalidWatchError, WatchUpdate, parse
 
 
 def body(value):
@@ -58,7 +58,7 @@ def test_each_watch_type_queries_its_endpoint(definition, path, query):
     ],
 )
 def test_invalid_definition_error_matches_consul(definition, text):
-    with pytest.raises(BadWatch) as exc_info:
+    with pytest.raises(InvalidWatchError) as exc_info:
         parse(definition)
     assert str(exc_info.value) == text
 
@@ -194,7 +194,7 @@ def test_handlers_are_parsed_from_definitions(definition, wanted):
     ],
 )
 def test_invalid_handlers_are_rejected(definition, text):
-    with pytest.raises(BadWatch) as exc_info:
+    with pytest.raises(InvalidWatchError) as exc_info:
         handler.parse(definition, {})
     assert text in str(exc_info.value)
 

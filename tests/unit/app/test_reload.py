@@ -117,7 +117,7 @@ def test_reload_applies_only_reloadable_options():
         assert not agent.state.node_in_sync
         assert agent.state.plan()[0].request.node_meta["rack"] == "7"
         assert agent.options.node_name == agent.state.node.name == "n1"
-        assert agent._http._clients.each_max == 7
+        assert agent._http._clients.per_peer_max == 7
         assert agent._dns._config.only_passing
         assert "10.0.0.53" in str(agent._dns._config.recursors)
         _, head, body = await http(harness.env, "GET", "/v1/agent/self")

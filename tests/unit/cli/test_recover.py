@@ -11,7 +11,7 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.server.recovery import recover_if_asked
+from pyconsul_agent.server.recovery import recover_if_requested
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server
 from pyconsul_agent.wire import msgpack
 from tests.support.loops import run_async
@@ -103,7 +103,7 @@ def test_survivors_can_proceed_without_absent_server(tmp_path):
         def storage():
             return SqliteRaftStorage(directory, blocking=env.blocking.worker("raft"), wall_ns=time_ns, log=Recorder())
 
-        assert await recover_if_asked(env, directory, storage, Recorder())
+        assert await recover_if_requested(env, directory, storage, Recorder())
         after = storage()
         state = await after.load()
         await after.close()

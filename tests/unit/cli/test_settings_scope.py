@@ -15,7 +15,7 @@ from pyconsul_agent.cli.commands import apply, export
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.cli.settings.scope import MANIFEST
-from pyconsul_agent.wire.runtime_keys import LOCK_MARKS, ProgramFinder
+from pyconsul_agent.wire.runtime_keys import LOCK_FLAG_VALUES, ProgramFinder
 from tests.support.waiting import wait_for
 from tests.unit.cli.settings_support import ROOT, open_site, read_tree
 
@@ -52,7 +52,7 @@ def roll_back(site, prefix, index, *flags):
 
 
 def test_lock_marks_match_client_lock_flags():
-    assert LOCK_MARKS == (LOCK_FLAGS, SEMAPHORE_FLAGS)
+    assert LOCK_FLAG_VALUES == (LOCK_FLAGS, SEMAPHORE_FLAGS)
 
 
 def test_ordinary_keys_with_similar_names_are_not_program_state():

@@ -85,8 +85,8 @@ def metrics_settings(registry, metrics):
     """How metrics are named, filtered, kept and sent."""
     return (
         registry._prefix, registry._hostname, registry._rules, registry._filter_default, registry.retention_s,
-        metrics.http._old_names, [(outlet._host, outlet._port, outlet._stream) for outlet in metrics._outlets],
-        [outlet._render("c", ("x", ()), 1.0) for outlet in metrics._outlets],
+        metrics.http._uses_legacy_names, [(outlet._host, outlet._port, outlet._stream) for outlet in metrics._sinks],
+        [outlet._render("c", ("x", ()), 1.0) for outlet in metrics._sinks],
     )  # fmt: skip
 
 
@@ -115,11 +115,12 @@ def observe_agent(options):
             await asyncio.sleep(0)
             state, http = agent.state, agent._http
             observations["held"] = (
-                agent.node_id, http._clients.each_max, http.head_bytes_max, http._handshake_timeout_s, http.timeouts,
+                agent.node_id, http._clients.per_peer_max, http.head_bytes_max, http._handshake_timeout_s,
+                http.timeouts,
                 agent._registry._settings, token_secrets(state),
                 state._discard_output, sorted(state.live_services()), sorted(state.live_checks()), len(agent._watches),
                 agent.options.disable_remote_exec, agent._cache._table._limits, agent._registry.sidecar_ports,
-                agent._registry.exposed._range,
+                agent._registry.exposed._port_range,
                 sorted((route.pattern, route.body_bytes_max or 0) for route in agent._pipeline._table.routes),
             )  # fmt: skip
             non_api_paths, metrics = agent._pipeline._fallback, agent._metrics

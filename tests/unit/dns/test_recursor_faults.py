@@ -7,7 +7,7 @@ import pytest
 from conformance.dns.cases import Catalog
 from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_REMEMBERED_S, FAILURE_THRESHOLD, RecursorHealth
+from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_THRESHOLD, FAILURE_TTL_S, RecursorHealth
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import Recorder
@@ -53,7 +53,7 @@ def test_recursor_failure_is_logged_once_and_later_forgotten():
     assert log.lines == [("warn", "recursor failed", {"recursor": "[::1]:53", "error": "timeout"})]
     assert health.failing([recursor]) == {"[::1]:53": "timeout"}
     assert health.failing([]) == {}
-    now[0] = FAILURE_REMEMBERED_S
+    now[0] = FAILURE_TTL_S
     assert health.failing([recursor]) == {}
 
 

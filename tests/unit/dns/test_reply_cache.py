@@ -13,7 +13,12 @@ from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances
-from pyconsul_agent.interfaces.dns.reply_cache import PERMUTED_MAX, FixedReply, PreparedReplies, random_indexes
+from pyconsul_agent.interfaces.dns.reply_cache import (
+    PERMUTED_INSTANCES_MAX,
+    FixedReply,
+    PreparedReplies,
+    random_indexes,
+)
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
@@ -124,7 +129,7 @@ def test_reply_builder_depends_on_instance_count_and_query_type():
         context = reply_cache.resolve.RecordContext("web.service.consul.", type_, "dc1", 0, False, DNSConfig())
         rows = list(web(count)._instances(request_for("web")))
         query = dns.parse_query(packet({"name": "web.service.consul.", "type": {1: "A", 33: "SRV"}[type_]}))
-        reply = reply_cache._strategy(Instances(rows, context), query, random.Random(1), lambda size: None)
+        reply = reply_cache._choose_reply_strategy(Instances(rows, context), query, random.Random(1), lambda size: None)
         return reply.__qualname__.split(".")[0]
 
     assert (way(4, dns.A), way(4, dns.SRV)) == ("_sampled_builder", "_permuted_builder")
@@ -147,7 +152,7 @@ def test_shuffle_is_uniform(count):
     assert all(abs(times - expected) < 6 * expected**0.5 for times in counts.values())
 
 
-@pytest.mark.parametrize("count", [0, 1, 3, PERMUTED_MAX, PERMUTED_MAX + 1, 40])
+@pytest.mark.parametrize("count", [0, 1, 3, PERMUTED_INSTANCES_MAX, PERMUTED_INSTANCES_MAX + 1, 40])
 def test_shuffle_prefix_is_independent_of_count(count):
     permutation = list(random_indexes(random.Random(3), count, count))
     assert sorted(permutation) == list(range(count))
@@ -278,9 +283,9 @@ def test_cache_memory_is_bounded(monkeypatch):
         assert len(cache) <= 50
         monkeypatch.setattr(reply_cache, "BYTES_MAX", 8000)
         await harness.ask(packet({"name": "web.service.dc1.consul."}), 0)
-        assert 0 < cache.kept_bytes <= 8000
+        assert 0 < cache.cached_bytes <= 8000
         cache.clear()
-        assert (len(cache), cache.kept_bytes) == (0, 0)
+        assert (len(cache), cache.cached_bytes) == (0, 0)
 
     asyncio.run(main())
 
@@ -290,15 +295,15 @@ def test_cached_permutations_count_toward_size(monkeypatch):
         harness = await DNSHarness(web(4), DNSConfig(), Local()).open()
         cache, question = harness.server._prepared, packet({"name": "web.service.consul.", "type": "SRV"})
         await harness.ask(question, 0)
-        before = cache.kept_bytes
+        before = cache.cached_bytes
         for number in range(400):
             await harness.ask(question, number)
-        assert cache.kept_bytes - before > 24 * 100
-        monkeypatch.setattr(reply_cache, "BYTES_MAX", cache.kept_bytes + 100)
+        assert cache.cached_bytes - before > 24 * 100
+        monkeypatch.setattr(reply_cache, "BYTES_MAX", cache.cached_bytes + 100)
         for number in range(100):
             await harness.ask(packet({"name": "web.service.consul.", "edns": {"udp_size": 512 + number}}), number)
             await harness.ask(question, number)
-        assert cache.kept_bytes <= reply_cache.BYTES_MAX
+        assert cache.cached_bytes <= reply_cache.BYTES_MAX
 
     asyncio.run(main())
 

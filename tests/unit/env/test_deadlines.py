@@ -3,7 +3,7 @@
 import asyncio
 from itertools import pairwise
 
-from pyconsul_agent.env.deadlines import DISTANT_DEADLINE_S, DISTANT_SPACING, RESOLUTION_S, Deadlines
+from pyconsul_agent.env.deadlines import DISTANT_DEADLINE_S, DISTANT_SPACING_TICKS, RESOLUTION_S, Deadlines
 from tests.unit.server.blocking_support import run
 
 
@@ -40,7 +40,7 @@ def test_distant_deadlines_are_coalesced_within_one_second():
 
     fired, instants = run(scenario())
     assert len(fired) == 1000 and len(instants) <= 2
-    assert all(0 <= fired_at - name <= (DISTANT_SPACING + 1) * RESOLUTION_S for name, fired_at in fired)
+    assert all(0 <= fired_at - name <= (DISTANT_SPACING_TICKS + 1) * RESOLUTION_S for name, fired_at in fired)
 
 
 def test_earlier_deadline_is_not_delayed_by_existing_ones():
@@ -144,9 +144,9 @@ def test_cancelled_deadlines_do_not_grow_table():
         for number in range(10_000):
             item = Item([], number)
             deadlines.remove(item, deadlines.add(item, 600 + number % 40))
-        sizes = [len(deadlines), len(deadlines._instants)]
+        sizes = [len(deadlines), len(deadlines._waiters_by_tick)]
         deadlines.remove(stays, instant)
-        return sizes, len(deadlines), len(deadlines._instants), len(deadlines._order)
+        return sizes, len(deadlines), len(deadlines._waiters_by_tick), len(deadlines._order)
 
     assert run(scenario()) == ([1, 41], 0, 0, 0)
 

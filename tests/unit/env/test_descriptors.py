@@ -12,7 +12,7 @@ import pytest
 
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, WANTED_LIMIT, has_room
+from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, TARGET_FD_LIMIT, has_room
 from pyconsul_agent.env.process_stats import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
@@ -58,7 +58,7 @@ async def read_greeting(port):
 @pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
 def test_descriptors_are_reserved_for_cluster_traffic(uvloop, tmp_path):
     async def scenario():
-        users = RealNet(for_users=True)
+        users = RealNet(reserves_descriptors=True)
         clients = await serve_streams(users, hello, LOCAL, 0)
         servers = await serve_streams(RealNet(), hello, LOCAL, 0)
         assert await read_greeting(clients.local[1]) == b"hello"
@@ -96,7 +96,7 @@ def test_soft_limit_is_raised_to_hard_limit():
     for allowed in {2000, hard_limit}:
         command = ["/bin/sh", "-c", ulimit_script, "sh", str(allowed), sys.executable, "-c", program]
         result = subprocess.run(command, capture_output=True, text=True, check=True)
-        assert result.stdout.split() == [str(min(allowed, WANTED_LIMIT)), str(allowed)]
+        assert result.stdout.split() == [str(min(allowed, TARGET_FD_LIMIT)), str(allowed)]
 
 
 def test_connection_burst_is_accepted_in_one_loop_iteration(monkeypatch):
@@ -108,7 +108,7 @@ def test_connection_burst_is_accepted_in_one_loop_iteration(monkeypatch):
         return protocols[-1]
 
     async def scenario():
-        listener = await RealNet(for_users=True).listen(accept, LOCAL, 0)
+        listener = await RealNet(reserves_descriptors=True).listen(accept, LOCAL, 0)
         with contextlib.ExitStack() as clients:
             for _ in range(real_net.LISTEN_SOCKET_COPIES):
                 clients.enter_context(socket.create_connection(listener.local))

@@ -1,6 +1,6 @@
 """Places of a port, shared among addresses."""
 
-from pyconsul_agent.env.peer_quotas import FEW_SLOTS, PeerQuotas
+from pyconsul_agent.env.peer_quotas import HEAVY_PEER_SLOTS_MIN, PeerQuotas
 
 
 def count_acquired(shares, address):
@@ -11,10 +11,10 @@ def test_reserve_is_kept_for_new_addresses():
     shares = PeerQuotas(128)
     assert [count_acquired(shares, address) for address in "abcdef"] == [
         112,
-        FEW_SLOTS,
-        FEW_SLOTS,
-        FEW_SLOTS,
-        FEW_SLOTS,
+        HEAVY_PEER_SLOTS_MIN,
+        HEAVY_PEER_SLOTS_MIN,
+        HEAVY_PEER_SLOTS_MIN,
+        HEAVY_PEER_SLOTS_MIN,
         0,
     ]
     shares.release("b")

@@ -199,7 +199,7 @@ class World:
             elif not target.running:
                 fail("connection refused", refused=True)
             else:
-                answer = target.swim.stream_requested(decode_stream(stream.request), host.address, self.now)
+                answer = target.swim.handle_stream_request(decode_stream(stream.request), host.address, self.now)
                 self.settle(target)
                 if answer is None:
                     fail("EOF")
@@ -208,7 +208,7 @@ class World:
 
         def answered(message):
             if host.running:
-                host.swim.stream_answered(stream.id, message, self.now)
+                host.swim.handle_stream_response(stream.id, message, self.now)
                 self.settle(host)
 
         self.at(self.now + DIAL_REFUSED_S, connect)

@@ -184,7 +184,7 @@ async def list_keys(node):
 def test_rotated_key_survives_restart_with_old_config():
     async def scenario(world):
         cluster = Cluster(world)
-        cluster.add_example(encrypt=text(ONE), performance={"raft_multiplier": 1}, present_version="1.10.11")
+        cluster.add_example_nodes(encrypt=text(ONE), performance={"raft_multiplier": 1}, present_version="1.10.11")
         cluster.start()
         await cluster.ready()
         server, client = cluster.nodes["server2"], cluster.nodes["client1"]

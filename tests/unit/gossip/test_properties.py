@@ -13,7 +13,7 @@ from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.suspicion import Suspicion
-from pyconsul_agent.swim.timing import NANOSECONDS, retransmit_limit
+from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, retransmit_limit
 from pyconsul_agent.wire.gossip import Alive, Dead, NodeState, Ping, Suspect, UserMessage, encode_message
 from pyconsul_agent.wire.serf import JoinIntent, LeaveIntent, Query, UserEventMessage, decode, encode
 
@@ -127,7 +127,7 @@ def test_broadcasts_respect_retransmit_and_packet_limits(messages, mult, nodes, 
     st.floats(0, 50),
 )
 def test_suspicion_timeout_is_bounded_and_shrinks_on_confirmation(needed, suspectors, started):
-    min_timeout, max_timeout = 4 * NANOSECONDS, 24 * NANOSECONDS
+    min_timeout, max_timeout = 4 * NANOSECONDS_PER_SECOND, 24 * NANOSECONDS_PER_SECOND
     suspicion = Suspicion("a", needed, min_timeout, max_timeout, started)
     before = suspicion.deadline
     for name in suspectors:

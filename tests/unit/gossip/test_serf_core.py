@@ -14,7 +14,7 @@ from pyconsul_agent.serf.effects import (
     QueryFinished,
     QueryReceived,
     Reconnect,
-    SendUser,
+    SendUserMessage,
 )
 from pyconsul_agent.serf.events import UserEventTooLong
 from pyconsul_agent.structs.member import MemberStatus, UserEvent
@@ -278,12 +278,12 @@ ASKER = ("10.0.0.9", 8301)
 def test_query_is_acked_delivered_and_answered_once():
     serf = with_members("b")
     effects = tell(serf, query(payload=b"p"))
-    assert [decode(e.data) for e in effects if isinstance(e, SendUser)] == [
+    assert [decode(e.data) for e in effects if isinstance(e, SendUserMessage)] == [
         QueryResponse(ltime=5, id=17, from_="me", flags=1)
     ]
     assert QueryReceived(5, 17, "load", b"p", "asker") in effects
     assert serf.respond(5, 17, b"0.1", 0.5)
-    assert serf.take() == [SendUser(ASKER, encode(QueryResponse(ltime=5, id=17, from_="me", payload=b"0.1")))]
+    assert serf.take() == [SendUserMessage(ASKER, encode(QueryResponse(ltime=5, id=17, from_="me", payload=b"0.1")))]
     assert not serf.respond(5, 17, b"0.1", 0.5)
 
 
@@ -316,7 +316,7 @@ def test_filtered_query_is_still_rebroadcast(filters, asked):
     serf = with_members("b")
     effects = tell(serf, query(filters=tuple(encode_filter(f) for f in filters)))
     assert any(isinstance(e, QueryReceived) for e in effects) is asked
-    assert any(isinstance(e, SendUser) for e in effects) is asked
+    assert any(isinstance(e, SendUserMessage) for e in effects) is asked
     assert len(sent(serf)) == 1
 
 
@@ -340,21 +340,21 @@ def test_name_owner_ignores_conflict_query():
 
 def test_unknown_internal_query_is_not_delivered():
     effects = tell(new_serf(), query(name="_serf_future", flags=0))
-    assert not any(isinstance(e, (QueryReceived, SendUser)) for e in effects)
+    assert not any(isinstance(e, (QueryReceived, SendUserMessage)) for e in effects)
 
 
 def test_query_responses_are_relayed_through_other_members():
     serf = with_members("b", "c")
-    effects = [e for e in tell(serf, query(relay_factor=2)) if isinstance(e, SendUser)]
+    effects = [e for e in tell(serf, query(relay_factor=2)) if isinstance(e, SendUserMessage)]
     relays = [e for e in effects if e.to != ASKER]
     assert sorted(e.to for e in relays) == [("10.0.0.2", 8301), ("10.0.0.3", 8301)]
     other = new_serf("b")
-    assert tell(other, decode(relays[0].data)) == [SendUser(ASKER, effects[0].data)]
+    assert tell(other, decode(relays[0].data)) == [SendUserMessage(ASKER, effects[0].data)]
 
 
 def test_relay_forwards_only_query_responses():
     relay = Relay(destination=RelayAddress(ip=bytes((10, 0, 0, 9)), port=53), inner=b"anything")
-    assert not any(isinstance(e, SendUser) for e in tell(new_serf(), relay))
+    assert not any(isinstance(e, SendUserMessage) for e in tell(new_serf(), relay))
 
 
 def test_query_deduplicates_responses_and_finishes_at_timeout():
@@ -572,8 +572,8 @@ def test_leave_is_repeated_until_refutation_arrives():
     while witness.get_broadcasts(3, 100_000):
         continue
     witness.tick(30.0)
-    direct = [effect for effect in witness.take() if isinstance(effect, SendUser)]
-    assert direct == [SendUser(address_of(witness, "b"), encode(LeaveIntent(ltime=7, node="b")))]
+    direct = [effect for effect in witness.take() if isinstance(effect, SendUserMessage)]
+    assert direct == [SendUserMessage(address_of(witness, "b"), encode(LeaveIntent(ltime=7, node="b")))]
     leaves = [message for message in sent(witness) if isinstance(message, LeaveIntent)]
     assert [(leave.node, leave.ltime) for leave in leaves] == [("b", 7)]
     tell(witness, JoinIntent(ltime=8, node="b"))

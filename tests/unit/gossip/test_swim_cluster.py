@@ -210,7 +210,7 @@ def test_delegate_messages_and_state_are_delivered():
     hosts[0].upper.messages = [b"\x03hello"]
     world.run(1)
     assert sum(len(host.of(DeliverUserMessage)) for host in hosts) == 1
-    hosts[1].swim.send_user(hosts[2].address, b"\x05answer")
+    hosts[1].swim.send_user_message(hosts[2].address, b"\x05answer")
     world.settle(hosts[1])
     world.run(0.1)
     assert hosts[2].of(DeliverUserMessage)[-1] == DeliverUserMessage(b"\x05answer", hosts[1].address)

@@ -265,10 +265,10 @@ def test_member_survives_arbitrary_messages(inputs):
             rig.swim.receive([(item, STRANGER)], rig.now)
         elif isinstance(item, PushPull) or turn % 2:
             try:
-                rig.swim.stream_requested(item, STRANGER, rig.now)
+                rig.swim.handle_stream_request(item, STRANGER, rig.now)
             finally:
                 (number,) = rig.swim.join([("", STRANGER)], rig.now)
-                rig.swim.stream_answered(number, item, rig.now)
+                rig.swim.handle_stream_response(number, item, rig.now)
         else:
             rig.tell(item)
         rig.swim.tick(rig.now)
@@ -279,7 +279,7 @@ def test_member_survives_arbitrary_messages(inputs):
                 decode_message(body)
     local_node = rig.swim.local
     assert (local_node.state, local_node.endpoint) == (NodeState.ALIVE, ME)
-    assert decode_stream(rig.swim.stream_requested(PushPull(False, (), b""), STRANGER, rig.now)).states
+    assert decode_stream(rig.swim.handle_stream_request(PushPull(False, (), b""), STRANGER, rig.now)).states
 
 
 # --- streams --------------------------------------------------------------------------------------------------
@@ -292,7 +292,9 @@ def state(name, number=9, **changes):
 def test_push_pull_replies_before_merging():
     rig = Rig(peer_count=1)
     rig.upper.state = b"\x02ours"
-    answer = decode_stream(rig.swim.stream_requested(PushPull(True, (state("new"),), b"\x02theirs"), STRANGER, rig.now))
+    answer = decode_stream(
+        rig.swim.handle_stream_request(PushPull(True, (state("new"),), b"\x02theirs"), STRANGER, rig.now)
+    )
     assert answer.join
     assert sorted(entry.name for entry in answer.states) == ["me", "n0"]
     assert answer.user_state == b"\x02ours"
@@ -303,27 +305,29 @@ def test_push_pull_replies_before_merging():
 def test_rejected_join_gets_reply_without_merge():
     rig = Rig()
     rig.upper.veto = "Member 'new' part of wrong datacenter 'x'"
-    assert rig.swim.stream_requested(PushPull(True, (state("new"),), b"u"), STRANGER, rig.now) is not None
+    assert rig.swim.handle_stream_request(PushPull(True, (state("new"),), b"u"), STRANGER, rig.now) is not None
     assert rig.swim.node("new") is None
     assert "Failed push/pull merge" in rig.lines()
-    assert rig.swim.stream_requested(PushPull(False, (state("new"),), b""), STRANGER, rig.now) is not None
+    assert rig.swim.handle_stream_request(PushPull(False, (state("new"),), b""), STRANGER, rig.now) is not None
     assert rig.swim.node("new") is not None  # the veto on the whole list is for joins only
 
 
 @pytest.mark.parametrize("bad", [{"meta": bytes(513)}, {"address": b"\1\2"}, {"state": 7}, {"versions": b""}])
 def test_one_invalid_node_state_rejects_whole_push_pull_join(bad):
     rig = Rig()
-    rig.swim.stream_requested(PushPull(True, (state("good"), state("bad", **bad)), b""), STRANGER, rig.now)
+    rig.swim.handle_stream_request(PushPull(True, (state("good"), state("bad", **bad)), b""), STRANGER, rig.now)
     assert [node.name for node in rig.swim.nodes()] == ["me"]
 
 
 def test_joiner_validates_response():
     rig = Rig()
     first, second, third = rig.swim.join([("", STRANGER), ("n", STRANGER), ("", STRANGER)], rig.now)
-    rig.swim.stream_answered(first, PushPull(True, (state("a"),), b""), rig.now)
+    rig.swim.handle_stream_response(first, PushPull(True, (state("a"),), b""), rig.now)
     rig.upper.veto = "no"
-    rig.swim.stream_answered(second, PushPull(True, (state("b"),), b""), rig.now)
-    rig.swim.stream_answered(third, ErrorReply("Encryption is configured but remote state is not encrypted"), rig.now)
+    rig.swim.handle_stream_response(second, PushPull(True, (state("b"),), b""), rig.now)
+    rig.swim.handle_stream_response(
+        third, ErrorReply("Encryption is configured but remote state is not encrypted"), rig.now
+    )
     results = {e.id: e.error for e in rig.swim.take() if isinstance(e, JoinFinished)}
     assert results[first] is None
     assert results[second] == "no"
@@ -337,16 +341,16 @@ def test_abandoned_stream_times_out():
     rig.swim.take()
     rig.swim.tick(rig.now + LAN.stream_timeout_s + streams.DRIVER_GRACE_S)
     assert JoinFinished(number, STRANGER, "no answer") in rig.swim.take()
-    rig.swim.stream_answered(number, PushPull(True, (state("late"),), b""), rig.now)
+    rig.swim.handle_stream_response(number, PushPull(True, (state("late"),), b""), rig.now)
     assert rig.swim.node("late") is None
 
 
 def test_stream_acks_only_pings_for_self_and_delivers_user_messages():
     rig = Rig()
-    assert decode_stream(rig.swim.stream_requested(Ping(5, "me"), STRANGER, rig.now)) == Ack(5)
-    assert rig.swim.stream_requested(Ping(5, "other"), STRANGER, rig.now) is None
+    assert decode_stream(rig.swim.handle_stream_request(Ping(5, "me"), STRANGER, rig.now)) == Ack(5)
+    assert rig.swim.handle_stream_request(Ping(5, "other"), STRANGER, rig.now) is None
     rig.swim.take()
-    assert rig.swim.stream_requested(UserMessage(b"\x01m"), STRANGER, rig.now) is None
+    assert rig.swim.handle_stream_request(UserMessage(b"\x01m"), STRANGER, rig.now) is None
     assert rig.swim.take() == [DeliverUserMessage(b"\x01m", STRANGER)]
 
 
@@ -398,7 +402,7 @@ def test_port_zero_becomes_local_port_and_incarnation_does_not_overflow():
     assert rig.swim.node("n").port == ME[1]
     rig.tell(Suspect(2**32 - 1, "me", "x"))
     assert rig.swim.local.incarnation == 2**32 - 1
-    assert rig.swim.stream_requested(PushPull(False, (), b""), STRANGER, rig.now)
+    assert rig.swim.handle_stream_request(PushPull(False, (), b""), STRANGER, rig.now)
 
 
 def test_left_member_still_reports_own_state():

@@ -8,7 +8,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberEventKind
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import OpenStream, PingComplete
-from pyconsul_agent.swim.timing import OVERLOOKED_CHANCE_MAX, extra_pings, unprobed_probability
+from pyconsul_agent.swim.timing import UNPROBED_PROBABILITY_MAX, extra_pings, unprobed_probability
 from pyconsul_agent.wire.gossip import Ack, IndirectPing, NodeState, Ping, Suspect
 from tests.support.gossip.day import DETECTION_S_MAX, PoolDay
 from tests.support.gossip.pool import PoolWorld, lan_without_compression
@@ -32,8 +32,8 @@ def test_probe_and_extra_pings_target_distinct_members():
 def test_ping_count_gives_one_in_a_million_miss_rate(members, extra):
     assert extra_pings(members, 10) == extra
     if members > 2:
-        assert unprobed_probability(members, extra) < OVERLOOKED_CHANCE_MAX
-        assert extra == 0 or unprobed_probability(members, extra - 1) >= OVERLOOKED_CHANCE_MAX
+        assert unprobed_probability(members, extra) < UNPROBED_PROBABILITY_MAX
+        assert extra == 0 or unprobed_probability(members, extra - 1) >= UNPROBED_PROBABILITY_MAX
 
 
 def test_extra_ping_count_is_capped_by_configured_limit():
@@ -155,7 +155,7 @@ def test_suspicion_after_refusal_starts_at_extra_ping():
     (dial,) = [effect for effect in effects if isinstance(effect, OpenStream)]
     rig.swim.stream_failed(dial.id, "connection refused", rig.now, refused=True)
     rig.until(Suspect)
-    assert rig.swim.suspicion_ends_at(silent) == pytest.approx(started + 4.0)
+    assert rig.swim.suspicion_deadline(silent) == pytest.approx(started + 4.0)
 
 
 def test_suspicion_after_refusal_leaves_time_to_refute():
@@ -163,7 +163,7 @@ def test_suspicion_after_refusal_leaves_time_to_refute():
     rig.swim.note_refused(rig.swim.node("n3").endpoint, rig.now)
     rig.tell(Suspect(1, "n3", "x"))
     rig.swim._members.backdate_suspicion("n3", rig.now - 60.0, rig.now)
-    assert rig.swim.suspicion_ends_at("n3") == pytest.approx(rig.now + 2.0)
+    assert rig.swim.suspicion_deadline("n3") == pytest.approx(rig.now + 2.0)
 
 
 @pytest.mark.parametrize("seed", range(2))

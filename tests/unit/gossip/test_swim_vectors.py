@@ -4,7 +4,7 @@ from pyconsul_agent.swim.broadcast import QUEUE_MAX, TransmitLimitedQueue
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.suspicion import Suspicion
 from pyconsul_agent.swim.timing import (
-    NANOSECONDS,
+    NANOSECONDS_PER_SECOND,
 )
 
 # --- scenarios ------------------------------------------------------------------------------------------------
@@ -36,7 +36,7 @@ def test_broadcast_queue_is_bounded():
 
 
 def test_confirmation_counts_once_per_sender():
-    suspicion = Suspicion("a", 2, NANOSECONDS, 6 * NANOSECONDS, 0.0)
+    suspicion = Suspicion("a", 2, NANOSECONDS_PER_SECOND, 6 * NANOSECONDS_PER_SECOND, 0.0)
     assert not suspicion.confirm("a")
     assert suspicion.confirm("b")
     assert not suspicion.confirm("b")

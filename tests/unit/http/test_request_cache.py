@@ -144,7 +144,7 @@ def test_pipelined_requests_are_served_but_not_cached():
                 writer.write(get(b"/v1/echo?%d" % turn) + get(b"/v1/echo?b"))
                 for _ in range(2):
                     await reader.readuntil(b"/v1/echo")
-            blocks_before = bench.server.cache.header_blocks
+            blocks_before = bench.server.cache.header_block_count
             for turn in (20, 21, 22):
                 writer.write(get(b"/v1/echo?%d" % turn))
                 await reader.readuntil(b"/v1/echo")
@@ -153,7 +153,7 @@ def test_pipelined_requests_are_served_but_not_cached():
                 await reader.readuntil(b"/v1/echo")
         return (
             blocks_before,
-            bench.server.cache.header_blocks,
+            bench.server.cache.header_block_count,
             [request.query.pairs[0][0] for request in bench.requests],
         )
 
@@ -181,10 +181,13 @@ def test_header_cache_is_bounded():
     cache = RequestCache(65536)
     head = Head()
     head.method, head.hosts = "GET", 1
-    for number in range(3 * request_cache.SEEN_MAX):
+    for number in range(3 * request_cache.SEEN_HASHES_MAX):
         for _ in range(2):
-            cache.keep_headers(get(b"/", b"Host: x%d\r\n\r\n" % number), head)
-        assert cache.header_blocks <= request_cache.HEADER_BLOCKS_MAX and len(cache._seen) <= request_cache.SEEN_MAX
+            cache.cache_headers(get(b"/", b"Host: x%d\r\n\r\n" % number), head)
+        assert (
+            cache.header_block_count <= request_cache.HEADER_BLOCKS_MAX
+            and len(cache._seen) <= request_cache.SEEN_HASHES_MAX
+        )
 
 
 # --- with a body ------------------------------------------------------------------------------------------------------
@@ -227,7 +230,7 @@ def test_special_headers_with_body_fall_back_to_parser(lines):
         data = put(b"/v1/kv/a", b"value", lines)
         assert reader.cache.parse(data) is None
         reader.read(data)
-    assert reader.cache.header_blocks == 0
+    assert reader.cache.header_block_count == 0
 
 
 @pytest.mark.parametrize(
@@ -247,14 +250,14 @@ def test_unusual_header_block_is_not_cached(block):
     reader = Parsing()
     for _ in range(3):
         reader.read(b"PUT /v1/kv/a HTTP/1.1\r\n" + block + b"value")
-    assert reader.cache.header_blocks == 0
+    assert reader.cache.header_block_count == 0
 
 
 def test_streamed_request_is_not_cached():
     reader = Parsing()
     for _ in range(2):
         assert reader.read(put(b"/v1/stream", b"value"))[0].stream is not None
-    assert reader.cache.header_blocks == 0
+    assert reader.cache.header_block_count == 0
 
 
 def test_long_bodies_fall_back_to_parser():
@@ -262,7 +265,7 @@ def test_long_bodies_fall_back_to_parser():
     for size, expected_blocks in ((request_cache.BODY_BYTES_MAX + 1, 0), (request_cache.BODY_BYTES_MAX, 1)):
         for _ in range(2):
             reader.read(put(b"/v1/unlimited", b"v" * size))
-        assert reader.cache.header_blocks == expected_blocks
+        assert reader.cache.header_block_count == expected_blocks
 
 
 HIDDEN_PUT = put(b"/v1/kv/hidden", b"x")
@@ -290,7 +293,7 @@ def test_body_framing_handles_extra_and_missing_bytes():
             for turn in (0, 1):
                 writer.write(put(b"/v1/echo?%d" % turn, b"12345"))
                 await reader.readuntil(b"/v1/echo")
-            assert bench.server.cache.header_blocks == 1
+            assert bench.server.cache.header_block_count == 1
             writer.write(put(b"/v1/echo?2", b"12345") + put(b"/v1/echo?3", b"abcde"))
             for _ in range(2):
                 await reader.readuntil(b"/v1/echo")
@@ -360,7 +363,7 @@ def run_exchange(target, method, body, teaching):
             for _ in range(2 * teaching):
                 writer.write(put(b"/v1/echo", b"x" * len(body)))
                 await reader.readuntil(b"/v1/echo")
-            assert bench.server.cache.header_blocks == teaching
+            assert bench.server.cache.header_block_count == teaching
             writer.write(put(target, body, method=method))
             await asyncio.sleep(0.01)
             writer.write(b"GET /v1/long HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
@@ -398,7 +401,7 @@ class Parsing:
         if refusal is not None or not reader.between:
             return None
         if reader.complete == 1:
-            self.cache.keep_headers(data, reader.head)
+            self.cache.cache_headers(data, reader.head)
         return self.heads
 
     def send_continue(self):

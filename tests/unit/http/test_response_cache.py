@@ -239,12 +239,12 @@ def test_entry_count_and_response_size_are_bounded():
     long = b"x" * (request_cache.REQUEST_BYTES_MAX + 1)
     assert not store.seen_before(long) and not store.seen_before(long)
     assert not store.seen_before(b"short") and store.seen_before(b"short")
-    for number in range(request_cache.SEEN_MAX):
+    for number in range(request_cache.SEEN_HASHES_MAX):
         store.seen_before(b"%d" % number)
     assert not store.seen_before(b"short")
     assert not store.admits(CachedResponse(1, b"", b"x" * (request_cache.ANSWER_BYTES_MAX + 1)), None)
     large_response = CachedResponse(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
-    capacity = request_cache.ANSWERS_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
+    capacity = request_cache.RESPONSE_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
     assert all(store.admits(large_response, None) for _ in range(capacity))
     assert store.admits(large_response, large_response)
     assert not store.admits(large_response, None)

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.errors import ConnectionLost, RPCError
-from pyconsul_agent.interfaces.http.server.body import WAITING_BYTES_MAX, BodyStream
+from pyconsul_agent.interfaces.http.server.body import BUFFERED_BYTES_MAX, BodyStream
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
@@ -158,10 +158,10 @@ def test_handler_buffer_is_bounded():
     async def scenario():
         calls = []
         stream = BodyStream(lambda: calls.append("pause"), lambda: calls.append("resume"))
-        stream.feed(b"x" * WAITING_BYTES_MAX)
+        stream.feed(b"x" * BUFFERED_BYTES_MAX)
         stream.feed(b"y")
         assert calls == ["pause"]
-        assert len(await anext(stream)) == WAITING_BYTES_MAX
+        assert len(await anext(stream)) == BUFFERED_BYTES_MAX
         assert calls == ["pause", "resume"]
         stream.finish()
         assert [chunk async for chunk in stream] == [b"y"]

@@ -100,14 +100,14 @@ def netrpc_request(data):
     reader = netrpc.MessageReader(netrpc.RequestHeader)
     reader.feed(data)
     assert reader.next() is not None
-    assert not reader.in_message
+    assert not reader.is_mid_message
 
 
 def netrpc_response(data):
     reader = netrpc.MessageReader(netrpc.ResponseHeader)
     reader.feed(data)
     assert reader.next() is not None
-    assert not reader.in_message
+    assert not reader.is_mid_message
 
 
 def yamux(data):

@@ -15,7 +15,7 @@ from pyconsul_agent.query.bexpr.expression import (
     COMPARISONS_MAX,
     EXPRESSION_CHARACTERS_MAX,
     FilterError,
-    SyntaxProblem,
+    FilterSyntaxError,
     compile_filter,
     parse_filter,
 )
@@ -349,5 +349,5 @@ def test_syntax_errors_always_have_position(data):
     text = data.decode("utf-8", "surrogateescape")
     try:
         parse_filter(text)
-    except SyntaxProblem as error:
+    except FilterSyntaxError as error:
         assert all(line.split(":")[0].isdigit() for line in str(error).split("\n")) or "deep" in str(error)

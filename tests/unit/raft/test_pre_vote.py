@@ -166,7 +166,7 @@ def test_build_tag_decides_pre_vote_support_even_for_failed_peer(build, knows):
         (MemberEventKind.FAILED, knows),
         (MemberEventKind.REAP, False),
     ):
-        directory.lan_event(kind, member)
+        directory.handle_lan_event(kind, member)
         assert directory.supports_pre_vote("n1") is expected
 
 

@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent.raft import messages, snapshotting
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.raft.harness import FaultRates, Simulation
-from pyconsul_agent.sim.raft.invariants import InvariantBroken
+from pyconsul_agent.sim.raft.invariants import InvariantViolation
 
 ROUGH = FaultRates(
     latency_s=0.02, crashes=1.5, partitions=1.0, changes=0.2, snapshots=1.0, suspicions=1.0, restores=3.0
@@ -23,7 +23,7 @@ def broken_within(seeds, first=0):
     for seed in range(first, first + seeds):
         try:
             run(seed, voters=3 + 2 * (seed % 2))
-        except (InvariantBroken, AssertionError):
+        except (InvariantViolation, AssertionError):
             return True
     return False
 

@@ -7,7 +7,7 @@ from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.state import State
 from pyconsul_agent.raft.types import Reply
 from pyconsul_agent.sim.raft.harness import FaultRates, Simulation, run_seed
-from pyconsul_agent.sim.raft.invariants import InvariantBroken
+from pyconsul_agent.sim.raft.invariants import InvariantViolation
 
 
 @pytest.mark.heavy_variants
@@ -31,7 +31,7 @@ def broken_within(seeds, **options):
     try:
         for seed in range(seeds):
             run_seed(seed, **options)
-    except InvariantBroken:
+    except InvariantViolation:
         return True
     except AssertionError:
         return True  # the core's own invariant was faster

@@ -174,7 +174,7 @@ def test_query_is_answered_by_targeted_nodes():
         await three(cluster)
         subscription = cluster.pools["b"].subscribe()
         query = Query(ltime=1, id=7, address=bytes((10, 0, 0, 1)), port=8301, name="load", timeout=10**9, flags=1)
-        cluster.pools["a"]._driver.swim.send_user(("10.0.0.2", 8301), encode(query))
+        cluster.pools["a"]._driver.swim.send_user_message(("10.0.0.2", 8301), encode(query))
         cluster.pools["a"]._driver.perform(cluster.pools["a"]._now())
         await asyncio.sleep(0.5)
         (query_event,) = [e for e in read(subscription) if isinstance(e, QueryReceived)]

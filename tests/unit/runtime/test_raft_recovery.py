@@ -13,7 +13,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.server.recovery import recover_if_asked
+from pyconsul_agent.server.recovery import recover_if_requested
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.state import kv
@@ -138,20 +138,20 @@ def test_server_start_recovers_a_real_data_directory_and_removes_the_request(tmp
             worker = env.blocking.worker("raft log")
             return SqliteRaftStorage(directory, blocking=worker, wall_ns=env.clock.wall_ns, log=log)
 
-        assert not await recover_if_asked(env, directory, storage, log)
+        assert not await recover_if_requested(env, directory, storage, log)
         before = storage()
         await before.load()
         await before.commit(hard_state=HardState(3), entries=[kv_entry(1, b"a"), kv_entry(2, b"b")])
         await before.close()
-        assert not await recover_if_asked(env, directory, storage, log)
+        assert not await recover_if_requested(env, directory, storage, log)
 
         env.files.write_atomic(f"{directory}/peers.json", b"[{]")
         with pytest.raises(ConfigError, match=r"^recovery failed to parse peers\.json: not JSON"):
-            await recover_if_asked(env, directory, storage, log)
+            await recover_if_requested(env, directory, storage, log)
         env.files.write_atomic(f"{directory}/peers.json", peers_json({"id": "a", "address": "10.0.0.1:8300"}))
-        assert await recover_if_asked(env, directory, storage, log)
+        assert await recover_if_requested(env, directory, storage, log)
         assert not env.files.exists(f"{directory}/peers.json")
-        assert not await recover_if_asked(env, directory, storage, log)
+        assert not await recover_if_requested(env, directory, storage, log)
 
         after = storage()
         state = await after.load()
@@ -175,7 +175,9 @@ def test_startup_reports_nothing_to_recover(tmp_path):
         env.files.write_atomic(f"{directory}/peers.info", b"")
         env.files.write_atomic(f"{directory}/peers.json", peers_json("10.0.0.1:8300"))
         with pytest.raises(RaftError, match=r"^recovery failed: refused to recover cluster with no initial state"):
-            await recover_if_asked(env, directory, lambda: SimRaftStorage(RaftDisk(), blocking=run_inline), Recorder())
+            await recover_if_requested(
+                env, directory, lambda: SimRaftStorage(RaftDisk(), blocking=run_inline), Recorder()
+            )
         assert env.files.exists(f"{directory}/peers.json")
         await env.blocking.close()
 
@@ -185,7 +187,7 @@ def test_startup_reports_nothing_to_recover(tmp_path):
 def test_peers_json_recovers_sole_survivor_without_data_loss():
     async def scenario(world):
         cluster = Cluster(world)
-        cluster.add_example(performance={"raft_multiplier": 1})
+        cluster.add_example_nodes(performance={"raft_multiplier": 1})
         cluster.start()
         leader = await cluster.ready()
         await cluster.until("three voters", lambda: len(leader.raft.configuration()[0].servers) == 3, 30)
@@ -223,7 +225,7 @@ def test_former_leader_adopts_best_survivor_state(never_committed):
 
     async def scenario(world):
         cluster = Cluster(world)
-        cluster.add_example(servers=5, performance={"raft_multiplier": 1})
+        cluster.add_example_nodes(servers=5, performance={"raft_multiplier": 1})
         cluster.start()
         former = await cluster.ready()
 

@@ -24,7 +24,7 @@ class Leader:
             run(self.rows.put(row))
         self.while_waiting = AsyncMock()
         self.machine_list = AsyncMock(lock_for_change=self._changing)
-        self.presence = MagicMock(is_living=AsyncMock(return_value=False))
+        self.presence = MagicMock(is_machine_alive=AsyncMock(return_value=False))
         self.presence.is_alive.return_value = self.presence.may_be_arriving.return_value = False
         self.presence.absent_s.return_value = self.presence.last_contact.return_value = 0
         self.presence.generation.return_value = self.trust.generation

@@ -12,7 +12,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.operator import health_json, state_json
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.leader import autopilot
-from pyconsul_agent.server.leader.autopilot import Autopilot, worth_removing
+from pyconsul_agent.server.leader.autopilot import Autopilot, quorum_reducing_removals
 from pyconsul_agent.server.leader.server_health import (
     AUTOPILOT_DEFAULTS,
     LeaderPosition,
@@ -353,7 +353,7 @@ def test_foreign_or_incomplete_log_blocks_promotion():
 def test_enrolled_cluster_removes_dead_voters_only_if_quorum_shrinks(voters, dead, removed):
     raft_configuration = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
-    removals = worth_removing(
+    removals = quorum_reducing_removals(
         removable_servers(raft_configuration, servers, AUTOPILOT_DEFAULTS), raft_configuration, servers
     )
     assert removals == Removals(failed_names=tuple(f"node-{name}" for name in f"n{removed}"))

@@ -7,7 +7,13 @@ import weakref
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.blocking import AFTER_RESTORE_S, BlockingQueries, IndexThreshold, QueryTimeLimits, wait_s
+from pyconsul_agent.server.blocking import (
+    POST_RESTORE_WINDOW_S,
+    BlockingQueries,
+    IndexThreshold,
+    QueryTimeLimits,
+    wait_s,
+)
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
@@ -155,7 +161,7 @@ def test_read_after_restore_does_not_block_on_reverted_index(had_state, index, s
         bench.store.restore(snapshot_bench.store)
         assert (await bench.get(min_query_index=index)).index == 5
         first = loop.time()
-        await asyncio.sleep(AFTER_RESTORE_S)
+        await asyncio.sleep(POST_RESTORE_WINDOW_S)
         await bench.get(min_query_index=index)
         return 1 <= first < 2, loop.time() - first > 300
 

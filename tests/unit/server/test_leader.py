@@ -132,7 +132,7 @@ def test_deferred_tasks_start_after_reconcile_and_restart_on_restore():
     async def main():
         loop = LeaderLoop(
             Proposer(), Reconciling(), Recorder(), members=list, announce=lambda: None, establish=(),
-            duties=(duty("early"),), after_reconciling=(duty("late"),),
+            duties=(duty("early"),), post_reconcile_duties=(duty("late"),),
         )  # fmt: skip
         loop.leadership(True, 2)
         await asyncio.sleep(100.0)
@@ -234,7 +234,7 @@ def test_duplicate_server_id_is_not_added_or_replicated_to(members):
     assert membership.changes == []
     directory = ServerDirectory("dc1", "me")
     for joining_member in members:
-        directory.lan_event(MemberEventKind.JOIN, joining_member)
+        directory.handle_lan_event(MemberEventKind.JOIN, joining_member)
     assert directory.dial_address(membership.servers[1]) == ("10.0.0.2", 8300)
 
 

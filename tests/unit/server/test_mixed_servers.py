@@ -222,12 +222,15 @@ SPLITS = {
     mixed_servers.CHECK_CASE_MISMATCH: (CommandType.DEREGISTER, {"Node": "n", "ServiceID": "web"}),
     mixed_servers.NODE_CASE_MISMATCH: (CommandType.REGISTER, {"Node": "n", "Check": {"Node": "N", "CheckID": "d"}}),
     mixed_servers.NODE_CASE_CHANGED: (CommandType.REGISTER, {"Node": "N"}),
-    mixed_servers.UNSEEN_CHANGE: (CommandType.REGISTER, {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}}),
+    mixed_servers.CHANGE_IGNORED_BY_CONSUL: (
+        CommandType.REGISTER,
+        {"Node": "n", "Service": {**WEB, "SocketPath": "/s"}},
+    ),
     mixed_servers.AMBIGUOUS_CHECK_DELETION: (
         CommandType.TXN,
         {"Ops": [SET, {"Check": {"Verb": "delete", "Check": {"Node": "n"}}}]},
     ),
-    mixed_servers.OVERLOOKED_CAS: (
+    mixed_servers.IGNORED_CAS_FAILURE: (
         CommandType.TXN,
         {"Ops": [SET, {"Check": {"Verb": "cas", "Check": {"Node": "absent", "CheckID": "c"}}}]},
     ),

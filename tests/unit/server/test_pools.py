@@ -46,9 +46,9 @@ def watch(wan, members, scenario):
         wan.began = asyncio.get_running_loop().time()
         directory = ServerDirectory("dc1", "s1")
         for member in members:
-            directory.lan_event(MemberEventKind.JOIN, member)
+            directory.handle_lan_event(MemberEventKind.JOIN, member)
         watcher = PoolWatcher(
-            directory, None, None, None, Recorder(), wan=wan, server_moved=lambda info: None, met=lambda event: None
+            directory, None, None, None, Recorder(), wan=wan, on_server_moved=lambda info: None, met=lambda event: None
         )
         watcher._tasks.start(watcher._flood_forever(wan), "flood joins")
         await scenario(watcher)

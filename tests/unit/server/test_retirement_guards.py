@@ -54,9 +54,9 @@ def test_ephemeral_machine_is_retired_only_if_it_stays_gone(event):
     presence = leader.presence
     presence.absent_s.return_value = 59 if event == "not overdue" else 60
     presence.may_be_arriving.return_value = event == "arriving"
-    presence.is_living.return_value = event == "responds"
+    presence.is_machine_alive.return_value = event == "responds"
     if event == "undecided":
-        presence.is_living.side_effect = LivenessUnknown("gossip reports it alive")
+        presence.is_machine_alive.side_effect = LivenessUnknown("gossip reports it alive")
     elif event == "replaced":
         enroll_while_waiting(leader, SUCCESSOR)
     elif event == "returned":

@@ -21,7 +21,7 @@ from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state import kv, node_index
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.table import SCAN_SLICE, TUPLE_ROWS_MAX, Table
+from pyconsul_agent.state.table import SCAN_SLICE_ROWS, TUPLE_ROWS_MAX, Table
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServices
 from pyconsul_agent.structs.health import HealthCheck, NodeInfo
@@ -45,7 +45,7 @@ from pyconsul_agent.wire.go import gojson
 
 MANY = LARGE_ROW_COUNT + 100
 KEYS = [b"k/%05d" % number for number in range(MANY)]
-LONG_SCAN = [b"k/%05d" % number for number in range(SCAN_SLICE + 100)]
+LONG_SCAN = [b"k/%05d" % number for number in range(SCAN_SLICE_ROWS + 100)]
 
 
 def filled(keys=KEYS):
@@ -213,7 +213,7 @@ def test_many_policies_are_parsed_in_slices_and_only_once():
 def test_node_deletion_raises_index_without_per_node_indexes():
     store = Store()
     with store.begin(9) as txn:
-        node_index.node_deleted(txn, "n")
+        node_index.on_node_deleted(txn, "n")
         txn.set_index("nodes")
     assert node_index.index_of(store, None, (), seen_index=5) == 9
 
@@ -226,7 +226,7 @@ def test_fragmented_large_messages_are_framed_correctly():
         while message := reader.next():
             bodies.append(message[1])
     assert len(body) > 2 * netrpc.SHORT_BYTES_MAX
-    assert (bodies, reader.in_message) == ([body, body], False)
+    assert (bodies, reader.is_mid_message) == ([body, body], False)
 
 
 @pytest.mark.parametrize("pretty", [False, True])

@@ -165,7 +165,7 @@ def test_task_and_future_sets_have_deterministic_order():
 def test_postponed_steps_reorder_tasks_but_not_callbacks():
     async def test():
         loop, tasks, callbacks = asyncio.get_running_loop(), [], []
-        loop.postponed_steps = 0.5
+        loop.postpone_probability = 0.5
 
         async def note(number):
             tasks.append(number)

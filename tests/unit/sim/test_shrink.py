@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyconsul_agent import simulate
 from pyconsul_agent.sim import run
 from pyconsul_agent.sim.raft import harness as raft_harness
-from pyconsul_agent.sim.shrink import TRIES_MAX, minimal_failing_subset
+from pyconsul_agent.sim.shrink import ATTEMPTS_MAX, minimal_failing_subset
 
 
 @given(st.integers(1, 40), st.sets(st.integers(0, 39), max_size=4))
@@ -19,7 +19,7 @@ def test_shrinking_keeps_only_required_faults(count, needed):
         attempts.append(subset)
         return needed <= set(subset)
 
-    assert set(minimal_failing_subset(count, fails)) == needed or len(attempts) >= TRIES_MAX
+    assert set(minimal_failing_subset(count, fails)) == needed or len(attempts) >= ATTEMPTS_MAX
 
 
 def test_fault_independent_failure_shrinks_to_empty_set():
@@ -34,7 +34,7 @@ def test_shrinking_is_bounded():
         return len(subset) >= 299
 
     minimal_failing_subset(300, fails)
-    assert len(attempts) <= TRIES_MAX + 300
+    assert len(attempts) <= ATTEMPTS_MAX + 300
 
 
 class Broken(run.SeedRun):

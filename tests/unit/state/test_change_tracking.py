@@ -113,5 +113,5 @@ def test_changed_nodes_are_unknown_past_retention():
     tracker = ChangedNodes()
     tracker.record_commit(("nodes", b"%d" % number) for number in range(CHANGES_MAX))
     tracker.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
-    assert tracker.since(CHANGES_MAX, at_most=1) == [b"a"]
-    assert tracker.since(0, at_most=2 * CHANGES_MAX) is None
+    assert tracker.since(CHANGES_MAX, count_max=1) == [b"a"]
+    assert tracker.since(0, count_max=2 * CHANGES_MAX) is None

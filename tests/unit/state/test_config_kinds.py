@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.state.entry_rules import EntryRules, rules_of
-from pyconsul_agent.structs.config_kinds import KINDS, Rights, entry_kind, rights_for_kind, struct_for_kind
+from pyconsul_agent.structs.config_kinds import KINDS, Rights, entry_kind, permissions_for_kind, struct_for_kind
 from pyconsul_agent.version import STORED_FEATURES
 
 RIGHTS = {
@@ -34,7 +34,7 @@ def test_kind_table_references_resolve(kind):
 
 
 def test_kind_permissions_match_consul():
-    assert {kind: rights_for_kind(kind) for kind in KINDS} == {
+    assert {kind: permissions_for_kind(kind) for kind in KINDS} == {
         kind: rights for rights, kinds in RIGHTS.items() for kind in kinds
     }
-    assert rights_for_kind("a-later-kind") is Rights.OF_MESH
+    assert permissions_for_kind("a-later-kind") is Rights.OF_MESH

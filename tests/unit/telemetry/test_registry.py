@@ -6,9 +6,9 @@ import statistics
 
 import pytest
 
-from pyconsul_agent.telemetry.prometheus import go_number
-from pyconsul_agent.telemetry.quantiles import SLICE_VALUES, SampleWindow, SliceClock
-from pyconsul_agent.telemetry.registry import BUFFERED_MAX, SERIES_MAX, Registry
+from pyconsul_agent.telemetry.prometheus import format_go_number
+from pyconsul_agent.telemetry.quantiles import SLICE_VALUES_MAX, SampleWindow, SliceClock
+from pyconsul_agent.telemetry.registry import BUFFERED_VALUES_MAX, SERIES_MAX, Registry
 from pyconsul_agent.telemetry.sinks import FileSink, StreamSink
 
 SECOND_NS = 1_000_000_000
@@ -116,7 +116,7 @@ def test_sample_storage_is_bounded_and_quantiles_accurate():
     random.Random(4).shuffle(numbers)
     for number in numbers:
         recent.add(float(number))
-    assert sum(len(time_slice.values) for time_slice in recent._slices) <= SLICE_VALUES
+    assert sum(len(time_slice.values) for time_slice in recent._slices) <= SLICE_VALUES_MAX
     assert recent.quantiles() == pytest.approx([50_000, 90_000, 99_000], abs=10_000)
     recent.add_zeros(900_000)
     assert recent.quantiles((0.5, 0.89)) == [0.0, 0.0]
@@ -135,7 +135,7 @@ def test_samples_are_kept_only_for_prometheus():
      (float("-inf"), "-Inf")],
 )  # fmt: skip
 def test_number_format_matches_go(value, text):
-    assert go_number(value) == text
+    assert format_go_number(value) == text
 
 
 def test_file_is_rotated_by_size_and_old_files_are_pruned(tmp_path):
@@ -210,7 +210,7 @@ def test_unencodable_console_text_is_escaped():
     assert raw.getvalue() == b"\\xfc\\udc80\n"
 
 
-@pytest.mark.parametrize("count", [2, BUFFERED_MAX, 3 * BUFFERED_MAX + 1])
+@pytest.mark.parametrize("count", [2, BUFFERED_VALUES_MAX, 3 * BUFFERED_VALUES_MAX + 1])
 def test_sample_statistics_include_buffered_values(count):
     _, registry = make()
     series, draw = registry.samples("t"), random.Random(count)

@@ -12,7 +12,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, count_event
-from pyconsul_agent.telemetry.names import DECLARED
+from pyconsul_agent.telemetry.names import DECLARED_METRICS
 from pyconsul_agent.telemetry.registry import INTERVALS_KEPT, Registry
 from pyconsul_agent.telemetry.statsd import QUEUE_MAX, StatsdSink, dogstatsd_renderer, statsd_line
 from tests.support.raft_cluster import Recorder
@@ -65,7 +65,7 @@ def test_completed_intervals_are_bounded_and_filtered_by_start_time():
 
 
 def test_prometheus_has_declared_metrics_and_monotonic_counters():
-    wall, metrics = registry(declared=DECLARED, retention_s=60.0)
+    wall, metrics = registry(declared=DECLARED_METRICS, retention_s=60.0)
     assert "# TYPE consul_raft_apply counter\nconsul_raft_apply 0\n" in metrics.prometheus()
     assert (
         '# TYPE consul_kvs_apply summary\nconsul_kvs_apply{quantile="0.5"} NaN\nconsul_kvs_apply{quantile="0.9"} NaN\n'
@@ -85,7 +85,7 @@ def test_prometheus_has_declared_metrics_and_monotonic_counters():
 
 
 def test_prometheus_omits_misleading_zero_gauges():
-    _, metrics = registry(declared=DECLARED, retention_s=60.0)
+    _, metrics = registry(declared=DECLARED_METRICS, retention_s=60.0)
     assert "autopilot_healthy" not in metrics.prometheus()
     metrics.gauge("autopilot.healthy", 1)
     assert "\nconsul_autopilot_healthy 1\n" in metrics.prometheus()
@@ -125,7 +125,7 @@ def test_requests_are_measured_by_route_under_both_names():
 
 def test_consul_1_9_metric_names_can_be_disabled():
     _, metrics = registry()
-    HTTPMeter(metrics, node="n1", names_of_1_9=False)("/v1/kv/", "GET", 200, 0.1)
+    HTTPMeter(metrics, node="n1", uses_legacy_names=False)("/v1/kv/", "GET", 200, 0.1)
     assert metric_names(metrics.display()["Samples"]) == ["consul.api.http"]
 
 
@@ -133,7 +133,7 @@ def test_untrusted_service_labels_are_bounded():
     _, metrics = registry()
     meter = RPCMeter(metrics)
     for number in range(LOOKUPS_MAX + 50):
-        meter.record_lookup("catalog.service", f"s{number}", (), old_tag=False, found=True)
+        meter.record_lookup("catalog.service", f"s{number}", (), uses_legacy_tag=False, found=True)
     rows = [row for row in metrics.display()["Counters"] if row["Name"] == "consul.catalog.service.query"]
     assert len(rows) == LOOKUPS_MAX + 1
     assert next(row for row in rows if row["Labels"]["service"] == "other")["Count"] == 50

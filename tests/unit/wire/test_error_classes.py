@@ -15,7 +15,7 @@ from pyconsul_agent.wire import netrpc
         (errors.PermissionDenied(), errors.Forbidden),
         (errors.TokenNotFound(), errors.UnknownToken),
         (ACLS_DISABLED_ERROR, errors.ACLsDisabled),
-        (netrpc.unknown_method("Catalog.Later", {"Catalog"}), errors.UnknownMethod),
+        (netrpc.unknown_method_text("Catalog.Later", {"Catalog"}), errors.UnknownMethod),
         (RATE_LIMITED, errors.SigningRateLimited),
         (str(errors.RPCRateExceeded()), errors.TooManyCalls),
         (errors.RETRY_ELSEWHERE, errors.TooManyCalls),
@@ -32,7 +32,7 @@ from pyconsul_agent.wire import netrpc
     ],
 )
 def test_error_keeps_class_and_message_after_two_hops(sent, kind):
-    text = netrpc.call_failed(netrpc.call_failed(str(sent)))
+    text = netrpc.call_error_text(netrpc.call_error_text(str(sent)))
     error = errors.RPCError(text)
     assert (type(error), str(error)) == (kind, text)
 
@@ -47,8 +47,8 @@ def test_error_keeps_class_and_message_after_two_hops(sent, kind):
         ("EOF", True, False),
         ("rpc error making call: stream closed", True, False),
         ("session shutdown", True, False),
-        (netrpc.dial_failed("tls: EOF"), True, False),
-        (netrpc.dial_failed("connection refused"), False, False),
+        (netrpc.dial_error_text("tls: EOF"), True, False),
+        (netrpc.dial_error_text("connection refused"), False, False),
         ("Permission denied: token lacks permission 'key:read' on \"No cluster leader\"", False, False),
         ("unexpected EOF of file", False, False),
         ("Must provide node", False, False),
@@ -61,7 +61,9 @@ def test_retryable_errors_are_classified(text, read, write):
     assert errors.RPCError(text).may_retry(is_read=False) is write
 
 
-@pytest.mark.parametrize("text", [netrpc.dial_failed("connection refused"), netrpc.stream_failed("session shutdown")])
+@pytest.mark.parametrize(
+    "text", [netrpc.dial_error_text("connection refused"), netrpc.stream_failed("session shutdown")]
+)
 def test_unsent_status_does_not_cross_hops(text):
     assert isinstance(errors.RPCError(text), errors.Unsent)
-    assert not isinstance(errors.RPCError(netrpc.call_failed(text)), errors.Unsent)
+    assert not isinstance(errors.RPCError(netrpc.call_error_text(text)), errors.Unsent)

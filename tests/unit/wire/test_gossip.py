@@ -24,9 +24,9 @@ from pyconsul_agent.wire.gossip import (
     encode_message,
 )
 from pyconsul_agent.wire.gossip_crypto import (
-    NO_KEY_FITS,
-    REMOTE_IS_PLAIN,
-    REMOTE_IS_SEALED,
+    NO_MATCHING_KEY_ERROR,
+    REMOTE_ENCRYPTED_ERROR,
+    REMOTE_UNENCRYPTED_ERROR,
     StreamRefused,
     open_packet,
     seal_packet,
@@ -189,12 +189,12 @@ def test_stream_errors_match_memberlist():
     plaintext = encode_stream(Ping(1, "n"))
     ciphertext = wrap_stream(plaintext, Gcm(KEY), NONCE, opens=True)
     assert read_stream(ciphertext, KEY) == Ping(1, "n")
-    with pytest.raises(StreamRefused, match=REMOTE_IS_PLAIN):
+    with pytest.raises(StreamRefused, match=REMOTE_UNENCRYPTED_ERROR):
         read_stream(plaintext, KEY)
     assert read_stream(plaintext, KEY, verify_incoming=False) == Ping(1, "n")
-    with pytest.raises(StreamRefused, match=REMOTE_IS_SEALED):
+    with pytest.raises(StreamRefused, match=REMOTE_ENCRYPTED_ERROR):
         read_stream(ciphertext)
-    with pytest.raises(StreamRefused, match=NO_KEY_FITS):
+    with pytest.raises(StreamRefused, match=NO_MATCHING_KEY_ERROR):
         read_stream(ciphertext, bytes(16))
 
 

@@ -79,7 +79,7 @@ def test_empty_error_text_is_never_sent():
     ],
 )
 def test_unknown_method_errors_match_go(name, text):
-    assert netrpc.unknown_method(name, {"KVS", "Status"}) == text
+    assert netrpc.unknown_method_text(name, {"KVS", "Status"}) == text
 
 
 @settings(max_examples=200, deadline=None)

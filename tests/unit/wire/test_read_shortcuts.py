@@ -70,5 +70,5 @@ def test_echoed_header_matches_encoded_header(seq):
 def test_completeness_check_requires_exactly_one_value():
     scanner, data = netrpc.WholeValueCheck(), reply()
     for other in (*(data[:size] for size in range(len(data))), data + b"\x01", b"\xc1"):
-        assert not scanner.is_whole(other)
-        assert scanner.is_whole(data)
+        assert not scanner.is_complete(other)
+        assert scanner.is_complete(data)

@@ -25,7 +25,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamReset,
     encode_header,
 )
-from pyconsul_agent.wire.yamux_pings import PING_ANSWERS_MAX
+from pyconsul_agent.wire.yamux_pings import PING_RESPONSES_MAX
 
 
 def make_pair(**options):
@@ -164,7 +164,7 @@ def test_ping_is_echoed():
 
 def test_ping_replies_are_bounded():
     server = server_after(*(frame(2, SYN, 0, value) for value in range(1000)))
-    assert len(drain(server)) == 12 * PING_ANSWERS_MAX
+    assert len(drain(server)) == 12 * PING_RESPONSES_MAX
 
 
 def test_keepalive_increments_ping_id_and_times_out():

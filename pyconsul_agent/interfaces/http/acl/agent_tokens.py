@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.own_tokens import TOKEN_KIND_BY_NAME
 from pyconsul_agent.agent.token_file import TokenFile
-from pyconsul_agent.interfaces.http.agent_rights import needs_on_node
+from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.handlers import decode_body
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
@@ -23,7 +23,9 @@ class AgentTokens:
         self._defaults = defaults
 
     def routes(self) -> list[Route]:
-        return [Route(ROUTE_PREFIX, (("PUT", self.put),), needs_on_node("agent:write", self._defaults.node_name))]
+        return [
+            Route(ROUTE_PREFIX, (("PUT", self.put),), needs_node_permission("agent:write", self._defaults.node_name))
+        ]
 
     async def put(self, request: Request) -> Response:
         """Set one of the agent's tokens; an empty token clears it."""

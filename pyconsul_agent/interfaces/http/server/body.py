@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.errors import ConnectionLost, ConsulError
 
-WAITING_BYTES_MAX = 256 * 1024
+BUFFERED_BYTES_MAX = 256 * 1024
 """The buffer size above which reading from the client pauses until the handler catches up."""
 BODY_ERROR_PREFIX = "failed to read the request body: "
 
@@ -32,7 +32,7 @@ class BodyStream:
         self._chunks.append(data)
         self._buffered_bytes += len(data)
         self._wake.set()
-        if self._buffered_bytes >= WAITING_BYTES_MAX and not self._paused:
+        if self._buffered_bytes >= BUFFERED_BYTES_MAX and not self._paused:
             self._paused = True
             self._pause()
 
@@ -66,7 +66,7 @@ class BodyStream:
             await self._wake.wait()
         data = self._chunks.popleft()
         self._buffered_bytes -= len(data)
-        if self._buffered_bytes < WAITING_BYTES_MAX // 2:
+        if self._buffered_bytes < BUFFERED_BYTES_MAX // 2:
             self._unpause()
         return data
 

@@ -39,7 +39,7 @@ from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Respons
 from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import (
-    CONTINUE,
+    CONTINUE_RESPONSE,
     TOO_MANY_REQUESTS_RESPONSE,
     close_stream,
     encode_chunks,
@@ -201,12 +201,12 @@ class Connection(TimedProtocol):
         if self._closing or self._has_rejected:
             self._discard_input(len(data))
             return
-        reader, first = self._reader, not self._busy and not self._request_queue
-        is_request_start = first and (reader is None or reader.between)
+        reader, is_idle = self._reader, not self._busy and not self._request_queue
+        is_request_start = is_idle and (reader is None or reader.between)
         if is_request_start and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
         if not (is_request_start and self._try_without_parser(data)):
-            self._parse(data, first=first, alone=is_request_start)
+            self._parse(data, first=is_idle, alone=is_request_start)
         if self._request_queue:
             self._start_responding()
 
@@ -218,25 +218,25 @@ class Connection(TimedProtocol):
         server = self._server
         head = server.cache.find(data)
         if self._writable and self._transport is not None:
-            answer: bytes | Outcome = DECLINED
+            response: bytes | Outcome = DECLINED
             if head is not None and head.answer is not None:
-                answer = self._cached_response(head) or DECLINED
+                response = self._cached_response(head) or DECLINED
             if head is None and server.shortcuts is not None and server.recorder is None:
-                answer = server.shortcuts.try_handle(data, self._on_fast_path_result)
-            if answer is not DECLINED and server.request_log is not None:
+                response = server.shortcuts.try_handle(data, self._on_fast_path_result)
+            if response is not DECLINED and server.request_log is not None:
                 self._log_finished = server.request_log.started_unparsed(data, self._client_address)
-            if isinstance(answer, bytes):
-                self._transport.write(answer)
+            if isinstance(response, bytes):
+                self._transport.write(response)
                 if self._log_finished is not None:
-                    self._log_shortcut(answer)
+                    self._log_shortcut(response)
                 self._set_deadline(server.timeouts.idle_s)
                 return True
-            if answer is PENDING:
+            if response is PENDING:
                 self._busy, self._deadline = True, NEVER
                 return True
-        if head is None and (parsed := server.cache.parse(data)) is not None:
-            head = parsed[0]
-            head.target = server.pipeline.locate(parsed[1], head.method)
+        if head is None and (parsed_request := server.cache.parse(data)) is not None:
+            head = parsed_request[0]
+            head.target = server.pipeline.locate(parsed_request[1], head.method)
             if head.method == "GET":
                 self._cache_request(data, head)
             elif not accepts_whole_body(head.target, head.length or 0):
@@ -250,11 +250,11 @@ class Connection(TimedProtocol):
             self.data_received(untraced_data)
         return untraced_data is not None
 
-    def _log_shortcut(self, answer: bytes | Head) -> None:
+    def _log_shortcut(self, response: bytes | Head) -> None:
         """Log a request that a fast path handled. If it fell back to the pipeline, the pipeline logs it instead."""
         log_finished, self._log_finished = self._log_finished, None
-        if log_finished is not None and isinstance(answer, bytes):
-            log_finished(status_of_rendered(answer))
+        if log_finished is not None and isinstance(response, bytes):
+            log_finished(status_of_rendered(response))
 
     def _parse(self, data: bytes, *, first: bool, alone: bool) -> None:
         server = self._server
@@ -274,7 +274,7 @@ class Connection(TimedProtocol):
             if first and not reader.complete:
                 self._set_deadline(server.timeouts.idle_s)
             if alone and reader.complete == 1:
-                server.cache.keep_headers(data, reader.head)
+                server.cache.cache_headers(data, reader.head)
                 self._cache_request(data, reader.head)
             if reader.head.keep_alive:
                 self._drop_reader()
@@ -299,10 +299,10 @@ class Connection(TimedProtocol):
             server.cache.keep(data, head)
 
     def _cached_response(self, head: Head) -> bytes | None:
-        answer = self._server.cached_response(head)
-        if answer is not None and self._server.recorder is not None and isinstance(head.target, Target):
-            self._server.recorder(head.request(head.target, self._client_address))(status_of_rendered(answer))
-        return answer
+        response = self._server.cached_response(head)
+        if response is not None and self._server.recorder is not None and isinstance(head.target, Target):
+            self._server.recorder(head.request(head.target, self._client_address))(status_of_rendered(response))
+        return response
 
     def _discard_input(self, size: int) -> None:
         """Discard bytes that follow a rejected request. Reading them lets the client see the response."""
@@ -334,9 +334,9 @@ class Connection(TimedProtocol):
             waited_s = 0.0
         elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
             if self._request_queue and self._writable and not now.http10:
-                rest = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
+                final_result = now.without_wait() if isinstance(now, Head) else b"0\r\n\r\n"
                 job.cancel()
-                job.add_done_callback(lambda _: self._on_fast_path_result(rest))
+                job.add_done_callback(lambda _: self._on_fast_path_result(final_result))
             else:
                 self._close()
         elif waited_s >= EOF_READ_GRACE_S and isinstance(now, Head) and now.method == "GET" and not self._request_queue:
@@ -360,7 +360,7 @@ class Connection(TimedProtocol):
         if self._busy or self._request_queue:
             self._request_queue.append(_CONTINUE_RESPONSE)
         elif self._transport is not None:
-            self._transport.write(CONTINUE)
+            self._transport.write(CONTINUE_RESPONSE)
 
     def on_body_start(self) -> None:
         self._set_deadline(self._server.timeouts.body_s)
@@ -444,7 +444,7 @@ class Connection(TimedProtocol):
                 self._in_progress = response
                 if self._job is not None and response.stream is None:
                     # The job had to wait, so other responses are probably ready at the same time.
-                    await server.answers.its_turn(self._loop)
+                    await server.answers.wait_for_flush(self._loop)
                 keep_alive = self._write(item, response, stamp)
                 if response.stream is not None:
                     await self._send_stream(item, response)
@@ -472,19 +472,19 @@ class Connection(TimedProtocol):
             if not self._closing and not self._request_queue:
                 self._set_deadline(self._server.timeouts.idle_s)
 
-    def _on_fast_path_result(self, answer: bytes | Head) -> None:
+    def _on_fast_path_result(self, response: bytes | Head) -> None:
         """Handle a fast path's result: a response, or a request that must fall back to the pipeline."""
         self._busy = False
         if self._log_finished is not None:
-            self._log_shortcut(answer)
+            self._log_shortcut(response)
         if self._closing or self._transport is None or self._transport.is_closing():
             return
-        if isinstance(answer, Head):
+        if isinstance(response, Head):
             # Pipelined requests may have been queued while the shortcut waited. This one arrived before them.
-            self._request_queue.insert(0, answer)
+            self._request_queue.insert(0, response)
         else:
-            self._transport.write(answer)
-            if type(answer) is LastResponse:
+            self._transport.write(response)
+            if type(response) is LastResponse:
                 self._close()
                 return
         if self._request_queue or self._has_rejected:
@@ -508,17 +508,21 @@ class Connection(TimedProtocol):
             keep_alive = item.keep_alive and not response.close
             accept_encoding, method = item.headers.get("accept-encoding", ""), item.method
         elif item is _CONTINUE_RESPONSE and self._transport is not None:
-            self._transport.write(CONTINUE)
+            self._transport.write(CONTINUE_RESPONSE)
             return True
         if self._transport is None or self._closing:
             return keep_alive
-        before, after = render_response(response, keep_alive=keep_alive, accept_encoding=accept_encoding, method=method)
-        self._transport.write(before if response.bare else b"%s%s%s" % (before, self._server.date(), after))
+        before_date, after_date = render_response(
+            response, keep_alive=keep_alive, accept_encoding=accept_encoding, method=method
+        )
+        self._transport.write(
+            before_date if response.bare else b"%s%s%s" % (before_date, self._server.date(), after_date)
+        )
         if stamp is not None and keep_alive and response.stream is None and response.status in CACHED_STATUSES:
-            answer = CachedResponse(stamp, before, after)
-            answer.is_current = response.is_current
-            if isinstance(item, Head) and self._server.cache.admits(answer, item.answer):
-                item.answer = answer
+            cached_response = CachedResponse(stamp, before_date, after_date)
+            cached_response.is_current = response.is_current
+            if isinstance(item, Head) and self._server.cache.admits(cached_response, item.answer):
+                item.answer = cached_response
         return keep_alive
 
     async def _send_stream(self, item: Head | Response, response: Response) -> None:

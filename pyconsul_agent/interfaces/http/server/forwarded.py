@@ -86,7 +86,6 @@ class _CachedQuery:
     __slots__ = (
         "accepts",
         "answer",
-        "around_token",
         "key",
         "local_reply",
         "pattern",
@@ -94,6 +93,7 @@ class _CachedQuery:
         "reply",
         "reply_bytes_max",
         "rows_max",
+        "rpc_around_token",
         "target",
     )
 
@@ -105,7 +105,7 @@ class _CachedQuery:
         self.read = read
         self.key: Hashable | None = None
         """None if the query is not cached."""
-        self.around_token: tuple[bytes, bytes] | None = None
+        self.rpc_around_token: tuple[bytes, bytes] | None = None
         """The encoded RPC before and after its token. None if the token of `read` applies, whatever the headers."""
         self.answer: CachedResponse | None = None
         self.reply: CachedReply | None = None
@@ -124,18 +124,18 @@ class ForwardedReads:
         self,
         fast_path: ReadFastPath,
         servers: Caller,
-        handlers: HandlerFactory,
+        handler_factory: HandlerFactory,
         pipeline: Pipeline,
         cache: RequestCache,
-        date: Callable[[], bytes],
+        date_header: Callable[[], bytes],
     ) -> None:
         self._reads = fast_path
         self._caller = servers
-        self._handlers_for = handlers
-        self._handlers = handlers(SUSPENDING_CALLER)
+        self._handlers_for = handler_factory
+        self._handlers = handler_factory(SUSPENDING_CALLER)
         self._pipeline = pipeline
         self._cache = cache
-        self._date_header = date
+        self._date_header = date_header
         self._clients = BoundedCache[bytes, _HeaderBlock](HEADER_BLOCKS_MAX)
         self._queries = ReadCache[Hashable, _CachedQuery](CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4)
 
@@ -143,8 +143,8 @@ class ForwardedReads:
         """Release all cached responses."""
         self._queries.clear()
 
-    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
-        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
+    def try_handle(self, data: bytes, on_done: DoneCallback) -> bytes | Outcome:
+        """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
         line = _REQUEST_LINE.match(data)
         if line is None or len(data) > self._cache.bytes_max or b"index=" in line[0]:
             return DECLINED
@@ -157,12 +157,12 @@ class ForwardedReads:
         if query is None:
             return DECLINED
         read, started_at = query.read, self._pipeline.now()
-        around_token = query.around_token if client.secret else None
+        rpc_around_token = query.rpc_around_token if client.secret else None
         if not self._reads.forwards(read.request.allow_stale):
-            request = replace(read.request, token=client.secret) if around_token else read.request
+            request = replace(read.request, token=client.secret) if rpc_around_token else read.request
             return self._respond_locally(query, request, started_at)
-        call = client.encoded_secret.join(around_token) if around_token else read.encoded()
-        on_reply = partial(self._on_rpc_reply, query, client.headers, started_at, done)
+        call = client.encoded_secret.join(rpc_around_token) if rpc_around_token else read.encoded()
+        on_reply = partial(self._on_rpc_reply, query, client.headers, started_at, on_done)
         self._reads.forward(read.method.name, call, read.request.allow_stale, on_reply)
         return PENDING
 
@@ -181,26 +181,26 @@ class ForwardedReads:
         except (NeedsGeneralPath, HTTPError, ConsulError):
             return None
 
-    def respond(self, head: Head, began: float, done: DoneCallback, outcome: bytes | RPCError | None) -> None:
+    def respond(self, head: Head, started_at: float, on_done: DoneCallback, outcome: bytes | RPCError | None) -> None:
         """Finish a request whose RPC another fast path has made."""
         if (read := self.plain_read(head)) is None:
-            done(head)
+            on_done(head)
         else:
-            self._on_rpc_reply(_CachedQuery(head, read), head.headers, began, done, outcome)
+            self._on_rpc_reply(_CachedQuery(head, read), head.headers, started_at, on_done, outcome)
 
     def _add_header_block(self, data: bytes, block: bytes) -> _HeaderBlock | None:
-        parsed = self._cache.parse(data)
-        if parsed is None or not parsed[0].keep_alive:
+        parsed_request = self._cache.parse(data)
+        if parsed_request is None or not parsed_request[0].keep_alive:
             return None
-        headers = parsed[0].headers
+        headers = parsed_request[0].headers
         secret = request_secret(Query(""), headers)
         other_headers = frozenset(header for header in headers.items() if header[0] not in TOKEN_HEADERS)
         return self._clients.put(block, _HeaderBlock(headers, secret, msgpack.encode(secret), other_headers))
 
     def _new_query(self, data: bytes, client: _HeaderBlock, key: Hashable) -> _CachedQuery | None:
-        if (parsed := self._cache.parse(data)) is None:
+        if (parsed_request := self._cache.parse(data)) is None:
             return None
-        head, raw_target = parsed
+        head, raw_target = parsed_request
         head.target = self._pipeline.locate(raw_target, "GET")
         if is_shared := self._queries.admits(key):
             head.headers = dict(client.other_headers)  # a later caller without a token must not inherit this one
@@ -210,7 +210,7 @@ class ForwardedReads:
         if is_shared:
             query.key = key
             if query.target.query is not None and not request_secret(query.target.query, {}):
-                query.around_token = split_at_token(read.request)
+                query.rpc_around_token = split_at_token(read.request)
         return query
 
     def _respond_locally(self, query: _CachedQuery, request: Any, started_at: float) -> bytes | Outcome:
@@ -219,38 +219,38 @@ class ForwardedReads:
             return DECLINED
         last_contact = getattr(reply, "last_contact", 0)
         content = replace(reply, last_contact=0) if last_contact else reply
-        answer = query.answer
-        if answer is None or content != query.local_reply or 0 < request.max_stale_duration < last_contact:
-            if (answer := self._render(query, reply)) is None:
+        cached_response = query.answer
+        if cached_response is None or content != query.local_reply or 0 < request.max_stale_duration < last_contact:
+            if (cached_response := self._render(query, reply)) is None:
                 return DECLINED
-            self._cache_response(query, answer, None, content)
-        self._pipeline.measure(query.pattern, answer.status, started_at)
-        return answer.with_date(self._date_header(), last_contact)
+            self._cache_response(query, cached_response, None, content)
+        self._pipeline.measure(query.pattern, cached_response.status, started_at)
+        return cached_response.with_date(self._date_header(), last_contact)
 
     def _on_rpc_reply(
         self,
         query: _CachedQuery,
         headers: Mapping[str, str],
-        began: float,
-        done: DoneCallback,
+        started_at: float,
+        on_done: DoneCallback,
         outcome: bytes | RPCError | None,
     ) -> None:
-        answer, last_contact = query.answer, None
+        cached_response, last_contact = query.answer, None
         if isinstance(outcome, bytes) and query.reply is not None:
             last_contact = query.reply.last_contact_of(outcome)
-        if answer is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:
-            answer = None
+        if cached_response is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:
+            cached_response = None
             if isinstance(outcome, RPCError) or (outcome is not None and len(outcome) <= query.reply_bytes_max):
                 reply = decode_outcome(query.read.method, outcome)
-                answer = self._render(query, reply, len(outcome) if isinstance(outcome, bytes) else 0)
-            if answer is None:
-                done(self._for_general_path(query, headers, outcome))
+                cached_response = self._render(query, reply, len(outcome) if isinstance(outcome, bytes) else 0)
+            if cached_response is None:
+                on_done(self._for_general_path(query, headers, outcome))
                 return
             last_contact = getattr(reply, "last_contact", 0)
             if query.key is not None and isinstance(outcome, bytes):
-                self._cache_response(query, answer, CachedReply(outcome, last_contact), None)
-        self._pipeline.measure(query.pattern, answer.status, began)
-        done(answer.with_date(self._date_header(), last_contact))
+                self._cache_response(query, cached_response, CachedReply(outcome, last_contact), None)
+        self._pipeline.measure(query.pattern, cached_response.status, started_at)
+        on_done(cached_response.with_date(self._date_header(), last_contact))
 
     def _render(self, query: _CachedQuery, reply: object, reply_bytes: int = 0) -> CachedResponse | None:
         """Return the handler's response to a reply or an error, or None if it needs slices or another RPC."""
@@ -280,12 +280,12 @@ class ForwardedReads:
             self._queries.put(query.key, query, REQUEST_BYTES)
 
     def _cache_response(
-        self, query: _CachedQuery, answer: CachedResponse, reply: CachedReply | None, local_reply: object
+        self, query: _CachedQuery, cached_response: CachedResponse, reply: CachedReply | None, local_reply: object
     ) -> None:
-        if query.key is not None and answer.status in CACHED_STATUSES:
-            query.answer, query.reply, query.local_reply = answer, reply, local_reply
+        if query.key is not None and cached_response.status in CACHED_STATUSES:
+            query.answer, query.reply, query.local_reply = cached_response, reply, local_reply
             reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)
-            self._queries.put(query.key, query, REQUEST_BYTES + answer.size + reply_bytes)
+            self._queries.put(query.key, query, REQUEST_BYTES + cached_response.size + reply_bytes)
 
     def _for_general_path(
         self, query: _CachedQuery, headers: Mapping[str, str], outcome: bytes | RPCError | None

@@ -51,10 +51,10 @@ class ACLGate:
         authorized again when the rights change, and a stream ends when they no longer allow it.
         """
         if request.method == "GET" and request.query.is_blocking:
-            rights, secret = request.rights, self._secret(request)
+            authorizer, secret = request.rights, self._secret(request)
             try:
                 response = await self._tokens.run_while_authorized(
-                    secret, lambda caller: caller.authorizer is rights, handler(request)
+                    secret, lambda caller: caller.authorizer is authorizer, handler(request)
                 )
             # The rights changed. Authorize again, and respond without blocking.
             except PermissionRevoked:
@@ -64,10 +64,10 @@ class ACLGate:
         else:
             response = await handler(request)
         if response.stream is not None and not response.finite:
-            response.stream = _AuthorizedStream(response.stream, self._while_admitted(route, request))
+            response.stream = _AuthorizedStream(response.stream, self._stream_authorizer(route, request))
         return response
 
-    def _while_admitted(self, route: Route, request: Request) -> Callable[[Awaitable[bytes]], Awaitable[bytes]]:
+    def _stream_authorizer(self, route: Route, request: Request) -> Callable[[Awaitable[bytes]], Awaitable[bytes]]:
         secret = self._secret(request)
 
         async def piece(wait: Awaitable[bytes]) -> bytes:
@@ -120,7 +120,7 @@ class ACLGate:
         except RPCError:
             return False
 
-    def rights_nowait(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
+    def authorizer_nowait(self, query: Query, headers: Mapping[str, str]) -> Authorizer | None:
         """Return the caller's rights without waiting, or None if the token must be fetched or is invalid."""
         try:
             caller = self._tokens.resolve_nowait(request_secret(query, headers) or self._agent_tokens.default)

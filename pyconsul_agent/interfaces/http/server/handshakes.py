@@ -40,34 +40,34 @@ class Handshakes:
 
     def close(self) -> None:
         """Abort the handshakes in progress."""
-        for layer in list(self._under_way):
-            self._stop_tracking(layer)
-            layer.abort()
+        for tls_layer in list(self._under_way):
+            self._stop_tracking(tls_layer)
+            tls_layer.abort()
 
-    def try_begin(self, layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
+    def try_begin(self, tls_layer: TLSLayer, transport: asyncio.BaseTransport) -> bool:
         """Count a new handshake. Returns False if its client has too many."""
         client = peer_address(transport)[0]
-        self._clients.each_max = self._per_client_limit()
+        self._clients.per_peer_max = self._per_client_limit()
         if not self._clients.try_acquire(client):
             self._fail(transport, "too many TLS handshakes are in progress")
             return False
-        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._on_timeout, layer)
-        self._under_way[layer] = client, timer
+        timer = asyncio.get_running_loop().call_later(self._timeout_s, self._on_timeout, tls_layer)
+        self._under_way[tls_layer] = client, timer
         return True
 
-    def _stop_tracking(self, layer: TLSLayer) -> bool:
+    def _stop_tracking(self, tls_layer: TLSLayer) -> bool:
         """Stop tracking a handshake. Returns False if it was no longer tracked."""
-        client, timer = self._under_way.pop(layer, (None, None))
+        client, timer = self._under_way.pop(tls_layer, (None, None))
         if client is None or timer is None:
             return False
         timer.cancel()
         self._clients.release(client)
         return True
 
-    def _on_timeout(self, layer: TLSLayer) -> None:
-        self._stop_tracking(layer)
-        self._fail(layer, "TLS handshake timed out")
-        layer.abort()
+    def _on_timeout(self, tls_layer: TLSLayer) -> None:
+        self._stop_tracking(tls_layer)
+        self._fail(tls_layer, "TLS handshake timed out")
+        tls_layer.abort()
 
     def _on_finished(self, layer: TLSLayer, error: Exception | None) -> None:
         if not self._stop_tracking(layer):

@@ -54,16 +54,16 @@ class CachedResponse:
 
     __slots__ = ("_last_contact_ms", "after", "before", "is_current", "size", "stamp", "status")
 
-    def __init__(self, stamp: Hashable | None, before: bytes, after: bytes) -> None:
+    def __init__(self, stamp: Hashable | None, before_date: bytes, after_date: bytes) -> None:
         self.stamp = stamp
         self.is_current: Callable[[], bool] | None = None
-        self.before = before
-        self.after = after
-        self.status = int(before[9:12] or 0)
-        self.size = len(after)
+        self.before = before_date
+        self.after = after_date
+        self.status = int(before_date[9:12] or 0)
+        self.size = len(after_date)
         self._last_contact_ms = -1
 
-    def with_date(self, date: bytes, last_contact: int) -> bytes:
+    def with_date(self, date_header: bytes, last_contact: int) -> bytes:
         """Return the response with this date and `LastContact`."""
         contact_ms = last_contact and milliseconds(last_contact)
         if contact_ms != self._last_contact_ms:
@@ -71,7 +71,7 @@ class CachedResponse:
             start, name, rest = self.before.partition(_LAST_CONTACT_HEADER)
             if name:
                 self.before = b"%b%b%d%b" % (start, name, contact_ms, rest[rest.index(b"\r") :])
-        return b"".join((self.before, date, self.after))
+        return b"".join((self.before, date_header, self.after))
 
 
 class Head:
@@ -151,26 +151,26 @@ def bad_request_error(text: str = "400 Bad Request", status: int = 400) -> Refus
     return Refused(Response(status, text.encode(), TEXT, close=True, bare=True))
 
 
-def bad_version() -> Refused:
+def bad_version_error() -> Refused:
     """Return the error for an unsupported HTTP version."""
     return bad_request_error("505 HTTP Version Not Supported: unsupported protocol version", 505)
 
 
-def head_too_large() -> Refused:
+def head_too_large_error() -> Refused:
     """Return the error for too many or too long headers."""
     return bad_request_error("431 Request Header Fields Too Large", 431)
 
 
-def body_framing(head: Head) -> None:
+def set_body_framing(head: Head) -> None:
     """Determine how the end of the body is marked. Raises Refused.
 
     A request with both a length and a transfer encoding is rejected, because a proxy might use the other one.
     """
-    length, coding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
-    if coding is not None:
+    length, transfer_encoding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
+    if transfer_encoding is not None:
         if length is not None:
             raise bad_request_error()
-        if coding.lower() != "chunked":
+        if transfer_encoding.lower() != "chunked":
             raise bad_request_error("Unsupported transfer encoding", 501)
     if length is not None:
         if not length.isascii() or not length.isdigit():
@@ -196,7 +196,7 @@ def accepts_whole_body(target: Target | Response, length: int) -> bool:
     return limit is not None and length <= limit
 
 
-def body_too_large(size: int, limit: int, setting: str, presented_version: Presented = REFERENCE) -> Response:
+def body_too_large_error(size: int, limit: int, setting: str, presented_version: Presented = REFERENCE) -> Response:
     """Return the response to a body that exceeds the limit configured by `setting`."""
     page = "config/config-files" if presented_version.body_limit_links_config_files else "options.html"
     response = text_response(
@@ -219,15 +219,15 @@ def normalize_request(data: bytes) -> bytes | None:
         head = head.replace(b"\n", b"\r\n")
     else:
         head, end, body = data.partition(b"\r\n\r\n")
-    first, _, rest = head.partition(b"\r\n")
-    lines = [_NON_ASCII.sub(lambda found: b"%%%02X" % found[0][0], first)]
+    request_line, _, header_block = head.partition(b"\r\n")
+    lines = [_NON_ASCII.sub(lambda match: b"%%%02X" % match[0][0], request_line)]
     lengths: set[bytes] = set()
-    for line in _HEADER_FOLD.sub(b" ", rest).split(b"\r\n") if rest else ():
+    for line in _HEADER_FOLD.sub(b" ", header_block).split(b"\r\n") if header_block else ():
         name, _, value = line.partition(b":")
         if name.lower() == b"content-length":
             if (length := value.strip(WHITESPACE)) in lengths:
                 continue
             lengths.add(length)
         lines.append(line.rstrip(WHITESPACE))
-    strict = b"\r\n".join([*lines, b"", body])
-    return strict if end and strict != data else None
+    normalized_data = b"\r\n".join([*lines, b"", body])
+    return normalized_data if end and normalized_data != data else None

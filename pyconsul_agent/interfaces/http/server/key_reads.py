@@ -78,8 +78,8 @@ class _KeyRead:
 
     __slots__ = ("body", "decoded", "form", "key", "reply", "shown")
 
-    def __init__(self, form: _RequestShape, key: bytes) -> None:
-        self.form = form
+    def __init__(self, shape: _RequestShape, key: bytes) -> None:
+        self.form = shape
         self.key = key
         self.shown: DirEntry | None = None
         self.body = self.reply = b""
@@ -95,15 +95,15 @@ class KeyReads:
         forwarded_reads: ForwardedReads,
         pipeline: Pipeline,
         cache: RequestCache,
-        date: Callable[[], bytes],
-        answers: ResponseBatch,
+        date_header: Callable[[], bytes],
+        response_batch: ResponseBatch,
     ) -> None:
         self._reads = fast_path
         self._forwarded_reads = forwarded_reads
         self._pipeline = pipeline
         self._cache = cache
-        self._date_header = date
-        self._response_batch = answers
+        self._date_header = date_header
+        self._response_batch = response_batch
         self._reload_count = pipeline.reloads
         # In both caches, DECLINED marks what this shortcut cannot handle.
         self._request_shapes = BoundedCache[bytes, _RequestShape | Outcome](HEADER_BLOCKS_MAX)
@@ -114,76 +114,76 @@ class KeyReads:
         cheaper than using a `BoundedCache`.
         """
 
-    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
-        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
+    def try_handle(self, data: bytes, on_done: DoneCallback) -> bytes | Outcome:
+        """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
         pipeline, fast_reads = self._pipeline, self._reads
         if self._reload_count != pipeline.reloads:
             self._reload_count = pipeline.reloads
             self._request_shapes.clear()
             self._recent_requests.clear()
-        recent = self._recent_requests.get(data)
-        read = self._parse(data) if recent is None else recent
+        recent_read = self._recent_requests.get(data)
+        read = self._parse(data) if recent_read is None else recent_read
         if not isinstance(read, _KeyRead):
             return DECLINED
-        form = read.form
-        read_result = None if form.consistent else fast_reads.key(read.key, form.secret, form.stale)
+        shape = read.form
+        read_result = None if shape.consistent else fast_reads.key(read.key, shape.secret, shape.stale)
         if read_result is None:
-            if not fast_reads.forwards(form.stale):
+            if not fast_reads.forwards(shape.stale):
                 return DECLINED
-            call = encode_key_call(form.before_key, read.key, form.after_key)
+            call = encode_key_call(shape.before_key, read.key, shape.after_key)
             fast_reads.forward(
-                KVS_GET.name, call, form.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), done)
+                KVS_GET.name, call, shape.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), on_done)
             )
             return PENDING
-        answer = self._render_response(data, read, read_result, fast_reads.last_contact() if form.stale else 0)
-        if answer is None:
+        response = self._render_response(data, read, read_result, fast_reads.last_contact() if shape.stale else 0)
+        if response is None:
             return DECLINED
         pipeline.cache_hits[KV_ROUTE] = pipeline.cache_hits.get(KV_ROUTE, 0) + 1
-        if recent is None or form.closes:
-            self._response_batch.add(done, answer)
+        if recent_read is None or shape.closes:
+            self._response_batch.add(on_done, response)
             return PENDING
-        return answer
+        return response
 
     def _render_response(
         self, data: bytes, read: _KeyRead, entry_or_index: DirEntry | int, last_contact: int
     ) -> bytes | None:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
-        form, contact_ms = read.form, last_contact and milliseconds(last_contact)
+        shape, contact_ms = read.form, last_contact and milliseconds(last_contact)
         if isinstance(entry_or_index, int):
-            answer = form.absent % (entry_or_index, contact_ms, self._date_header(), 0, b"")
+            response = shape.absent % (entry_or_index, contact_ms, self._date_header(), 0, b"")
         else:
             # Compare by identity, not by index. After a restore, the key may have a lower or even the same index with
             # another value.
             if entry_or_index is not read.shown:
-                body = entry_or_index.value or b"" if form.raw else _json(entry_or_index)
-                if len(body) > form.body_bytes_max or entry_or_index.key != read.key:
+                body = entry_or_index.value or b"" if shape.raw else _json(entry_or_index)
+                if len(body) > shape.body_bytes_max or entry_or_index.key != read.key:
                     self._remember_request(data, DECLINED)
                     return None
                 read.shown, read.body = entry_or_index, body
-            answer = form.found % (
+            response = shape.found % (
                 entry_or_index.modify_index or 1,
                 contact_ms,
                 self._date_header(),
                 len(read.body),
                 read.body,
             )
-        return LastResponse(answer) if form.closes else answer
+        return LastResponse(response) if shape.closes else response
 
     def _on_rpc_reply(
-        self, data: bytes, read: _KeyRead, began: float, done: DoneCallback, outcome: bytes | RPCError | None
+        self, data: bytes, read: _KeyRead, started_at: float, on_done: DoneCallback, outcome: bytes | RPCError | None
     ) -> None:
         if isinstance(outcome, bytes):
             if outcome != read.reply:
                 read.reply, read.decoded = outcome, decode_key_reply(outcome)
-            if read.decoded is not None and (answer := self._render_response(data, read, *read.decoded)) is not None:
-                self._pipeline.measure(KV_ROUTE, 404 if isinstance(read.decoded[0], int) else 200, began)
-                done(answer)
+            if read.decoded is not None and (response := self._render_response(data, read, *read.decoded)) is not None:
+                self._pipeline.measure(KV_ROUTE, 404 if isinstance(read.decoded[0], int) else 200, started_at)
+                on_done(response)
                 return
             read.reply, read.decoded = b"", None  # release the reply, which may be large
         target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
         head = Head.for_get(target, read.form.sample.headers)
         head.keep_alive = not read.form.closes
-        self._forwarded_reads.respond(head, began, done, outcome)
+        self._forwarded_reads.respond(head, started_at, on_done, outcome)
 
     # --- requests and their forms ---------------------------------------------------------------------------------
 
@@ -193,14 +193,14 @@ class KeyReads:
         key = _KEY_REQUEST_LINE.match(data)
         if key is None:
             return DECLINED
-        rest = data[key.end() :]
-        form = self._request_shapes.get(rest)
-        if form is None:
-            parsed = self._cache.parse(data)
-            if parsed is None or not self._cache.seen_before(rest):
+        head_after_key = data[key.end() :]
+        shape = self._request_shapes.get(head_after_key)
+        if shape is None:
+            parsed_request = self._cache.parse(data)
+            if parsed_request is None or not self._cache.seen_before(head_after_key):
                 return DECLINED
-            form = self._request_shapes.put(rest, self._build_shape(*parsed) or DECLINED)
-        read = _KeyRead(form, key[1]) if isinstance(form, _RequestShape) else DECLINED
+            shape = self._request_shapes.put(head_after_key, self._build_shape(*parsed_request) or DECLINED)
+        read = _KeyRead(shape, key[1]) if isinstance(shape, _RequestShape) else DECLINED
         self._remember_request(data, read)
         return read
 
@@ -212,7 +212,7 @@ class KeyReads:
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")
         is_closing, head.keep_alive = not head.keep_alive, True  # the call is the same either way
-        read = None if self._pipeline.blocks_any_of(KV_ROUTE) else self._forwarded_reads.plain_read(head)
+        read = None if self._pipeline.blocks_any_under(KV_ROUTE) else self._forwarded_reads.plain_read(head)
         if read is None or read.method is not KVS_GET or not isinstance(target, Target) or target.query is None:
             return None
         raw = "raw" in target.query
@@ -248,13 +248,13 @@ class KeyReads:
 
     def _response_template(self, response: Response, close_connection: bool) -> bytes:
         """Return the template for a response like this one, or b"" if configured headers interfere."""
-        before, _ = render_response(
+        before_date, _ = render_response(
             self._pipeline.with_common_headers(response), keep_alive=True, accept_encoding="", method="GET"
         )
-        if _NUMERIC_HEADERS.findall(before) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
+        if _NUMERIC_HEADERS.findall(before_date) != [b"\r\nX-Consul-Index: ", b"\r\nX-Consul-Lastcontact: "]:
             return b""
         end = b"%b\r\nContent-Length: %d\r\n" + (b"Connection: close\r\n" if close_connection else b"") + b"\r\n%b"
-        return _NUMERIC_HEADERS.sub(rb"\1%d", before.replace(b"%", b"%%")) + end
+        return _NUMERIC_HEADERS.sub(rb"\1%d", before_date.replace(b"%", b"%%")) + end
 
 
 def _json(row: DirEntry) -> bytes:

@@ -74,12 +74,14 @@ class _RecordingCaller:
 class KeyWrites:
     """Performs one HTTP server's writes of single keys without running their handler."""
 
-    def __init__(self, path: WritePath, pipeline: Pipeline, cache: RequestCache, date: Callable[[], bytes]) -> None:
+    def __init__(
+        self, path: WritePath, pipeline: Pipeline, cache: RequestCache, date_header: Callable[[], bytes]
+    ) -> None:
         self._fast_writes = path.writes
         self._make_handler = path.handler
         self._pipeline = pipeline
         self._cache = cache
-        self._date_header = date
+        self._date_header = date_header
         self._reload_count = pipeline.reloads
         self._request_shapes = BoundedCache[bytes, _RequestShape | None](SHAPES_MAX)
         """The cached templates by parameters and headers.
@@ -87,7 +89,7 @@ class KeyWrites:
         None marks a combination that this fast path cannot handle.
         """
 
-    def try_handle(self, data: bytes, done: DoneCallback) -> Outcome:
+    def try_handle(self, data: bytes, on_done: DoneCallback) -> Outcome:
         """Start the write and return PENDING if `data` is one complete plain write. Otherwise return DECLINED."""
         head = _REQUEST_HEAD.match(data, 0, self._cache.bytes_max)
         if head is None or not self._fast_writes.is_open():
@@ -95,41 +97,49 @@ class KeyWrites:
         if self._reload_count != self._pipeline.reloads:
             self._reload_count = self._pipeline.reloads
             self._request_shapes.clear()
-        key, rest = head.groups()
-        form, value = self._request_shapes.get(rest) or self._cache_shape(data, rest), data[head.end() :]
-        if form is None or len(value) != form.length:
+        key, head_after_key = head.groups()
+        shape, value = (
+            self._request_shapes.get(head_after_key) or self._cache_shape(data, head_after_key),
+            data[head.end() :],
+        )
+        if shape is None or len(value) != shape.length:
             return DECLINED
-        on_reply = partial(self._on_rpc_reply, data, form, self._pipeline.now(), done)
-        return PENDING if self._fast_writes.write(encode_write(form.template, key, value), on_reply) else DECLINED
+        on_reply = partial(self._on_rpc_reply, data, shape, self._pipeline.now(), on_done)
+        return PENDING if self._fast_writes.write(encode_write(shape.template, key, value), on_reply) else DECLINED
 
     def _on_rpc_reply(
-        self, data: bytes, form: _RequestShape, began: float, done: DoneCallback, outcome: bytes | RPCError | None
+        self,
+        data: bytes,
+        shape: _RequestShape,
+        started_at: float,
+        on_done: DoneCallback,
+        outcome: bytes | RPCError | None,
     ) -> None:
         if outcome is None:
-            done(self._for_general_path(data, form))
+            on_done(self._for_general_path(data, shape))
             return
-        if isinstance(outcome, bytes) and outcome in form.responses:
-            status, parts = 200, form.responses[outcome]
+        if isinstance(outcome, bytes) and outcome in shape.responses:
+            status, parts = 200, shape.responses[outcome]
         else:
             if isinstance(outcome, bytes):
-                outcome = RPCError(netrpc.call_failed(netrpc.decoder_failed("the result is not a boolean")))
-            response = self._pipeline.error_response(form.sample, outcome)
-            status, parts = response.status, self._render_response(form.sample, response)
-        self._pipeline.measure(KV_ROUTE, status, began, "PUT")
-        done(self._date_header().join(parts))
+                outcome = RPCError(netrpc.call_error_text(netrpc.decoder_error_text("the result is not a boolean")))
+            response = self._pipeline.error_response(shape.sample, outcome)
+            status, parts = response.status, self._render_response(shape.sample, response)
+        self._pipeline.measure(KV_ROUTE, status, started_at, "PUT")
+        on_done(self._date_header().join(parts))
 
-    def _for_general_path(self, data: bytes, form: _RequestShape) -> Head:
+    def _for_general_path(self, data: bytes, shape: _RequestShape) -> Head:
         head = Head()
-        head.method, head.hosts, head.headers, head.length = "PUT", 1, form.sample.headers, form.length
-        head.body.append(data[len(data) - form.length :])
+        head.method, head.hosts, head.headers, head.length = "PUT", 1, shape.sample.headers, shape.length
+        head.body.append(data[len(data) - shape.length :])
         head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "PUT")
         return head
 
-    def _cache_shape(self, data: bytes, rest: bytes) -> _RequestShape | None:
-        parsed = None if rest in self._request_shapes else self._cache.parse(data)
-        if parsed is None or not self._cache.seen_before(rest):
+    def _cache_shape(self, data: bytes, head_after_key: bytes) -> _RequestShape | None:
+        parsed_request = None if head_after_key in self._request_shapes else self._cache.parse(data)
+        if parsed_request is None or not self._cache.seen_before(head_after_key):
             return None
-        return self._request_shapes.put(rest, self._build_shape(*parsed))
+        return self._request_shapes.put(head_after_key, self._build_shape(*parsed_request))
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         pipeline, length = self._pipeline, head.length or 0
@@ -138,20 +148,20 @@ class KeyWrites:
             return None
         # Templates are shared by all keys and clients, so the sample request has no client address. If
         # `allow_write_http_from` is set, it rejects that request.
-        if pipeline.blocks_any_of(KV_ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
+        if pipeline.blocks_any_under(KV_ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
-        sample, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
-        for encoded, caller in ((TRUE, _RecordingCaller(True)), (FALSE, _RecordingCaller(False))):
+        sample_request, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
+        for encoded_result, caller in ((TRUE, _RecordingCaller(True)), (FALSE, _RecordingCaller(False))):
             try:
-                next(self._make_handler(caller)(sample).__await__())
+                next(self._make_handler(caller)(sample_request).__await__())
             except HTTPError:
                 return None
             except StopIteration as returned:
-                responses[encoded] = self._render_response(sample, returned.value)
+                responses[encoded_result] = self._render_response(sample_request, returned.value)
         template = template_of(caller.request)
         if template is None or caller.request.datacenter != self._fast_writes.datacenter:
             return None
-        return _RequestShape(sample, length, template, responses)
+        return _RequestShape(sample_request, length, template, responses)
 
     def _render_response(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accept_encoding = request.headers.get("accept-encoding", "")

@@ -164,15 +164,15 @@ class Pipeline:
             return None
         if self._acl_gate is None:
             return state, self.reloads
-        rights = self._acl_gate.rights_nowait(target.query, headers)
-        return None if rights is None else (state, rights, self.reloads)
+        authorizer = self._acl_gate.authorizer_nowait(target.query, headers)
+        return None if authorizer is None else (state, authorizer, self.reloads)
 
     def caller_stamp(self, target: Target, headers: Mapping[str, str]) -> Hashable | None:
         """Return the part of the cache validator that covers the caller's permissions and the configuration."""
         if self._acl_gate is None or target.query is None:
             return self.reloads
-        rights = self._acl_gate.rights_nowait(target.query, headers)
-        return None if rights is None else (rights, self.reloads)
+        authorizer = self._acl_gate.authorizer_nowait(target.query, headers)
+        return None if authorizer is None else (authorizer, self.reloads)
 
     def is_cacheable(self, target: Target, request: Request, allowed: frozenset[str] = CACHED_PARAMETERS) -> bool:
         """Return whether the response depends only on the request and on one reply or `Route.shows`."""
@@ -184,17 +184,17 @@ class Pipeline:
                 return False
         return "cache-control" not in request.headers and not has_password(request.headers)
 
-    def blocks_any_of(self, prefix: str) -> bool:
+    def blocks_any_under(self, prefix: str) -> bool:
         """Return whether `block_endpoints` blocks any path with this prefix."""
         return any(
             blocked_prefix.startswith(prefix) or prefix.startswith(blocked_prefix)
             for blocked_prefix in self._blocked_prefixes
         )
 
-    def measure(self, pattern: str, status: int, began: float, method: str = "GET") -> None:
-        """Record the metrics of a request that arrived at `began` and was served by a fast path."""
+    def measure(self, pattern: str, status: int, started_at: float, method: str = "GET") -> None:
+        """Record the metrics of a request that arrived at `started_at` and was served by a fast path."""
         if self._record_metrics is not None:
-            self._record_metrics(pattern, method, status, self.now() - began)
+            self._record_metrics(pattern, method, status, self.now() - started_at)
 
     def locate(self, raw_target: str, method: str) -> Target | Response:
         """Decode, clean and route a raw target, before the body is read. A redirect or error is a Response."""
@@ -211,8 +211,8 @@ class Pipeline:
             return Response(400, b"400 Bad Request", TEXT, close=True, bare=True)
         if self._rules.filter_unprintable and not _is_printable(path):
             return Response(400)
-        if (clean := clean_path(path)) != path and not self._extra_slashes_belong_to_name(raw_path, path):
-            return self._redirect(clean, raw_query, method)
+        if (cleaned_path := clean_path(path)) != path and not self._extra_slashes_belong_to_name(raw_path, path):
+            return self._redirect(cleaned_path, raw_query, method)
         if (new_path := self._table.redirect(path)) is not None:
             return self._redirect(new_path, raw_query, method)
         try:
@@ -258,8 +258,8 @@ class Pipeline:
     async def answer(self, target: Target, request: Request) -> Response:
         """Run the request through the rules and its handler."""
         if target.route is None:
-            other = await self._fallback(request) if self._fallback is not None else None
-            response = other or Response(404)
+            fallback_response = await self._fallback(request) if self._fallback is not None else None
+            response = fallback_response or Response(404)
             response.headers = {**self._common_headers, **response.headers}
             return response
         refusal = self._rejection_response(target, target.route, request.method, request.remote)
@@ -330,8 +330,8 @@ class Pipeline:
             return error.response(omit_prefix=self.presented.no_bad_request_prefix)
         if isinstance(error, ConsulError):
             headers = dict(getattr(error, "headers", {}))
-            if code := sent_code(error):
-                headers[CODE_HEADER] = code
+            if error_code := sent_code(error):
+                headers[CODE_HEADER] = error_code
             return text_response(str(error), status=status_for_error(error), headers=headers)
         self._log.error(
             "Request failed", method=request.method, url=redact(request), from_=request.remote, error=repr(error)
@@ -386,11 +386,11 @@ def clean_path(path: str) -> str:
                 segments.pop()
         elif part not in ("", "."):
             segments.append(part)
-    clean = "/" + "/".join(segments)
-    if path.endswith(("/", "/.", "/..")) and clean != "/":
+    cleaned_path = "/" + "/".join(segments)
+    if path.endswith(("/", "/.", "/..")) and cleaned_path != "/":
         # Go keeps the slash only where the path itself ended with one.
-        return clean + "/" if path.endswith("/") else clean
-    return clean
+        return cleaned_path + "/" if path.endswith("/") else cleaned_path
+    return cleaned_path
 
 
 def _is_printable(path: str) -> bool:

@@ -27,12 +27,12 @@ from pyconsul_agent.interfaces.http.server.head import (
     Head,
     Refused,
     bad_request_error,
-    bad_version,
-    body_framing,
+    bad_version_error,
     body_limit,
-    body_too_large,
-    head_too_large,
+    body_too_large_error,
+    head_too_large_error,
     normalize_request,
+    set_body_framing,
 )
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
@@ -115,7 +115,7 @@ class RequestReader:
         try:
             self._parse(data)
             if not self.in_body and self.head_bytes > self._head_bytes_max:
-                raise head_too_large()
+                raise head_too_large_error()
         except httptools.HttpParserCallbackError as error:
             cause = error.__context__ or error.__cause__
             if not isinstance(cause, Refused):
@@ -162,21 +162,21 @@ class RequestReader:
         if not is_chunked and not head.length:
             self.on_message_complete()
 
-    def _on_parse_error(self, data: bytes, error: str, first: bool) -> Response | None:
-        """Handle a parse error. `first` must be true only if `data` starts a request, not if it continues a head."""
+    def _on_parse_error(self, data: bytes, error: str, is_request_start: bool) -> Response | None:
+        """Handle a parse error. `is_request_start` must be true only if `data` starts a request, not mid-head."""
         self._log.debug("Malformed request", from_=self._client_address, error=error[:200])
-        if (normalized_data := self._as_go_reads(data, first)) is not None:
-            return self.feed(normalized_data, first=first)
+        if (normalized_data := self._normalize_like_go(data, is_request_start)) is not None:
+            return self.feed(normalized_data, first=is_request_start)
         if UNSUPPORTED_VERSION_LINE.match(data):
-            return bad_version().response
+            return bad_version_error().response
         is_bad_header_name = find_code(error, ErrorCode.INVALID_HEADER_NAME)
         return bad_request_error(
             "400 Bad Request: invalid header name" if is_bad_header_name else "400 Bad Request"
         ).response
 
-    def _as_go_reads(self, data: bytes, first: bool) -> bytes | None:
+    def _normalize_like_go(self, data: bytes, is_request_start: bool) -> bytes | None:
         """Rewrite a lenient request as Go reads it, and make it the last, so that nothing can be smuggled after it."""
-        normalized_data = None if not first or self._is_last_request else normalize_request(data)
+        normalized_data = None if not is_request_start or self._is_last_request else normalize_request(data)
         if normalized_data is None or self.head_bytes != len(data):
             return None
         self._is_last_request = True
@@ -210,13 +210,13 @@ class RequestReader:
         self.head.url += url
         self.head.head_size += len(url)
         if self.head.head_size > self._head_bytes_max:
-            raise head_too_large()
+            raise head_too_large_error()
 
     def on_header(self, name: bytes, value: bytes) -> None:
         headers = self._headers
         self.head.head_size += len(name) + len(value)
         if len(headers) >= HEADERS_MAX or self.head.head_size > self._head_bytes_max:
-            raise head_too_large()
+            raise head_too_large_error()
         # Ignore trailers. A proxy in front of the agent has not checked them as it checks headers.
         if self.in_body:
             return
@@ -239,8 +239,8 @@ class RequestReader:
         if head.hosts > 1:
             raise bad_request_error("400 Bad Request: too many Host headers")
         if version not in ("1.0", "1.1"):
-            raise bad_version()
-        body_framing(head)
+            raise bad_version_error()
+        set_body_framing(head)
         head.target = self._pipeline.locate(head.url.decode("utf-8", "surrogateescape"), head.method)
         head.url = b""
         if isinstance(head.target, Target):
@@ -288,7 +288,7 @@ class RequestReader:
         if isinstance(target, Response) or target.route is None:
             return target if isinstance(target, Response) else Response(404, close=True)
         refusal = self._pipeline.refuse(target, head.method, self._client_address)
-        response = body_too_large(size, head.body_limit, target.route.body_setting, self._pipeline.presented)
+        response = body_too_large_error(size, head.body_limit, target.route.body_setting, self._pipeline.presented)
         return refusal or self._pipeline.with_common_headers(response)
 
     def on_message_complete(self) -> None:

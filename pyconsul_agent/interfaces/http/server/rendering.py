@@ -24,7 +24,7 @@ SHUTDOWN_RESPONSE = (
     b"HTTP/1.1 500 Internal Server Error\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: 26\r\n"
     b"Connection: close\r\n\r\nthe agent is shutting down"
 )
-CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
+CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}
 REASON_PHRASES[413] = "Request Entity Too Large"
 
@@ -52,23 +52,23 @@ def render_response(response: Response, *, keep_alive: bool, accept_encoding: st
     """
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
-        extra, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
+        extra_headers, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
         if should_gzip(response, accept_encoding):
-            extra += b"Content-Encoding: gzip\r\n"
+            extra_headers += b"Content-Encoding: gzip\r\n"
     elif should_gzip(response, accept_encoding):
         gzip_body = response.packed or compress_body(response.body)
-        extra = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(gzip_body)
+        extra_headers = b"Content-Encoding: gzip\r\nContent-Length: %d\r\n" % len(gzip_body)
         body = gzip_body if body else b""
     else:
-        extra = b"Content-Length: %d\r\n" % len(response.body)
+        extra_headers = b"Content-Length: %d\r\n" % len(response.body)
     if not keep_alive:
-        extra += b"Connection: close\r\n"
+        extra_headers += b"Connection: close\r\n"
     elif response.http10:
-        extra += b"Connection: keep-alive\r\n"  # else the client waits for the connection to end
+        extra_headers += b"Connection: keep-alive\r\n"  # else the client waits for the connection to end
     head = _response_head(response)
     if response.bare:
-        return b"%s%s\r\n%s" % (head, extra, body), b""
-    return head, b"\r\n%s\r\n%s" % (extra, body)
+        return b"%s%s\r\n%s" % (head, extra_headers, body), b""
+    return head, b"\r\n%s\r\n%s" % (extra_headers, body)
 
 
 async def encode_chunks(
@@ -76,16 +76,16 @@ async def encode_chunks(
 ) -> AsyncGenerator[bytes, None]:
     """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
-    packer: GzipPieces | GzipStream | None = None
+    gzip_encoder: GzipPieces | GzipStream | None = None
     if should_gzip(response, accept_encoding):
-        packer = GzipPieces(compressor) if response.finite and response.content_type == JSON else GzipStream()
+        gzip_encoder = GzipPieces(compressor) if response.finite and response.content_type == JSON else GzipStream()
     try:
         async for chunk in response.stream:
-            data = await packer.pack(chunk) if packer is not None else chunk
+            data = await gzip_encoder.pack(chunk) if gzip_encoder is not None else chunk
             # An empty chunk would terminate the body. Yield no bytes instead, which still lets the writer check the
             # connection.
             yield b"%x\r\n%s\r\n" % (len(data), data) if data and not response.http10 else data
-        tail = packer.finish() if packer is not None else b""
+        tail = gzip_encoder.finish() if gzip_encoder is not None else b""
         if response.http10:
             yield tail
         else:

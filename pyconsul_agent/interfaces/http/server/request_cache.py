@@ -31,13 +31,13 @@ ENTRIES_MAX = 512
 """The limit on whole requests."""
 HEADER_BLOCKS_MAX = 2048
 """The limit on header blocks with a body, and on those without. Each token has its own."""
-SEEN_MAX = 4096
+SEEN_HASHES_MAX = 4096
 """The maximum number of hashes remembered for requests that have been seen only once."""
 REQUEST_BYTES_MAX = 1024
 """The size limit for a whole request, or for the head of a request with a body."""
 BODY_BYTES_MAX = 8 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
-ANSWERS_BYTES_MAX = 8 * 1024 * 1024
+RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 
 _REQUEST_LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
 _HEAD_END = b"\r\n\r\n"
@@ -64,7 +64,7 @@ class RequestCache:
         return len(self._requests)
 
     @property
-    def header_blocks(self) -> int:
+    def header_block_count(self) -> int:
         """The number of cached header blocks."""
         return len(self._header_blocks) + len(self._headers_with_length)
 
@@ -75,12 +75,12 @@ class RequestCache:
         """
         if len(data) > REQUEST_BYTES_MAX:
             return False
-        mark = hash(data)
-        if mark in self._seen:
+        request_hash = hash(data)
+        if request_hash in self._seen:
             return True
-        if len(self._seen) >= SEEN_MAX:
+        if len(self._seen) >= SEEN_HASHES_MAX:
             self._seen.clear()
-        self._seen.add(mark)
+        self._seen.add(request_hash)
         return False
 
     # --- whole requests -------------------------------------------------------------------------------------------
@@ -91,12 +91,12 @@ class RequestCache:
             self._drop_requests()
         self._requests[data] = head
 
-    def admits(self, answer: CachedResponse, previous: CachedResponse | None) -> bool:
+    def admits(self, response: CachedResponse, previous: CachedResponse | None) -> bool:
         """Reserve room for a response that replaces `previous`. Returns False if it does not fit."""
-        if len(answer.after) > ANSWER_BYTES_MAX:
+        if len(response.after) > ANSWER_BYTES_MAX:
             return False
-        self._response_bytes += answer.size - (0 if previous is None else previous.size)
-        if self._response_bytes > ANSWERS_BYTES_MAX:
+        self._response_bytes += response.size - (0 if previous is None else previous.size)
+        if self._response_bytes > RESPONSE_BYTES_MAX:
             self._drop_requests()
             return False
         return True
@@ -136,7 +136,7 @@ class RequestCache:
             head.body.append(data[body:])
         return head, target.decode("ascii")
 
-    def keep_headers(self, data: bytes, head: Head) -> None:
+    def cache_headers(self, data: bytes, head: Head) -> None:
         """Cache the header block of `data`, which the parser has read as exactly one whole request."""
         line = _REQUEST_LINE.match(data)
         if line is None or head.hosts != 1 or head.stream is not None:
@@ -145,21 +145,26 @@ class RequestCache:
             return
         if has_password(head.headers) or any(name in head.headers for name in _UNCACHEABLE_HEADERS):
             return
-        begin, length = line.end(), head.headers.get("content-length")
+        headers_offset, length = line.end(), head.headers.get("content-length")
         if line[1] == b"GET":
-            if length is None and not head.body and len(data) <= self.bytes_max and self.seen_before(data[begin:]):
-                self._header_blocks.put(data[begin:], (head.headers, head.keep_alive))
+            if (
+                length is None
+                and not head.body
+                and len(data) <= self.bytes_max
+                and self.seen_before(data[headers_offset:])
+            ):
+                self._header_blocks.put(data[headers_offset:], (head.headers, head.keep_alive))
             return
-        body = self._body_offset(data, begin)
-        block, size = data[begin:body], len(data) - body
+        body = self._body_offset(data, headers_offset)
+        block, size = data[headers_offset:body], len(data) - body
         # If the body's size matches, the parser must have found the end of the headers at the same offset.
         if not body or head.size != size or size > BODY_BYTES_MAX:
             return
-        is_told = length == str(size) and block.lower().count(b"content-length") == 1
-        if (is_told or (length is None and not size)) and self.seen_before(block):
+        is_length_declared = length == str(size) and block.lower().count(b"content-length") == 1
+        if (is_length_declared or (length is None and not size)) and self.seen_before(block):
             self._headers_with_length.put(block, (head.headers, head.length))
 
-    def _body_offset(self, data: bytes, begin: int) -> int:
-        """Return the offset after the header block that starts at `begin`, or 0 if it is too long or incomplete."""
-        end = data.find(_HEAD_END, begin, self.bytes_max)
+    def _body_offset(self, data: bytes, headers_offset: int) -> int:
+        """Return the offset after the header block at `headers_offset`, or 0 if it is too long or incomplete."""
+        end = data.find(_HEAD_END, headers_offset, self.bytes_max)
         return 0 if end < 0 else end + len(_HEAD_END)

@@ -24,25 +24,25 @@ class ResponseBatch:
         self._log = log
         self._unsent: list[tuple[DoneCallback, bytes]] = []
 
-    def add(self, done: DoneCallback, answer: bytes) -> None:
-        """Queue a response. `done` receives it after this call returns, at the latest in the next loop iteration."""
+    def add(self, on_done: DoneCallback, response: bytes) -> None:
+        """Queue a response. `on_done` receives it after this call returns, at the latest in the next loop iteration."""
         if len(self._unsent) >= RESPONSES_MAX:
             self._send()
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._send)
-        self._unsent.append((done, answer))
+        self._unsent.append((on_done, response))
 
-    def its_turn(self, loop: asyncio.AbstractEventLoop) -> PendingResult[object]:
+    def wait_for_flush(self, loop: asyncio.AbstractEventLoop) -> PendingResult[object]:
         """Return an awaitable that completes when the batch is written, for a job that writes its own response."""
-        turn: PendingResult[object] = PendingResult(loop)
-        self.add(turn.set, b"")
-        return turn
+        flush_result: PendingResult[object] = PendingResult(loop)
+        self.add(flush_result.set, b"")
+        return flush_result
 
     def _send(self) -> None:
-        answers, self._unsent = self._unsent, []
-        for done, answer in answers:
+        responses, self._unsent = self._unsent, []
+        for on_done, response in responses:
             try:
-                done(answer)
+                on_done(response)
             # A failure on one connection must not leave the others without their responses.
             except Exception as error:
                 self._log.error("Request failed", error=f"{type(error).__name__}: {error}")

@@ -43,21 +43,21 @@ class Shortcuts:
         parts: ShortcutParts,
         pipeline: Pipeline,
         cache: RequestCache,
-        date: Callable[[], bytes],
-        answers: ResponseBatch,
+        date_header: Callable[[], bytes],
+        response_batch: ResponseBatch,
     ) -> None:
-        self._forwarded = ForwardedReads(parts.reads, parts.servers, parts.handlers, pipeline, cache, date)
-        self._key_reads = KeyReads(parts.reads, self._forwarded, pipeline, cache, date, answers)
-        self._key_writes = KeyWrites(parts.writes, pipeline, cache, date)
+        self._forwarded_reads = ForwardedReads(parts.reads, parts.servers, parts.handlers, pipeline, cache, date_header)
+        self._key_reads = KeyReads(parts.reads, self._forwarded_reads, pipeline, cache, date_header, response_batch)
+        self._key_writes = KeyWrites(parts.writes, pipeline, cache, date_header)
 
-    def try_handle(self, data: bytes, done: DoneCallback) -> bytes | Outcome:
-        """Return the response to a request, PENDING if `done` will receive it later, or DECLINED."""
+    def try_handle(self, data: bytes, on_done: DoneCallback) -> bytes | Outcome:
+        """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
         if not data.startswith(b"GET"):
-            return self._key_writes.try_handle(data, done)
-        if data.startswith(b"GET /v1/kv/") and (answer := self._key_reads.try_handle(data, done)) is not DECLINED:
-            return answer
-        return self._forwarded.try_handle(data, done)
+            return self._key_writes.try_handle(data, on_done)
+        if data.startswith(b"GET /v1/kv/") and (response := self._key_reads.try_handle(data, on_done)) is not DECLINED:
+            return response
+        return self._forwarded_reads.try_handle(data, on_done)
 
     def clear(self) -> None:
         """Release the cached responses."""
-        self._forwarded.clear()
+        self._forwarded_reads.clear()

@@ -30,7 +30,7 @@ from pyconsul_agent.telemetry.log_limits import LimitLog
 
 UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
-CONNECTIONS_PER_CLIENT = 200
+CONNECTIONS_PER_CLIENT_MAX = 200
 CONNECTIONS_MAX = 16_384
 HANDSHAKE_TIMEOUT_S = 5.0
 
@@ -45,7 +45,7 @@ class HTTPServer:
         pipeline: Pipeline,
         log: Log,
         *,
-        connections_per_client: int = CONNECTIONS_PER_CLIENT,
+        connections_per_client: int = CONNECTIONS_PER_CLIENT_MAX,
         head_bytes_max: int = 0,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
@@ -76,8 +76,10 @@ class HTTPServer:
         self._cached_date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max)
         self.deadlines = Deadlines()
-        self.answers = answers = ResponseBatch(log)
-        self.shortcuts = None if shortcuts is None else Shortcuts(shortcuts, pipeline, self.cache, self.date, answers)
+        self.answers = response_batch = ResponseBatch(log)
+        self.shortcuts = (
+            None if shortcuts is None else Shortcuts(shortcuts, pipeline, self.cache, self.date, response_batch)
+        )
 
     async def start(
         self,
@@ -99,7 +101,11 @@ class HTTPServer:
         factory = protocol
         if tls is not None:
             handshakes = Handshakes(
-                tls, self.log, self._clock, timeout_s=self._handshake_timeout_s, limit=lambda: self._clients.each_max
+                tls,
+                self.log,
+                self._clock,
+                timeout_s=self._handshake_timeout_s,
+                limit=lambda: self._clients.per_peer_max,
             )
             self._handshakes.append(handshakes)
 
@@ -156,28 +162,31 @@ class HTTPServer:
         self._connections.pop(connection, None)
         self._clients.release(client)
 
-    def log_requests(self, is_wanted: bool) -> None:
+    def set_request_logging(self, is_wanted: bool) -> None:
         """Enable or disable per-request debug logging. It adds no overhead while disabled."""
         self.request_log = RequestLog(self.pipeline, self.log) if is_wanted else None
 
     def set_connections_per_client(self, limit: int) -> None:
         """Change the limit for each client, on reload. 0 removes it, but the total limit still applies."""
-        self._clients.each_max = limit
+        self._clients.per_peer_max = limit
 
     def cached_response(self, head: Head) -> bytes | None:
         """Return the cached response with the current date, if it is still valid, and count the hit."""
-        answer, target = head.answer, head.target
-        if answer is None or answer.stamp is None or not isinstance(target, Target):
+        cached_response, target = head.answer, head.target
+        if cached_response is None or cached_response.stamp is None or not isinstance(target, Target):
             return None
-        if answer.is_current is None:
-            is_valid = self.pipeline.stamp(target, head.headers) == answer.stamp
+        if cached_response.is_current is None:
+            is_valid = self.pipeline.stamp(target, head.headers) == cached_response.stamp
         else:
-            is_valid = self.pipeline.caller_stamp(target, head.headers) == answer.stamp and answer.is_current()
+            is_valid = (
+                self.pipeline.caller_stamp(target, head.headers) == cached_response.stamp
+                and cached_response.is_current()
+            )
         if target.route is None or not is_valid:
             return None
         hits, pattern = self.pipeline.cache_hits, target.route.pattern
         hits[pattern] = hits.get(pattern, 0) + 1
-        return b"".join((answer.before, self.date(), answer.after))
+        return b"".join((cached_response.before, self.date(), cached_response.after))
 
     def date(self) -> bytes:
         """Return the value of the Date header, which is formatted once a second."""

@@ -24,7 +24,7 @@ def read_chunks(files: Files, path: str) -> Iterator[bytes]:
         yield from files.read_parts(path, [(start, start + BLOCK_BYTES)])
 
 
-class BackupFolder:
+class BackupDirectory:
     """Manages the files named `TIME-ending` in a directory. Other files are never touched."""
 
     def __init__(self, files: Files, path: str, suffix: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
@@ -70,7 +70,11 @@ class BackupFolder:
         return time
 
     def saving(
-        self, backup: Iterable[bytes], archive_in: Callable[[Iterable[bytes]], Iterable[bytes]], time: int, size: int
+        self,
+        backup: Iterable[bytes],
+        extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]],
+        time: int,
+        size: int,
     ) -> Iterator[None]:
         """Write the backup of a state of `size` bytes, read it back, and only then give it its final name.
 
@@ -82,7 +86,7 @@ class BackupFolder:
             yield
         self._files.append(self._unverified_path, b"", sync=True)
         reader = ArchiveReader(lambda state: None)
-        yield from map(reader.feed, archive_in(read_chunks(self._files, self._unverified_path)))
+        yield from map(reader.feed, extract_archive(read_chunks(self._files, self._unverified_path)))
         reader.finish()
         self._files.rename(self._unverified_path, self.path_at(time))
         self._files.sync_dir(self._path)

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.server.enrollment.backup_folder import RESERVE_BYTES_MAX, BackupFolder
+from pyconsul_agent.server.enrollment.backup_directory import RESERVE_BYTES_MAX, BackupDirectory
 from pyconsul_agent.server.enrollment.backup_retention import DAY_S, HOUR_S, WEEK_S, Retention
 
 DEFAULT = Retention(retain=None, interval_s=HOUR_S)
@@ -36,7 +36,7 @@ class SmallDisk(RealFiles):
 )
 def test_pruning_honors_retention_and_free_space(tmp_path, times, room, kept):
     files = SmallDisk(room)
-    folder = BackupFolder(files, str(tmp_path), "n1-0.backup")
+    folder = BackupDirectory(files, str(tmp_path), "n1-0.backup")
     for time in times:
         files.write_atomic(folder.path_at(time), bytes(10), sync=False)
     folder.prune(500, Retention(retain=4, interval_s=100), state_bytes=0)
