@@ -36,9 +36,9 @@ def missing_permission(
     allows: Callable[[Authorizer, Any], bool], authorizer: Authorizer, request: Any
 ) -> tuple[str, str | bytes]:
     """Return the last permission that a denied request lacked, with its resource name, or empty strings if none."""
-    questions = _DenialRecorder(authorizer)
-    allows(cast(Authorizer, questions), request)
-    return questions.refused
+    recorder = _DenialRecorder(authorizer)
+    allows(cast(Authorizer, recorder), request)
+    return recorder.refused
 
 
 class _DenialRecorder:
@@ -53,9 +53,9 @@ class _DenialRecorder:
         if not callable(member):
             return member
 
-        def ask(*on: str | bytes) -> bool:
-            if not (answer := bool(member(*on))):
-                self.refused = ":".join(name.split("_")[:2]), on[0] if on else ""
-            return answer
+        def ask(*resource_names: str | bytes) -> bool:
+            if not (is_allowed := bool(member(*resource_names))):
+                self.refused = ":".join(name.split("_")[:2]), resource_names[0] if resource_names else ""
+            return is_allowed
 
         return ask

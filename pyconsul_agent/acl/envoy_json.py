@@ -14,7 +14,7 @@ from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_kinds import ConfigEntry
 from pyconsul_agent.structs.unsupported import Unsupported, json_of_proxy
 
-KEY_SHOWN_MAX = 64
+SHOWN_KEY_CHARS_MAX = 64
 
 
 def require_mesh_write(authorizer: Authorizer, service: NodeService, approved_services: Iterable[NodeService]) -> None:
@@ -27,7 +27,7 @@ def require_mesh_write(authorizer: Authorizer, service: NodeService, approved_se
     if new_settings := new_settings.difference(
         *(json_of_proxy(other_service.proxy) for other_service in approved_services)
     ):
-        raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(new_settings)[0][:KEY_SHOWN_MAX]))
+        raise PermissionDenied(Unsupported.ENVOY_JSON.refusal(min(new_settings)[0][:SHOWN_KEY_CHARS_MAX]))
 
 
 def require_mesh_write_for_entry(authorizer: Authorizer, entry: ConfigEntry, stored_entry: ConfigEntry | None) -> None:

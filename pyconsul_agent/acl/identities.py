@@ -28,7 +28,7 @@ def is_identity_name(name: str) -> bool:
 
 
 def service_identities(
-    given: Iterable[ACLServiceIdentity] | None,
+    identities: Iterable[ACLServiceIdentity] | None,
     owner: str,
     *,
     local: bool = False,
@@ -42,7 +42,7 @@ def service_identities(
     a local token.
     """
     datacenters_by_name: dict[str, set[str] | None] = {}
-    for identity in given or ():
+    for identity in identities or ():
         name, datacenters = identity.service_name, identity.datacenters or ()
         if not name:
             raise RPCError(f"Service identity is missing the service name field on this {owner}")
@@ -66,10 +66,10 @@ def service_identities(
 
 
 def node_identities(
-    given: Iterable[ACLNodeIdentity] | None, owner: str, *, reworded: bool = False
+    identities: Iterable[ACLNodeIdentity] | None, owner: str, *, reworded: bool = False
 ) -> tuple[ACLNodeIdentity, ...] | None:
     """Validate, deduplicate and sort node identities. Raises RPCError."""
-    for identity in given or ():
+    for identity in identities or ():
         if not identity.node_name:
             raise RPCError(f"Node identity is missing the node name field on this {owner}")
         if not identity.datacenter:
@@ -79,7 +79,7 @@ def node_identities(
                 "Node identity has an invalid name. "
                 f"{ALLOWED_CHARACTERS_REWORDED if reworded else ALLOWED_CHARACTERS_MESSAGE}"
             )
-    pairs = sorted({(identity.node_name, identity.datacenter) for identity in given or ()})
+    pairs = sorted({(identity.node_name, identity.datacenter) for identity in identities or ()})
     return tuple(ACLNodeIdentity(node_name=name, datacenter=datacenter) for name, datacenter in pairs) or None
 
 
@@ -96,9 +96,9 @@ def validate_template(name: str, variable: str) -> Template:
     return template
 
 
-def templated_policies(given: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLTemplatedPolicy, ...] | None:
+def templated_policies(policies: Iterable[ACLTemplatedPolicy] | None) -> tuple[ACLTemplatedPolicy, ...] | None:
     """Validate and deduplicate templated policies, keeping their order. Raises RPCError."""
-    unique_policies = tuple(dict.fromkeys(given or ()))
+    unique_policies = tuple(dict.fromkeys(policies or ()))
     for identity in unique_policies:
         validate_template(identity.template_name, identity.variable)
     return unique_policies or None

@@ -35,6 +35,8 @@ def to_legacy_policy(rules: Rules) -> ParsedPolicy:
     compat: legacy agents support only prefix rules, so exact rules are also sent as prefix rules.
     """
     fields: dict[str, Any] = {kind: rules.unnamed.get(kind, "") for kind in ("acl", "keyring", "operator")}
-    for kind, (field, form) in RULE_CONVERTERS.items():
-        fields[field] = tuple(map(form, (*rules.named.get(kind, ()), *rules.named.get(f"{kind}_prefix", ())))) or None
+    for kind, (field, convert_rule) in RULE_CONVERTERS.items():
+        fields[field] = (
+            tuple(map(convert_rule, (*rules.named.get(kind, ()), *rules.named.get(f"{kind}_prefix", ())))) or None
+        )
     return ParsedPolicy(**fields)

@@ -55,12 +55,12 @@ class AuthorizerCache:
         texts = tuple(dict.fromkeys(policies))
         if (cached_authorizer := self._authorizers.get_and_touch(texts)) is not None:
             return cached_authorizer
-        parsed = []
+        parsed_policies = []
         for count, policy in enumerate(texts, start=1):
-            parsed.append(self._parse(policy.rules, legacy=policy.legacy))
+            parsed_policies.append(self._parse(policy.rules, legacy=policy.legacy))
             if not count % SLICE_ROWS:
                 yield
-        return self._authorizers.put(texts, authorizer(parsed, default_allow=self.default_allow))
+        return self._authorizers.put(texts, authorizer(parsed_policies, default_allow=self.default_allow))
 
     def is_slow(self, policies: Sequence[PolicyText]) -> bool:
         """Return whether building the authorizer would take more than one step of `build_in_steps`."""

@@ -88,8 +88,10 @@ class TokenResolver(Protocol):
         This waits for unresponsive servers only if `down_policy` would deny the request.
         """
 
-    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        """Return the result of `work`.
+    def run_while_authorized(
+        self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
+    ) -> Awaitable[T]:
+        """Return the result of `awaitable`.
 
         If `is_authorized` stops being true first, cancel it and raise PermissionRevoked.
         """
@@ -109,8 +111,10 @@ class UnrestrictedResolver:
 
     resolve_promptly = resolve
 
-    def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> Awaitable[T]:
-        return work
+    def run_while_authorized(
+        self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
+    ) -> Awaitable[T]:
+        return awaitable
 
     def is_lasting(self, secret: str) -> bool:
         return True

@@ -26,17 +26,18 @@ def lint_policy(text: str, *, legacy: bool = False, is_stored: bool = False) -> 
     parse_warnings = ParseWarnings()
     rules = parse_rules(text, legacy=legacy, odd=parse_warnings)
     duplicates = (
-        f"{_rule_label(kind, name)} sets {field or 'its level'} twice, to {_quote(first)} and to {_quote(last)}"
-        for kind, name, field, first, last in parse_warnings.set_twice
+        f"{_rule_label(kind, name)} sets {field or 'its level'} twice, "
+        f"to {_quote(first_value)} and to {_quote(last_value)}"
+        for kind, name, field, first_value, last_value in parse_warnings.set_twice
     )
     if parse_warnings.set_twice and not is_stored:
         # compat: Consul 1.16 uses the last level, which silently overrides an earlier `deny`.
         raise RPCError(f"Invalid ACL rules: {next(duplicates)}")
     warning_groups = (
-        (f"{repeat}; the last value is used" for repeat in duplicates),
+        (f"{duplicate}; the last value is used" for duplicate in duplicates),
         _ignored_rule_warnings(parse_warnings),
         _duplicate_block_warnings(rules),
-        _not_lower_case(rules),
+        _letter_case_warnings(rules),
     )
     warnings = list(islice((line for lines in warning_groups for line in lines), WARNINGS_MAX + 1))
     return [*warnings[:WARNINGS_MAX], "and more"] if len(warnings) > WARNINGS_MAX else warnings
@@ -66,16 +67,16 @@ def _ignored_rule_warnings(warnings: ParseWarnings) -> Iterator[str]:
 
 def _duplicate_block_warnings(rules: Rules) -> Iterator[str]:
     """Yield warnings for conflicting blocks with the same name, which are merged like rules from separate policies."""
-    for kind, winners in merge_policies([rules]).named.items():
-        by_name = {rule.name: rule for rule in winners}
+    for kind, winning_rules in merge_policies([rules]).named.items():
+        by_name = {rule.name: rule for rule in winning_rules}
         for rule in dict.fromkeys(rules.named[kind]):
-            winner = by_name[rule.name]
-            for level, counts in ((rule.policy, winner.policy), (rule.intentions, winner.intentions)):
+            winning_rule = by_name[rule.name]
+            for level, counts in ((rule.policy, winning_rule.policy), (rule.intentions, winning_rule.intentions)):
                 if level and level.lower() != counts.lower():
                     yield f"{_rule_label(kind, rule.name)} is given twice: {_quote(counts)} overrides {_quote(level)}"
 
 
-def _not_lower_case(rules: Rules) -> Iterator[str]:
+def _letter_case_warnings(rules: Rules) -> Iterator[str]:
     for kind, level in rules.unnamed.items():
         if level != level.lower():
             yield f"{kind} = {_quote(level)} has no effect; write {_quote(level.lower())}"
@@ -88,8 +89,8 @@ def _not_lower_case(rules: Rules) -> Iterator[str]:
 
 
 def _suggestion(word: str, candidates: Iterable[str]) -> str:
-    close = get_close_matches(word[:SHOWN_CHARACTERS_MAX].lower(), list(candidates), n=1)
-    return f"; did you mean {quote(close[0])}?" if close else ""
+    close_matches = get_close_matches(word[:SHOWN_CHARACTERS_MAX].lower(), list(candidates), n=1)
+    return f"; did you mean {quote(close_matches[0])}?" if close_matches else ""
 
 
 def _rule_label(kind: str, name: str | None) -> str:

@@ -73,16 +73,16 @@ def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
     line, offset = 0, 0
     for match in _HCL_TOKEN_PATTERN.finditer(text):
         line += text.count("\n", offset, match.start())
-        last = line + match.group().count("\n")
-        yield str(match.lastgroup), match.group().rstrip("\r"), line, last
-        line, offset = last, match.end()
+        last_line = line + match.group().count("\n")
+        yield str(match.lastgroup), match.group().rstrip("\r"), line, last_line
+        line, offset = last_line, match.end()
 
 
 def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Statement]:
     """Parse the contents of a block, consuming its closing brace."""
     statements: list[_Statement] = []
     head: list[str] = []
-    first = 0
+    first_line = 0
     for kind, text, start_line, end_line in tokens:
         if kind == "comment":
             if statements and not head and statements[-1].last == start_line and not statements[-1].after:
@@ -94,29 +94,29 @@ def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Statement
         elif text == "{":
             body = _parse_block(tokens)
             statements.append(
-                _Statement(first, max([end_line, *(line.last for line in body)]), " ".join(head), body=body)
+                _Statement(first_line, max([end_line, *(line.last for line in body)]), " ".join(head), body=body)
             )
             head = []
         elif head[-1:] == ["="]:
-            value, last = _parse_value(text, end_line, tokens)
-            statements.append(_Statement(first, last, " ".join(head[:-1]), value))
+            value, last_line = _parse_value(text, end_line, tokens)
+            statements.append(_Statement(first_line, last_line, " ".join(head[:-1]), value))
             head = []
         elif text != ",":
-            first = first if head else start_line
+            first_line = first_line if head else start_line
             head.append(text)
     return statements
 
 
-def _parse_value(begin: str, last: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
+def _parse_value(opener: str, last_line: int, tokens: Iterator[tuple[str, str, int, int]]) -> tuple[str, int]:
     """Parse an assigned value, which is a single token or a list, and return it with its last line number."""
-    parts = begin
-    depth = int(begin == "[")
+    parts = opener
+    depth = int(opener == "[")
     while depth:
-        kind, text, _, last = next(tokens)
+        kind, text, _, last_line = next(tokens)
         if kind != "comment":
             depth += (text in "[{") - (text in "]}")
             parts += f"{text} " if text == "," else text
-    return parts, last
+    return parts, last_line
 
 
 # --- writing ----------------------------------------------------------------------------------------------------
@@ -156,8 +156,8 @@ def _belong_together(statement: _Statement, other: _Statement, in_block: bool) -
 def _alignment_width(lines: Sequence[_Statement], in_block: bool) -> int:
     """Return the width of the longest name in a run of adjacent assignments."""
     width = len(lines[0].head) if lines[0].assigned else 0
-    for line, other in pairwise(lines):
-        if not _belong_together(line, other, in_block):
+    for line, next_line in pairwise(lines):
+        if not _belong_together(line, next_line, in_block):
             break
-        width = max(width, len(other.head) if other.assigned else 0)
+        width = max(width, len(next_line.head) if next_line.assigned else 0)
     return width

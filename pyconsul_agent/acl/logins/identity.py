@@ -54,11 +54,11 @@ class Bindings(Record):
     templated: tuple[ACLTemplatedPolicy, ...]
 
 
-def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
-    """Raise RPCError if a binding rule is invalid. `blank` is an empty identity with the auth method's fields."""
+def check_rule(rule: ACLBindingRule, empty_identity: Identity) -> None:
+    """Raise RPCError if a binding rule is invalid. `empty_identity` has the auth method's fields."""
     if rule.selector:
         try:
-            compile_filter(rule.selector, type(blank.fields))
+            compile_filter(rule.selector, type(empty_identity.fields))
         except FilterError as error:
             raise RPCError(f"invalid Binding Rule: Selector is invalid: {error}") from None
     if not rule.bind_type:
@@ -68,14 +68,14 @@ def check_rule(rule: ACLBindingRule, blank: Identity) -> None:
     if rule.bind_type not in BIND_TYPES:
         raise RPCError(f"Invalid Binding Rule: unknown BindType {quote(rule.bind_type)}")
     try:
-        name = expand_variables(rule.bind_name, dict.fromkeys(blank.variables, "fake"))
+        name = expand_variables(rule.bind_name, dict.fromkeys(empty_identity.variables, "fake"))
     except ValueError as error:
         raise RPCError(f"Invalid Binding Rule: invalid BindName: {error}") from None
     if not is_valid_bind_name(rule.bind_type, name):
         raise RPCError("Invalid Binding Rule: invalid BindName")
     if rule.bind_type == BIND_TEMPLATED_POLICY:
         try:
-            _build_templated_policy(rule, name, dict.fromkeys(blank.variables, "fake"))
+            _build_templated_policy(rule, name, dict.fromkeys(empty_identity.variables, "fake"))
         except (ValueError, RPCError) as error:
             raise RPCError(f"Invalid Binding Rule: invalid BindVars: {error}") from None
     elif rule.bind_vars is not None:

@@ -82,16 +82,16 @@ class SignedToken(Record):
                 else:
                     return False
                 return True
-            return self._is_signed_on_curve(key, digest())
+            return self._verify_ecdsa(key, digest())
         except InvalidSignature:
             return False
 
-    def _is_signed_on_curve(self, key: ec.EllipticCurvePublicKey, digest: hashes.HashAlgorithm) -> bool:
+    def _verify_ecdsa(self, key: ec.EllipticCurvePublicKey, digest: hashes.HashAlgorithm) -> bool:
         size = _ECDSA_COMPONENT_BYTES.get(self.algorithm)
         if size is None or len(self.signature) != 2 * size:
             return False
-        halves = int.from_bytes(self.signature[:size], "big"), int.from_bytes(self.signature[size:], "big")
-        key.verify(encode_dss_signature(*halves), self.signed, ec.ECDSA(digest))
+        r_and_s = int.from_bytes(self.signature[:size], "big"), int.from_bytes(self.signature[size:], "big")
+        key.verify(encode_dss_signature(*r_and_s), self.signed, ec.ECDSA(digest))
         return True
 
 
@@ -100,7 +100,7 @@ def parse(text: str) -> SignedToken:
     if len(text) > TOKEN_BYTES_MAX:
         raise ValueError(f"the token is longer than {TOKEN_BYTES_MAX} bytes")
     text = "".join(text.split())
-    parts, unprotected_header = _parts_of_json(text) if text.startswith("{") else (text.split("."), {})
+    parts, unprotected_header = _split_json_jws(text) if text.startswith("{") else (text.split("."), {})
     if len(parts) != 3:
         raise ValueError("square/go-jose: compact JWS format must have three parts")
     head, payload, signature = map(_decode_base64url, parts)
@@ -119,7 +119,7 @@ def parse(text: str) -> SignedToken:
     return SignedToken(algorithm, key_id, payload, signing_input, signature)
 
 
-def _parts_of_json(text: str) -> tuple[list[str], dict[str, Any]]:
+def _split_json_jws(text: str) -> tuple[list[str], dict[str, Any]]:
     """Return the three parts of a JSON-serialized token, and its unprotected header."""
     document = parse_json_object(text.encode("utf-8", "replace"), unique=True) or {}
     match document.get("signatures") or [document]:
@@ -207,22 +207,22 @@ def parse_key_set(body: bytes) -> list[Key]:
     keys = []
     for row in rows:
         try:
-            public = _key_of_row(row)
+            public_key = _parse_jwk(row)
         except (ValueError, KeyError, TypeError, AttributeError, binascii.Error):
             continue
-        if public is not None and _is_usable_key(public):
-            keys.append(Key(public, str(row.get("kid") or "")))
+        if public_key is not None and _is_usable_key(public_key):
+            keys.append(Key(public_key, str(row.get("kid") or "")))
     return keys
 
 
-_CURVES_OF_KEYS: Mapping[str, ec.EllipticCurve] = {
+_CURVES_BY_NAME: Mapping[str, ec.EllipticCurve] = {
     "P-256": ec.SECP256R1(),
     "P-384": ec.SECP384R1(),
     "P-521": ec.SECP521R1(),
 }
 
 
-def _key_of_row(row: Any) -> PublicKey | None:
+def _parse_jwk(row: Any) -> PublicKey | None:
     if row.get("use") == "enc" or row.get("d"):  # with `d` the private key is published, and anybody can sign
         return None
 
@@ -233,7 +233,7 @@ def _key_of_row(row: Any) -> PublicKey | None:
         case "RSA":
             return rsa.RSAPublicNumbers(number("e"), number("n")).public_key()
         case "EC":
-            return ec.EllipticCurvePublicNumbers(number("x"), number("y"), _CURVES_OF_KEYS[row["crv"]]).public_key()
+            return ec.EllipticCurvePublicNumbers(number("x"), number("y"), _CURVES_BY_NAME[row["crv"]]).public_key()
         case "OKP" if row["crv"] == "Ed25519":
             return ed25519.Ed25519PublicKey.from_public_bytes(_decode_base64url(row["x"]))
     return None

@@ -31,10 +31,10 @@ KEY_SOURCE_ERROR = (
 )
 
 
-def decode_config(form: type[Any], raw_config: Mapping[str, Any] | None) -> Any:
+def decode_config(config_type: type[Any], raw_config: Mapping[str, Any] | None) -> Any:
     """Decode an auth method's `Config` into a struct. Raises ValueError."""
     try:
-        config, unused_keys = decode(form, dict(raw_config or {}))
+        config, unused_keys = decode(config_type, dict(raw_config or {}))
         if unused_keys:
             raise ValueError(f"1 error(s) decoding:\n\n* '' has invalid keys: {', '.join(sorted(unused_keys))}")
     except ValueError as error:
@@ -73,22 +73,22 @@ def parse_claims(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
 
 def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> None:
     """Raise ValueError if the claims are malformed, have the wrong issuer or audience, or are not currently valid."""
-    is_discovered = bool(config.oidc_discovery_url)
-    for name in ("iss", "sub", "nonce", "at_hash") if is_discovered else ("iss", "sub", "jti"):
+    uses_oidc_discovery = bool(config.oidc_discovery_url)
+    for name in ("iss", "sub", "nonce", "at_hash") if uses_oidc_discovery else ("iss", "sub", "jti"):
         if not isinstance(claims.get(name), str | None):
             raise ValueError(f"failed to unmarshal claims: {name} is not a string")
-    audiences = _parse_audiences(claims, may_be_null=is_discovered)
+    audiences = _parse_audiences(claims, may_be_null=uses_oidc_discovery)
     problem: str | None
-    if not _is_of_issuer(config, claims.get("iss")):
+    if not _matches_issuer(config, claims.get("iss")):
         problem = f"{VALIDATION_FAILED}, invalid issuer claim (iss)"
     else:
-        problem = _id_token_time_problem(claims, now_s) if is_discovered else _time_problem(config, claims, now_s)
+        problem = _id_token_time_problem(claims, now_s) if uses_oidc_discovery else _time_problem(config, claims, now_s)
     problem = problem or _audience_problem(config, audiences)
     if problem:
         raise ValueError(f"error validating claims: {problem}")
 
 
-def _is_of_issuer(config: JWTConfig, claimed_issuer: str | None) -> bool:
+def _matches_issuer(config: JWTConfig, claimed_issuer: str | None) -> bool:
     if config.oidc_discovery_url == GOOGLE_ISSUER and claimed_issuer == GOOGLE_ISSUER.removeprefix("https://"):
         return config.bound_issuer in ("", GOOGLE_ISSUER, claimed_issuer)
     # compat: Consul ignores BoundIssuer when OIDC discovery is used.
@@ -105,12 +105,12 @@ def _time_problem(config: JWTConfig, claims: Mapping[str, Any], now_s: float) ->
         raise ValueError("no issue time, notbefore, or expiration time encoded in token")
     expires_at = expires_at or max(issued_at, not_before) + _leeway(config.expiration_leeway, CLAIM_LEEWAY_S)
     not_before = not_before or issued_at or expires_at - _leeway(config.not_before_leeway, CLAIM_LEEWAY_S)
-    skew = _leeway(config.clock_skew_leeway, CLOCK_LEEWAY_S)
-    if now_s + skew < not_before:
+    skew_s = _leeway(config.clock_skew_leeway, CLOCK_LEEWAY_S)
+    if now_s + skew_s < not_before:
         return f"{VALIDATION_FAILED}, token not valid yet (nbf)"
-    if now_s - skew > expires_at:
+    if now_s - skew_s > expires_at:
         return f"{VALIDATION_FAILED}, token is expired (exp)"
-    if now_s + skew < issued_at:
+    if now_s + skew_s < issued_at:
         return "square/go-jose/jwt: validation field, token issued in the future (iat)"
     return None
 
@@ -120,17 +120,17 @@ def _id_token_time_problem(claims: Mapping[str, Any], now_s: float) -> str | Non
 
     `exp` is required, and the leeway settings are ignored. Times may be given as strings.
     """
-    times = {}
+    time_claims = {}
     for name in ("iat", "nbf", "exp"):
         value = claims.get(name, 0)
         if value is None and name != "nbf":
             raise ValueError(f"failed to unmarshal claims: {name} is not a valid timestamp")
-        times[name] = _time_claim(
+        time_claims[name] = _time_claim(
             float(value) if isinstance(value, str) and _NUMBER_PATTERN.fullmatch(value) else value, name
         )
-    if times["exp"] < now_s:
-        return "oidc: token is expired" if times["exp"] else "oidc: token is expired: it has no exp"
-    if now_s + CLOCK_LEEWAY_S < times["nbf"]:
+    if time_claims["exp"] < now_s:
+        return "oidc: token is expired" if time_claims["exp"] else "oidc: token is expired: it has no exp"
+    if now_s + CLOCK_LEEWAY_S < time_claims["nbf"]:
         return "oidc: current time before the nbf (not before) time"
     return None
 
@@ -161,9 +161,9 @@ def _time_claim(value: Any, name: str) -> float:
     return float(int(value))
 
 
-def _leeway(given_ns: int, default_s: int) -> float:
+def _leeway(configured_ns: int, default_s: int) -> float:
     """Convert a leeway setting to seconds. Zero selects the default, and a negative value disables the leeway."""
-    return max(given_ns, 0) / NANOSECONDS_PER_SECOND if given_ns else default_s
+    return max(configured_ns, 0) / NANOSECONDS_PER_SECOND if configured_ns else default_s
 
 
 # --- identity -----------------------------------------------------------------------------------------------------
@@ -185,13 +185,13 @@ def identity_from_claims(config: JWTConfig, claims: Mapping[str, Any]) -> Identi
         for source, target in mappings.items()
         if (claim := _look_up_claim(claims, source)) is not None
     }
-    lists = {}
+    list_claims = {}
     for source, target in (config.list_claim_mappings or {}).items():
         if (claim := _look_up_claim(claims, source)) is not None:
             items = claim if isinstance(claim, list) else [claim]
-            lists[target] = tuple(text for item in items if (text := _claim_to_string(item, source)))
+            list_claims[target] = tuple(text for item in items if (text := _claim_to_string(item, source)))
     variables = {f"value.{name}": values.get(name, "") for name in mappings.values()}
-    return Identity(JWTFields(value=values, list=lists), variables)
+    return Identity(JWTFields(value=values, list=list_claims), variables)
 
 
 def _look_up_claim(claims: Mapping[str, Any], source: str) -> Any:

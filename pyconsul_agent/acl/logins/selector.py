@@ -70,16 +70,16 @@ def _evaluate(tree: Expression, subject: Subject, *, excludes: bool) -> bool:
         return True
     if not excludes or name not in subject.bound or tree.value is None:
         return False
-    operand = _with_small_letters(tree.value) if tree.operator == "Matches" else tree.value.lower()
+    operand = _lowercase_pattern(tree.value) if tree.operator == "Matches" else tree.value.lower()
     return _comparison_matches(Match(("text",), tree.operator, operand), _TextRow(text=subject.bound[name].lower()))
 
 
-def _with_small_letters(pattern: str) -> str:
+def _lowercase_pattern(pattern: str) -> str:
     """Lowercase the literal letters in a pattern, so that `^BANK$` becomes `^bank$`.
 
     Character classes are unchanged, because otherwise `[A-Z]` would exclude every name.
     """
-    return _CAPITAL_OR_SYNTAX.sub(lambda found: found[0].lower() if found[1] else found[0], pattern)
+    return _CAPITAL_OR_SYNTAX.sub(lambda match: match[0].lower() if match[1] else match[0], pattern)
 
 
 def _comparison_matches(comparison: Match, row: Any) -> bool:
