@@ -28,38 +28,40 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
     `read` looks up a config entry by kind and name.
     """
 
-    def referenced(reference: ResourceReference) -> ConfigEntry | None:
-        answer = read(reference.kind, reference.name)
-        if answer.is_denied and answer.value is None:
+    def read_referenced_entry(reference: ResourceReference) -> ConfigEntry | None:
+        result = read(reference.kind, reference.name)
+        if result.is_denied and result.value is None:
             report(f"{reference.kind} {reference.name}: the gateway's token needs mesh:read")
-        return answer.value.entry if answer.value else None
+        return result.value.entry if result.value else None
 
-    gateway_reply, bound = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
-    if gateway_reply is None or bound is None:
+    gateway_reply, bound_reply = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
+    if gateway_reply is None or bound_reply is None:
         return None
     if gateway_reply.entry is None:
         report(f"the gateway has no listeners, because the config entry {API_GATEWAY}/{name} does not exist")
     entry = gateway_reply.entry if isinstance(gateway_reply.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
-    binding = bound.entry if isinstance(bound.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
+    binding = (
+        bound_reply.entry if isinstance(bound_reply.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
+    )
     references = {listener.name: listener.routes or () for listener in binding.listeners or ()}
     routes: dict[str, list[Route]] = {}
     certificates: dict[ResourceReference, Certificate] = {}
     served_listeners = []
     for listener in entry.listeners or ():
-        referenced_entries = map(referenced, references.get(listener.name, ()))
+        referenced_entries = map(read_referenced_entry, references.get(listener.name, ()))
         routes[listener.name] = [
             route
             for route in referenced_entries
             if isinstance(route, Route) and _matches_listener(route, entry, listener)
         ]
-        missing = []
+        missing_references = []
         for reference in listener.tls.certificates or ():
-            if isinstance(certificate := referenced(reference), Certificate):
+            if isinstance(certificate := read_referenced_entry(reference), Certificate):
                 certificates[reference] = certificate
             elif read(reference.kind, reference.name).value is not None:
-                missing.append(f"{reference.kind} {reference.name}")
-        if missing:
-            report(f"listener {listener.name} is closed, because the {missing[0]} does not exist")
+                missing_references.append(f"{reference.kind} {reference.name}")
+        if missing_references:
+            report(f"listener {listener.name} is closed, because the {missing_references[0]} does not exist")
         else:
             served_listeners.append(listener)
     return APIGateway(replace(entry, listeners=tuple(served_listeners)), routes, certificates)
@@ -70,5 +72,5 @@ def _matches_listener(route: Route, gateway: APIGatewayConfigEntry, listener: AP
 
     This is rechecked here because the binding lags behind changes to routes and listeners.
     """
-    is_named = any(selects_listener(parent, gateway.name, listener) for parent in route.parents or ())
-    return is_named and listener.protocol == route.PROTOCOL
+    is_selected = any(selects_listener(parent, gateway.name, listener) for parent in route.parents or ())
+    return is_selected and listener.protocol == route.PROTOCOL

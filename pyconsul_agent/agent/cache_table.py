@@ -56,10 +56,10 @@ class LastRendering:
         self._format: Hashable = None
         self._body: bytes | None = None
 
-    def get(self, form: Hashable, render: Callable[[], bytes]) -> bytes:
-        """Return the memoized result of `render`, which must depend only on the value and `form`."""
-        if self._body is None or form != self._format:
-            self._format, self._body = form, render()
+    def get(self, format_key: Hashable, render: Callable[[], bytes]) -> bytes:
+        """Return the memoized result of `render`, which must depend only on the value and `format_key`."""
+        if self._body is None or format_key != self._format:
+            self._format, self._body = format_key, render()
         return self._body
 
 
@@ -106,12 +106,12 @@ class CacheEntry(MutableRecord, eq=False):
         """Return whether the old value may be served after a failed fetch (`stale-if-error`)."""
         return self.valid and self.age_s(now) < seconds(options.stale_if_error)
 
-    def backoff_s(self, draw: random.Random) -> float:
+    def backoff_s(self, rng: random.Random) -> float:
         """Return how long to delay the next refresh after consecutive failures."""
         if self.failures <= BACKOFF_FAILURES_MIN:
             return 0.0
         wait = backoff_s(self.failures - BACKOFF_FAILURES_MIN, 1.0, BACKOFF_MAX_S)
-        return wait * (1.0 + draw.random())
+        return wait * (1.0 + rng.random())
 
 
 class CacheTable:
@@ -132,8 +132,8 @@ class CacheTable:
 
     def set_rate_limit(self, rate: float, burst: int) -> None:
         """Apply new fetch rate limits after a reload."""
-        old = self._limits
-        self._limits = CacheLimits(rate, burst, old.entries_max, old.bytes_max)
+        old_limits = self._limits
+        self._limits = CacheLimits(rate, burst, old_limits.entries_max, old_limits.bytes_max)
 
     def find(self, key: bytes, now: float) -> CacheEntry | None:
         """Return the entry for `key`, if any, and mark it as recently used."""
@@ -196,9 +196,9 @@ class CacheTable:
     def _evict_entries(self, now: float) -> list[CacheEntry]:
         evicted_entries = self.expire(now)
         while len(self._entries) > self._limits.entries_max or self.size_bytes > self._limits.bytes_max:
-            oldest = next(iter(self._entries.values()))
-            self.drop(oldest)
-            evicted_entries.append(oldest)
+            oldest_entry = next(iter(self._entries.values()))
+            self.drop(oldest_entry)
+            evicted_entries.append(oldest_entry)
         return evicted_entries
 
     def fetch_delay_s(self, entry: CacheEntry, now: float) -> float:

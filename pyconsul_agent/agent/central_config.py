@@ -24,7 +24,7 @@ from pyconsul_agent.structs.methods import CONFIG_ENTRY_RESOLVE_SERVICE_CONFIG
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.version import REFERENCE, Presented
 
-FIRST_ANSWER_WAIT_S = 2.0
+FIRST_REPLY_WAIT_S = 2.0
 """How long a registration waits for its defaults.
 
 compat: Consul rejects the registration if the servers do not respond.
@@ -60,13 +60,15 @@ class CentralConfig:
 
     def register(self, service: NodeService) -> NodeService:
         """Start watching a new service's central defaults, and return the service with the known defaults merged in."""
-        before = self._forget_registration(service.id)
+        old_registration = self._forget_registration(service.id)
         if service.kind not in GATEWAY_KINDS and not (
             service.kind == CONNECT_PROXY and (service.proxy.destination_service_id or not self._needs_id)
         ):
             return service
-        is_same = before is not None and request_for(before.service).name == request_for(service).name
-        defaults = before.defaults if before is not None and is_same else None
+        is_same = (
+            old_registration is not None and request_for(old_registration.service).name == request_for(service).name
+        )
+        defaults = old_registration.defaults if old_registration is not None and is_same else None
         self._registrations[service.id] = _Registration(service, defaults)
         self._pending_defaults[service.id] = asyncio.get_running_loop().create_future()
         self._change_event.set()
@@ -85,7 +87,7 @@ class CentralConfig:
     async def wait_for_defaults(self) -> None:
         """Wait for the first attempt to read the defaults of each registration. Each one is waited for only once."""
         if futures := dict(self._pending_defaults):
-            await asyncio.wait(futures.values(), timeout=FIRST_ANSWER_WAIT_S)
+            await asyncio.wait(futures.values(), timeout=FIRST_REPLY_WAIT_S)
             for identity, future in futures.items():
                 if self._pending_defaults.get(identity) is future:
                     self._release_waiters(identity)
@@ -141,10 +143,10 @@ class CentralConfig:
             except ConsulError as error:
                 # Join failures are logged elsewhere, and a scheduler logs a token out just before it removes the
                 # service.
-                is_passing = isinstance(error, NoServers) or (
+                is_transient = isinstance(error, NoServers) or (
                     isinstance(error, UnknownToken) and failures < UNKNOWN_TOKEN_FAILURES_MAX
                 )
-                if str(error) != logged_error and not is_passing:
+                if str(error) != logged_error and not is_transient:
                     logged_error = str(error)
                     self._log.warn("Cannot read central configuration", service=service.id, error=logged_error)
                 index, failures = 0, failures + 1

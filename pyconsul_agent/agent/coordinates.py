@@ -25,9 +25,11 @@ def interval_s(members: int) -> float:
 
 def servers_support_coordinates(members: Sequence[Member]) -> bool:
     """Return whether there are live servers and all of them speak a protocol version that supports coordinates."""
-    servers = [m for m in members if m.tags.get("role") == "consul" and m.status is MemberStatus.ALIVE]
+    servers = [
+        member for member in members if member.tags.get("role") == "consul" and member.status is MemberStatus.ALIVE
+    ]
     return bool(servers) and all(
-        m.tags.get("vsn_max", "0").isdigit() and int(m.tags["vsn_max"]) >= PROTOCOL_MIN for m in servers
+        member.tags.get("vsn_max", "0").isdigit() and int(member.tags["vsn_max"]) >= PROTOCOL_MIN for member in servers
     )
 
 
@@ -47,8 +49,8 @@ async def send_coordinates(
     """
     while True:
         members = delegate.lan_members()
-        pause = interval_s(len(members))
-        await sleep(pause + rng.uniform(0, pause))
+        pause_s = interval_s(len(members))
+        await sleep(pause_s + rng.uniform(0, pause_s))
         if not servers_support_coordinates(delegate.lan_members()):
             continue
         request = CoordinateUpdateRequest(

@@ -87,7 +87,7 @@ async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str
     return count
 
 
-async def join_in_time(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> None:
+async def join_with_timeout(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> None:
     """Perform the first join. Raises JoinFailed if it fails for `FIRST_JOIN_S` or this node's ID is taken."""
     deadline = asyncio.get_running_loop().time() + FIRST_JOIN_S
     while True:
@@ -101,7 +101,7 @@ async def join_in_time(join: Join, addresses: Sequence[str], log: Log, *, pool: 
 
 
 async def join_with_own_name(
-    join: Join, addresses: Sequence[str], taken_by: Callable[[], str | None], log: Log, *, name: str
+    join: Join, addresses: Sequence[str], find_name_holder: Callable[[], str | None], log: Log, *, name: str
 ) -> None:
     """Join the LAN pool, and verify that no other live node has this node's name.
 
@@ -109,17 +109,17 @@ async def join_with_own_name(
     is repeated until the cluster has had time to notice. Raises JoinFailed if no address responds or the name remains
     taken.
     """
-    await join_in_time(join, addresses, log, pool="lan")
+    await join_with_timeout(join, addresses, log, pool="lan")
     for _ in range(NAME_ATTEMPTS):
-        if taken_by() is None:
+        if find_name_holder() is None:
             return
         await sleep(NAME_INTERVAL_S)
         try:
             await join(addresses)
         except NetError as error:
             raise JoinFailed(str(error)) from error
-    if (other := taken_by()) is not None:
-        raise JoinFailed(f"Node name {name!r} is taken by another node at {other}. Names must be unique!")
+    if (name_holder := find_name_holder()) is not None:
+        raise JoinFailed(f"Node name {name!r} is taken by another node at {name_holder}. Names must be unique!")
 
 
 async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
@@ -167,9 +167,11 @@ async def join_when_stranded(
     compat: Consul queries the cloud provider only until the first successful join. But a server may find only itself at
     that point, and all servers may later be replaced.
     """
-    first_s, attempts = max(rules.interval_s, FIRST_PAUSE_S), 0
+    first_pause_s, attempts = max(rules.interval_s, FIRST_PAUSE_S), 0
     while True:
-        await sleep(backoff_s(attempts, first_s, max(first_s, STRANDED_PAUSE_S_MAX)) * rng.uniform(0.5, 1.0))
+        await sleep(
+            backoff_s(attempts, first_pause_s, max(first_pause_s, STRANDED_PAUSE_S_MAX)) * rng.uniform(0.5, 1.0)
+        )
         attempts = attempts + 1 if is_stranded() else 0
         if attempts:
             with suppress(JoinFailed):  # the failure is already logged

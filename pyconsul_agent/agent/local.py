@@ -102,7 +102,7 @@ class LocalState:
         self.services: dict[str, ServiceEntry] = {}
         self.checks: dict[str, CheckEntry] = {}
         self.node_in_sync = False
-        self._has_compared = False
+        self._has_compared_catalog = False
         self._on_change = changed
         self._discard_output = discard_output
         self._tokens = tokens or OwnTokens()
@@ -149,15 +149,17 @@ class LocalState:
 
     def add_service(self, service: NodeService, token: str = "", *, from_config: bool = False) -> None:
         """Add or replace a service."""
-        before, tags = self.services.get(service.id), tuple(service.tags or ())
+        old_entry, tags = self.services.get(service.id), tuple(service.tags or ())
         # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
-        is_news = self._has_compared and (before is None or before.deleted or before.defined_tags != tags)
+        has_new_tags = self._has_compared_catalog and (
+            old_entry is None or old_entry.deleted or old_entry.defined_tags != tags
+        )
         entry = self.services[service.id] = ServiceEntry(
-            service, token, from_config=from_config, defined_tags=tags, has_new_tags=is_news
+            service, token, from_config=from_config, defined_tags=tags, has_new_tags=has_new_tags
         )
         # With tag override, the catalog's tags must be read again.
-        if before is not None and not service.enable_tag_override:
-            entry.in_sync = _is_in_catalog(before, entry) and before.service == service
+        if old_entry is not None and not service.enable_tag_override:
+            entry.in_sync = _is_in_catalog(old_entry, entry) and old_entry.service == service
         self._notify(service.id)
 
     def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
@@ -196,9 +198,12 @@ class LocalState:
             check = replace(check, output="")
         entry = CheckEntry(check, token, from_config=from_config)
         entry.critical_since = now if check.status == "critical" else None
-        before, self.checks[check.check_id] = self.checks.get(check.check_id), entry
+        old_entry, self.checks[check.check_id] = self.checks.get(check.check_id), entry
         entry.in_sync = (
-            before is not None and not before.deferred and _is_in_catalog(before, entry) and before.check == check
+            old_entry is not None
+            and not old_entry.deferred
+            and _is_in_catalog(old_entry, entry)
+            and old_entry.check == check
         )
         self._notify(check.service_id)
 
@@ -251,22 +256,22 @@ class LocalState:
 
     def carry_over(self, services: Mapping[str, ServiceEntry], checks: Mapping[str, CheckEntry]) -> None:
         """Restore check statuses after a reload, and mark unchanged entries as in sync if they were before."""
-        for identity, before in services.items():
+        for identity, old_service in services.items():
             entry = self.services.get(identity)
             if entry is not None and not entry.deleted:
-                is_same = entry.token == before.token and same_service(entry.service, before.service)
-                entry.in_sync = before.in_sync and is_same
-                entry.has_new_tags = before.has_new_tags or before.defined_tags != entry.defined_tags
-        for identity, old in checks.items():
+                is_same = entry.token == old_service.token and same_service(entry.service, old_service.service)
+                entry.in_sync = old_service.in_sync and is_same
+                entry.has_new_tags = old_service.has_new_tags or old_service.defined_tags != entry.defined_tags
+        for identity, old_check in checks.items():
             check = self.checks.get(identity)
             if check is None or check.deleted:
                 continue
-            output = "" if self._discard_output else old.check.output
-            check.check = replace(check.check, status=old.check.status, output=output)
-            check.critical_since = old.critical_since
+            output = "" if self._discard_output else old_check.check.output
+            check.check = replace(check.check, status=old_check.check.status, output=output)
+            check.critical_since = old_check.critical_since
             # The timer of a deferred output is gone, so that output must be sent now.
-            was_in_sync = old.in_sync and not old.deferred and check.token == old.token
-            check.in_sync = was_in_sync and same_check(check.check, old.check, ignore_output=False)
+            was_in_sync = old_check.in_sync and not old_check.deferred and check.token == old_check.token
+            check.in_sync = was_in_sync and same_check(check.check, old_check.check, ignore_output=False)
             self._notify(check.check.service_id)
 
     def set_meta(self, meta: Mapping[str, str]) -> None:
@@ -309,7 +314,7 @@ class LocalState:
 
     def compare(self, node: Node | None, services: Sequence[NodeService], checks: Sequence[HealthCheck]) -> None:
         """Mark the entries that differ from the servers' view of this node as out of sync."""
-        self._has_compared = True
+        self._has_compared_catalog = True
         self.node_in_sync = node is not None and (
             node.id == self.node.id
             and dict(node.tagged_addresses or {}) == dict(self.node.tagged_addresses)
@@ -361,20 +366,20 @@ class LocalState:
         writes: list[SyncRequest] = []
         if not self.node_in_sync:
             writes.append(SyncRequest(self._register_request(self._tokens.agent), node=True))
-        done: set[str] = set()
+        planned_check_ids: set[str] = set()
         for identity, entry in self.services.items():
             if entry.deleted:
                 writes.append(self._removal_sync_request(entry, service_id=identity))
             elif not entry.in_sync:
                 service_checks = self._unsynced_checks_of(identity, entry.token)
-                done.update(check.check_id for check in service_checks)
+                planned_check_ids.update(check.check_id for check in service_checks)
                 writes.append(self._service_sync_request(entry, service_checks))
         for identity, check_entry in self.checks.items():
             if check_entry.deleted:
                 service = self.services.get(check_entry.check.service_id)
                 if service is None or not service.deleted:
                     writes.append(self._removal_sync_request(check_entry, check_id=identity))
-            elif not check_entry.in_sync and identity not in done:
+            elif not check_entry.in_sync and identity not in planned_check_ids:
                 writes.append(self._check_sync_request(identity, check_entry))
         return writes
 
@@ -448,7 +453,7 @@ class LocalState:
                 for check_id in [k for k, e in self.checks.items() if e.deleted and e.check.service_id == identity]:
                     del self.checks[check_id]
             for identity in write.checks:
-                if (gone_check := self.checks.get(identity)) is not None and gone_check.deleted:
+                if (removed_check := self.checks.get(identity)) is not None and removed_check.deleted:
                     del self.checks[identity]
             return
         self.node_in_sync = True
@@ -484,10 +489,10 @@ class LocalState:
                 check_entry.in_sync = check_entry.refused = True
 
 
-def _is_in_catalog(before: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:
-    """Return whether `before` is in the catalog under the same token, so that an equal `entry` needs no write."""
-    is_there = before.in_sync and not before.deleted and not before.refused
-    return is_there and (before.token, before.from_config) == (entry.token, entry.from_config)
+def _is_in_catalog(old_entry: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:
+    """Return whether `old_entry` is in the catalog under the same token, so that an equal `entry` needs no write."""
+    was_synced = old_entry.in_sync and not old_entry.deleted and not old_entry.refused
+    return was_synced and (old_entry.token, old_entry.from_config) == (entry.token, entry.from_config)
 
 
 def same_service(local: NodeService, remote: NodeService) -> bool:

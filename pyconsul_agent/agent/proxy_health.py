@@ -20,20 +20,27 @@ FIXED_COST = 5
 """The work of building a sidecar without upstreams, as a multiple of the work for one upstream."""
 
 
-def with_new_health(resources: Resources, old: ProxySnapshot, new: ProxySnapshot) -> Resources | None:
-    """Return the resources of the sidecar `new`, given those of `old`.
+def with_new_health(resources: Resources, old_snapshot: ProxySnapshot, new_snapshot: ProxySnapshot) -> Resources | None:
+    """Return the resources of the sidecar `new_snapshot`, given those of `old_snapshot`.
 
     Return None if anything but checks has changed, if more than endpoints is affected, or if a full build is faster.
     """
-    if len(old.upstreams) != len(new.upstreams) or len(_inferred_upstreams(old)) != len(_inferred_upstreams(new)):
+    if len(old_snapshot.upstreams) != len(new_snapshot.upstreams) or len(_inferred_upstreams(old_snapshot)) != len(
+        _inferred_upstreams(new_snapshot)
+    ):
         return None
-    full_cost = _build_cost(new)
-    old, new = _with_changed_upstreams(old, new), _with_changed_upstreams(new, old)
-    if _build_cost(old) + _build_cost(new) >= full_cost or _without_checks(old) != _without_checks(new):
+    full_cost = _build_cost(new_snapshot)
+    old_snapshot, new_snapshot = (
+        _with_changed_upstreams(old_snapshot, new_snapshot),
+        _with_changed_upstreams(new_snapshot, old_snapshot),
+    )
+    if _build_cost(old_snapshot) + _build_cost(new_snapshot) >= full_cost or _without_checks(
+        old_snapshot
+    ) != _without_checks(new_snapshot):
         return None
-    before, after = ProxyResources(old), ProxyResources(new)
-    old_endpoints, new_endpoints = before.resources.pop(ENDPOINTS), after.resources.pop(ENDPOINTS)
-    if (before.resources, before.problems) != (after.resources, after.problems):
+    old_resources, new_resources = ProxyResources(old_snapshot), ProxyResources(new_snapshot)
+    old_endpoints, new_endpoints = old_resources.resources.pop(ENDPOINTS), new_resources.resources.pop(ENDPOINTS)
+    if (old_resources.resources, old_resources.problems) != (new_resources.resources, new_resources.problems):
         return None
     if not old_endpoints.items() <= resources[ENDPOINTS].items():  # another upstream has a cluster of the same name
         return None
@@ -49,24 +56,26 @@ def _inferred_upstreams(snapshot: ProxySnapshot) -> Sequence[InferredUpstream]:
 
 
 def _with_upstreams(
-    snapshot: ProxySnapshot, explicit: list[ResolvedUpstream], inferred_upstreams: list[InferredUpstream]
+    snapshot: ProxySnapshot, explicit_upstreams: list[ResolvedUpstream], inferred_upstreams: list[InferredUpstream]
 ) -> ProxySnapshot:
-    transparent = replace(snapshot.transparent, upstreams=inferred_upstreams) if snapshot.transparent else None
-    return replace(snapshot, upstreams=explicit, transparent=transparent)
+    transparent_targets = replace(snapshot.transparent, upstreams=inferred_upstreams) if snapshot.transparent else None
+    return replace(snapshot, upstreams=explicit_upstreams, transparent=transparent_targets)
 
 
-def _with_changed_upstreams(snapshot: ProxySnapshot, other: ProxySnapshot) -> ProxySnapshot:
-    """Return a snapshot without the upstreams that are the same in `other`."""
+def _with_changed_upstreams(snapshot: ProxySnapshot, other_snapshot: ProxySnapshot) -> ProxySnapshot:
+    """Return a snapshot without the upstreams that are the same in `other_snapshot`."""
     return _with_upstreams(
         snapshot,
         [
             upstream
-            for upstream, other_upstream in zip(snapshot.upstreams, other.upstreams, strict=True)
+            for upstream, other_upstream in zip(snapshot.upstreams, other_snapshot.upstreams, strict=True)
             if upstream != other_upstream
         ],
         [
             upstream
-            for upstream, other_upstream in zip(_inferred_upstreams(snapshot), _inferred_upstreams(other), strict=True)
+            for upstream, other_upstream in zip(
+                _inferred_upstreams(snapshot), _inferred_upstreams(other_snapshot), strict=True
+            )
             if upstream != other_upstream
         ],
     )

@@ -37,7 +37,7 @@ QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 SMALL_ROUND_READS = 50
 """The maximum number of reads in a small round. After a larger round, changes are batched before being reported."""
-REST_PER_READ_S, REST_MAX_S = 0.0015, 2.0
+DEBOUNCE_PER_READ_S, DEBOUNCE_MAX_S = 0.0015, 2.0
 PENDING_FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
 OUTAGE_ERRORS = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
@@ -123,8 +123,8 @@ class ProxyReads:
         for key in [key for key in self._watches if key not in self._round_requests]:
             self._watches.pop(key)[1].cancel()
         if len(self._round_requests) > SMALL_ROUND_READS and self._debounce_timer is None:
-            rest_s = min(len(self._round_requests) * REST_PER_READ_S, REST_MAX_S)
-            self._debounce_timer = asyncio.get_running_loop().call_later(rest_s, self._end_debounce)
+            debounce_s = min(len(self._round_requests) * DEBOUNCE_PER_READ_S, DEBOUNCE_MAX_S)
+            self._debounce_timer = asyncio.get_running_loop().call_later(debounce_s, self._end_debounce)
 
     def memoize(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
         """Return `compute(*arguments)`, or its result from the last round if its arguments and answers are the same.
@@ -133,11 +133,11 @@ class ProxyReads:
         """
         part = self._previous_memoized.get(name)
         if part is None or part.arguments != arguments:
-            outer, self._round_requests = self._round_requests, {}
+            outer_requests, self._round_requests = self._round_requests, {}
             try:
                 part = _MemoizedResult(arguments, self._round_requests, compute(*arguments))
             finally:
-                self._round_requests = outer
+                self._round_requests = outer_requests
         self._memoized_results[name] = part
         for key, is_needed in part.asked.items():
             self._round_requests[key] = is_needed or self._round_requests.get(key, False)
@@ -165,40 +165,48 @@ class ProxyReads:
 
     def missing(self) -> list[str]:
         """List the required reads in this round that have no value, each with its last error."""
-        answers = (self._watches[key][0] for key, is_needed in self._round_requests.items() if is_needed)
+        results = (self._watches[key][0] for key, is_needed in self._round_requests.items() if is_needed)
         return [
-            f"the {answer.what} ({answer.error or 'no response yet'})" for answer in answers if answer.value is None
+            f"the {result.what} ({result.error or 'no response yet'})" for result in results if result.value is None
         ]
 
     def cached(
-        self, what: str, kind: CacheType[RequestT, ReplyT], asked: RequestT, *, is_needed: bool = True
+        self, description: str, kind: CacheType[RequestT, ReplyT], request: RequestT, *, is_needed: bool = True
     ) -> LatestResult[ReplyT]:
-        """Return the latest reply to a request that the cache keeps up to date. `what` names it in the log."""
+        """Return the latest reply to a request that the cache keeps up to date. `description` names it in the log."""
         if not kind.refreshed:
-            return self.poll(what, kind, asked, is_needed=is_needed)
+            return self.poll(description, kind, request, is_needed=is_needed)
 
-        async def after(last: ReplyT | None) -> ReplyT:
-            index = 0 if last is None else max(last.index, 1)
+        async def after(last_reply: ReplyT | None) -> ReplyT:
+            index = 0 if last_reply is None else max(last_reply.index, 1)
             return (
-                await self._cache.get(kind, replace(asked, min_query_index=index, max_query_time=BLOCKING_WAIT))
+                await self._cache.get(kind, replace(request, min_query_index=index, max_query_time=BLOCKING_WAIT))
             ).value
 
         return self.follow(
-            cache_key(kind, asked), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(asked)
+            cache_key(kind, request),
+            description,
+            after,
+            is_needed=is_needed,
+            is_local=self._is_local_datacenter(request),
         )
 
     def poll(
-        self, what: str, kind: CacheType[RequestT, T], request: RequestT, *, is_needed: bool = True
+        self, description: str, kind: CacheType[RequestT, T], request: RequestT, *, is_needed: bool = True
     ) -> LatestResult[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
 
-        async def after(last: T | None) -> T:
-            if last is not None:
+        async def after(last_value: T | None) -> T:
+            if last_value is not None:
                 await sleep(QUERY_POLL_S)
             return (await self._cache.get(kind, replace(request, max_query_time=BLOCKING_WAIT))).value
 
         return self.follow(
-            cache_key(kind, request), what, after, is_needed=is_needed, is_local=self._is_local_datacenter(request)
+            cache_key(kind, request),
+            description,
+            after,
+            is_needed=is_needed,
+            is_local=self._is_local_datacenter(request),
         )
 
     def _is_local_datacenter(self, request: QueryOptions) -> bool:
@@ -207,52 +215,52 @@ class ProxyReads:
     def follow(
         self,
         key: Hashable,
-        what: str,
-        after: Callable[[T | None], Awaitable[T]],
+        description: str,
+        fetch_next: Callable[[T | None], Awaitable[T]],
         *,
         is_needed: bool = True,
         is_local: bool = True,
     ) -> LatestResult[T]:
-        """Return the latest result of `after`, which is called repeatedly with its previous result.
+        """Return the latest result of `fetch_next`, which is called repeatedly with its previous result.
 
         `is_local` says that the data is in this datacenter. The outage of another one must not hold up the proxy.
         """
         self._round_requests[key] = is_needed or self._round_requests.get(key, False)
         if key not in self._watches:
-            answer: LatestResult[T] = LatestResult(what=what)
-            reading = self._run(key, answer, after, is_local=is_local)
-            task = self._tasks.start_task(reading, f"proxy {self._proxy_id}: {what}")
-            self._watches[key] = answer, task
-        answer, task = self._watches[key]
+            result: LatestResult[T] = LatestResult(what=description)
+            coroutine = self._run(key, result, fetch_next, is_local=is_local)
+            task = self._tasks.start_task(coroutine, f"proxy {self._proxy_id}: {description}")
+            self._watches[key] = result, task
+        result, task = self._watches[key]
         if task.done():
             task.result()  # propagate bugs, so that the stream ends instead of serving stale data
-        return answer
+        return result
 
     async def _run(
-        self, key: Hashable, answer: LatestResult[T], after: Callable[[T | None], Awaitable[T]], *, is_local: bool
+        self, key: Hashable, result: LatestResult[T], fetch_next: Callable[[T | None], Awaitable[T]], *, is_local: bool
     ) -> None:
         logged_cause = ""
         while True:
             try:
-                value = await after(answer.value)
+                value = await fetch_next(result.value)
             except ConsulError as error:
                 cause = str(error).rpartition(FORWARDED_ERROR_PREFIX)[2]
                 if isinstance(error, UnknownToken):
                     self._on_change()  # the stream will end and log the error once
                 elif cause != logged_cause and not isinstance(error, NoServers):
-                    self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=answer.what, error=cause)
+                    self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=result.what, error=cause)
                 self._updated_requests.add(key)
-                answer.failures += 1
-                answer.error = cause
-                answer.is_denied |= isinstance(error, Forbidden)
-                answer.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
-                if cause != logged_cause or answer.failures == PENDING_FAILURES_MAX:
+                result.failures += 1
+                result.error = cause
+                result.is_denied |= isinstance(error, Forbidden)
+                result.is_in_outage = is_local and isinstance(error, OUTAGE_ERRORS)
+                if cause != logged_cause or result.failures == PENDING_FAILURES_MAX:
                     self._on_change()
                 logged_cause = cause
             else:
-                if value is not answer.value or answer.failures:
+                if value is not result.value or result.failures:
                     self._updated_requests.add(key)
                     self._on_change()
-                answer.value, answer.failures, answer.is_denied = value, 0, False
+                result.value, result.failures, result.is_denied = value, 0, False
                 logged_cause = ""
-            await sleep(backoff_s(answer.failures, PAUSE_MIN_S, PAUSE_MAX_S))
+            await sleep(backoff_s(result.failures, PAUSE_MIN_S, PAUSE_MAX_S))

@@ -147,7 +147,7 @@ class ProxyWatch:
         upstreams = self._resolve_upstreams(
             base, (upstream for upstream in proxy.upstreams or () if not upstream.centrally_configured)
         )
-        transparent = self._read_transparent_data(base) if proxy.mode == TRANSPARENT else None
+        transparent_targets = self._read_transparent_data(base) if proxy.mode == TRANSPARENT else None
         checks = self._sources.exposed_checks(proxy.destination_service_id) if proxy.expose.checks else ()
         if destination is None:
             return None
@@ -156,16 +156,18 @@ class ProxyWatch:
             leaf=destination.leaf,
             destinations=[destination],
             upstreams=upstreams,
-            transparent=transparent,
+            transparent=transparent_targets,
             exposed_checks=checks,
             agent_address=self._sources.address,
         )
 
     def _read_transparent_data(self, base: ProxySnapshot) -> TransparentTargets:
         """Read a transparent proxy's data. Traffic may not leave the mesh until the mesh entry is known to allow it."""
-        is_open = self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
+        allows_passthrough = (
+            self._mesh_entry().value is not None and not base.mesh.transparent_proxy.mesh_destinations_only
+        )
         watch = TransparentWatch(self._reads, self._datacenter, self._token)
-        return watch.read(base.service.proxy, partial(self._resolve_upstreams, base), passes_through=is_open)
+        return watch.read(base.service.proxy, partial(self._resolve_upstreams, base), passes_through=allows_passthrough)
 
     def _ingress_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
@@ -297,8 +299,8 @@ class ProxyWatch:
         return self._reads.cached("mesh entry", MESH_ENTRY, request)
 
     def _leaf(self, name: str, dns_names: tuple[str, ...] = ()) -> LatestResult[IssuedCert]:
-        async def after(last: IssuedCert | None) -> IssuedCert:
-            index = 0 if last is None else last.modify_index
+        async def after(last_leaf: IssuedCert | None) -> IssuedCert:
+            index = 0 if last_leaf is None else last_leaf.modify_index
             request = DCSpecificRequest(datacenter=self._datacenter, token=self._token, min_query_index=index)
             return (await self._sources.leaves(name, request, dns_names)).value
 
@@ -311,14 +313,14 @@ class ProxyWatch:
 
     def _known_instances(self, requests: dict[str, ServiceSpecificRequest], *, is_needed: bool) -> Instances:
         """Return the instances for the requests that are no longer pending."""
-        answers = {
+        results = {
             key: self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request, is_needed=is_needed)
             for key, request in requests.items()
         }
         return {
-            key: (answer.value.nodes if answer.value else None) or ()
-            for key, answer in answers.items()
-            if not answer.is_pending
+            key: (result.value.nodes if result.value else None) or ()
+            for key, result in results.items()
+            if not result.is_pending
         }
 
     def _resolve_upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:

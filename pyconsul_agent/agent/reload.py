@@ -85,8 +85,8 @@ def load(registry: Registry, definitions: Definitions) -> None:
 
 def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
     """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
-    runtime_ids, live = registry.state.runtime_service_ids(), registry.state.live_services()
-    definitions = _with_sidecar_ports(registry, definitions, (live[identity] for identity in runtime_ids))
+    runtime_ids, live_services = registry.state.runtime_service_ids(), registry.state.live_services()
+    definitions = _with_sidecar_ports(registry, definitions, (live_services[identity] for identity in runtime_ids))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):
             registry.validate_all(definition_checks(service))
@@ -106,6 +106,6 @@ def reload_definitions(registry: Registry, definitions: Definitions) -> None:
 
     `definitions` must come from `validate_definitions`. The catalog sees only the net changes.
     """
-    before = registry.unload()
+    previous_state = registry.unload()
     load(registry, definitions)
-    registry.carry_over(before)
+    registry.carry_over(previous_state)

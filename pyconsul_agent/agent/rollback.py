@@ -18,12 +18,12 @@ class Rollbacks:
         self._pending_logs: list[UndoLog] = []
         self._current_log: UndoLog | None = None
 
-    def record(self, journal: UndoLog, work: Callable[[], T]) -> T:
-        """Run `work` and record its changes in `journal`. The caller must call `close` afterwards."""
+    def record(self, journal: UndoLog, apply_change: Callable[[], T]) -> T:
+        """Run `apply_change` and record its changes in `journal`. The caller must call `close` afterwards."""
         self._pending_logs.append(journal)
         self._current_log = journal
         try:
-            return work()
+            return apply_change()
         finally:
             self._current_log = None
 

@@ -47,7 +47,7 @@ def load_tokens(files: Files, data_dir: str) -> dict[str, str]:
     return {TOKEN_KIND_BY_NAME[name]: secret for name, secret in body.items() if name in TOKEN_KIND_BY_NAME and secret}
 
 
-def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
+def recovery_token(files: Files, data_dir: str, new_uuid: Callable[[], str]) -> str:
     """Return the secret in `recovery.token`, creating the file if it is missing or damaged. Raises OSError.
 
     The secret survives restarts so that it is available when the disk is full.
@@ -55,7 +55,7 @@ def recovery_token(files: Files, data_dir: str, uuid: Callable[[], str]) -> str:
     path = f"{data_dir}/{RECOVERY_FILE_NAME}"
     secret = files.read(path, bytes_max=FILE_BYTES_MAX).decode("ascii", "replace").strip() if files.exists(path) else ""
     if not RECOVERY_TOKEN_PATTERN.fullmatch(secret):
-        secret = uuid()
+        secret = new_uuid()
         files.write_atomic(path, f"{secret}\n".encode(), mode=0o600)
     return secret
 

@@ -22,5 +22,5 @@ class HTTPPoster:
             url=handler.url, method=handler.method, headers=tuple(headers), body=body, skip_verify=handler.skip_verify
         )
         response_body = HeadBuffer(OUTPUT_BYTES_MAX)
-        answer = await self._client.ask(request, response_body, timeout_s=handler.timeout_s)
-        return answer.status, response_body.data
+        response = await self._client.ask(request, response_body, timeout_s=handler.timeout_s)
+        return response.status, response_body.data

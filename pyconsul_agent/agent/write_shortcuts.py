@@ -31,8 +31,8 @@ class WriteFastPath(Protocol):
     def is_open(self) -> bool:
         """Return whether the fast path currently accepts simple KV writes."""
 
-    def write(self, body: bytes, answered: ReplyCallback) -> bool:
+    def write(self, body: bytes, on_reply: ReplyCallback) -> bool:
         """Start a `KVS.Apply` call with this encoded request. Return False if nothing was done.
 
-        Call this immediately after `is_open`. `answered` is called once, in a later event loop callback.
+        Call this immediately after `is_open`. `on_reply` is called once, in a later event loop callback.
         """

@@ -27,9 +27,9 @@ ANSWER_BYTES_MAX = 256 * 1024
 FRAME_HEADER_BYTES = 8
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `docker` check."""
-    return tools.docker.probe(check, output_bytes_max=output_bytes_max)
+    return dependencies.docker.probe(check, output_bytes_max=output_bytes_max)
 
 
 class DockerFailed(Exception):
@@ -60,8 +60,8 @@ class OutputDecoder:
                 self._frame_bytes_left = max(self._frame_bytes_left - len(chunk), 0)
                 self._body.feed(chunk)
                 continue
-            missing = FRAME_HEADER_BYTES - len(self._frame_header)
-            self._frame_header, data = self._frame_header + data[:missing], data[missing:]
+            missing_bytes = FRAME_HEADER_BYTES - len(self._frame_header)
+            self._frame_header, data = self._frame_header + data[:missing_bytes], data[missing_bytes:]
             if self._frame_header[0] > 2 or self._frame_header[1:4].strip(b"\0"):
                 self._is_unframed = True
                 self._body.feed(self._frame_header)
@@ -79,7 +79,7 @@ class DockerExecutor:
 
     def probe(self, check: CheckType, *, output_bytes_max: int) -> Probe:
         """Run the check's command in its container, and map the exit code to a status."""
-        container = check.docker_container_id
+        container_id = check.docker_container_id
         exec_id = ""
 
         async def probe() -> Result:
@@ -89,21 +89,21 @@ class DockerExecutor:
                     return Result(CRITICAL, "the command from a previous run has not finished yet")
                 exec_id = await self._create_exec(check)
                 output = await self._run(exec_id, check, output_bytes_max)
-                code = (await self._inspect_exec(exec_id)).get("ExitCode")
+                exit_code = (await self._inspect_exec(exec_id)).get("ExitCode")
             except DockerFailed as error:
                 return Result(CRITICAL, str(error))
             except NetTimeout:
                 return Result(CRITICAL, "context deadline exceeded")
             except NetError as error:
                 self._api_version = None  # the Engine may come back with a different version
-                return Result(CRITICAL, f"create exec failed for container {container}: {error}")
-            return Result(script_status(code if isinstance(code, int) else -1), output)
+                return Result(CRITICAL, f"create exec failed for container {container_id}: {error}")
+            return Result(script_status(exit_code if isinstance(exit_code, int) else -1), output)
 
         return probe
 
     async def _create_exec(self, check: CheckType) -> str:
         """Create an exec instance without starting it, and return its ID."""
-        container = check.docker_container_id
+        container_id = check.docker_container_id
         exec_config = {
             "AttachStdin": False,
             "AttachStdout": True,
@@ -112,12 +112,12 @@ class DockerExecutor:
             "Cmd": list(check.script_args or ()),
         }
         response_body = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._send_request(
-            "POST", f"/containers/{quote(container, safe='')}/exec", response_body, CALL_TIMEOUT_S, exec_config
+        response = await self._send_request(
+            "POST", f"/containers/{quote(container_id, safe='')}/exec", response_body, CALL_TIMEOUT_S, exec_config
         )
-        if answer.status == 404:
-            raise DockerFailed(f"create exec failed for unknown container {container}")
-        _require_status(answer, 201, f"create exec failed for container {container}", response_body.data)
+        if response.status == 404:
+            raise DockerFailed(f"create exec failed for unknown container {container_id}")
+        _require_status(response, 201, f"create exec failed for container {container_id}", response_body.data)
         return quote(str(_parse_json_object(response_body.data).get("Id", "")), safe="")
 
     async def _run(self, run: str, check: CheckType, limit: int) -> str:
@@ -125,17 +125,21 @@ class DockerExecutor:
         output_buffer = TailBuffer(limit)
         timeout_s = seconds(check.timeout) or DEFAULT_COMMAND_TIMEOUT_S
         start = {"Detach": False, "Tty": False}
-        answer = await self._send_request("POST", f"/exec/{run}/start", OutputDecoder(output_buffer), timeout_s, start)
-        _require_status(answer, 200, f"start exec failed for container {check.docker_container_id}", output_buffer.data)
-        if answer.problem:
-            raise NetTimeout(answer.problem)
+        response = await self._send_request(
+            "POST", f"/exec/{run}/start", OutputDecoder(output_buffer), timeout_s, start
+        )
+        _require_status(
+            response, 200, f"start exec failed for container {check.docker_container_id}", output_buffer.data
+        )
+        if response.problem:
+            raise NetTimeout(response.problem)
         return with_capture_note(output_buffer.data, output_buffer.total, limit)
 
     async def _inspect_exec(self, run: str) -> dict[str, Any]:
         """Return the state of an exec instance, or an empty dict if the Engine no longer knows it."""
         response_body = HeadBuffer(ANSWER_BYTES_MAX)
-        answer = await self._send_request("GET", f"/exec/{run}/json", response_body, CALL_TIMEOUT_S)
-        return _parse_json_object(response_body.data) if answer.status == 200 else {}
+        response = await self._send_request("GET", f"/exec/{run}/json", response_body, CALL_TIMEOUT_S)
+        return _parse_json_object(response_body.data) if response.status == 200 else {}
 
     async def _send_request(
         self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None
@@ -153,11 +157,11 @@ class DockerExecutor:
             raise DockerFailed(str(error)) from None
 
 
-def _require_status(answer: ResponseHead, status: int, words: str, body: bytes) -> None:
+def _require_status(response: ResponseHead, status: int, error_prefix: str, body: bytes) -> None:
     """Raise DockerFailed unless the response has the expected status."""
-    if answer.status != status:
+    if response.status != status:
         text = body[:ERROR_BYTES_MAX].decode("utf-8", "replace")
-        raise DockerFailed(f"{words} with status {answer.status}: {text}")
+        raise DockerFailed(f"{error_prefix} with status {response.status}: {text}")
 
 
 def _parse_json_object(data: bytes) -> dict[str, Any]:

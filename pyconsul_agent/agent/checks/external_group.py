@@ -75,8 +75,8 @@ class CheckRunnerGroup:
         own_key = PREFIX + self._node.encode(errors="surrogateescape")
         if (sessions_by_key := await self._fetch_locked_keys()).get(own_key) != self._session:
             entry = DirEntry(key=own_key, session=self._session)
-            lock = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=entry, token=self._token())
-            if not await self._caller.call(methods.KVS_APPLY, lock):
+            lock_request = KVSRequest(datacenter=self._datacenter, op="lock", dir_ent=entry, token=self._token())
+            if not await self._caller.call(methods.KVS_APPLY, lock_request):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} is locked by another session")
             if own_key not in (sessions_by_key := await self._fetch_locked_keys()):
                 raise RPCError(f"the key {PREFIX.decode()}{self._node} cannot be read")
@@ -104,8 +104,8 @@ class CheckRunnerGroup:
 
     async def _fetch_locked_keys(self) -> dict[bytes, str]:
         """Return the locked keys and their sessions. Reports may be large, so values are read only after a change."""
-        listing = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
-        names = await self._caller.call(methods.KVS_LIST_KEYS, listing)
+        list_request = KeyListRequest(datacenter=self._datacenter, prefix=PREFIX, token=self._token())
+        names = await self._caller.call(methods.KVS_LIST_KEYS, list_request)
         if (names.index, names.keys) != self._last_listing:
             request = KeyRequest(datacenter=self._datacenter, key=PREFIX, token=self._token())
             self._entries = (await self._caller.call(methods.KVS_LIST, request)).entries or ()

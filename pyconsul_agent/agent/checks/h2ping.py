@@ -15,7 +15,7 @@ from pyconsul_agent.structs.checks import CheckType
 PING_PAYLOAD = b"consul\0\0"
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `h2ping` check: an HTTP/2 PING, over TLS unless `h2ping_use_tls` is false."""
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     target = check.h2ping
@@ -23,15 +23,15 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     async def run() -> Result:
         is_connected = False
 
-        async def ping(wire: HTTP2Client) -> None:
+        async def ping(client: HTTP2Client) -> None:
             nonlocal is_connected
             is_connected = True
-            await _ping(wire)
+            await _ping(client)
 
         try:
             _, host, port = split_target(target)
             async with timeout(timeout_s):
-                await run_over_http2(tools, host, port, check, ping, tls=check.h2ping_use_tls)
+                await run_over_http2(dependencies, host, port, check, ping, tls=check.h2ping_use_tls)
         except (NetError, OSError, ValueError, TimeoutError) as error:
             if not is_connected:
                 timeout_message = f"dial tcp {target}: i/o timeout"
@@ -44,10 +44,10 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     return run
 
 
-async def _ping(wire: HTTP2Client) -> None:
-    wire.h2.ping(PING_PAYLOAD)
-    await wire.flush()
+async def _ping(client: HTTP2Client) -> None:
+    client.h2.ping(PING_PAYLOAD)
+    await client.flush()
     while True:
-        for event in await wire.events():
+        for event in await client.events():
             if isinstance(event, h2.events.PingAckReceived) and event.ping_data == PING_PAYLOAD:
                 return

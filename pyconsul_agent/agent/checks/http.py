@@ -24,18 +24,18 @@ SEARCHED_INLINE_BYTES_MAX = 16 * 1024
 class _HeadAndTail:
     """Keeps the start of a body for expectations, and its end for the output."""
 
-    def __init__(self, start_bytes: int, end_bytes: int) -> None:
-        self.start = HeadBuffer(start_bytes)
-        self.end = TailBuffer(end_bytes)
+    def __init__(self, head_bytes: int, tail_bytes: int) -> None:
+        self.start = HeadBuffer(head_bytes)
+        self.end = TailBuffer(tail_bytes)
 
     def feed(self, data: bytes) -> None:
         self.start.feed(data)
         self.end.feed(data)
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `http` check."""
-    return http_probe(check, tools.http, output_bytes_max=output_bytes_max, blocking=tools.blocking)
+    return http_probe(check, dependencies.http, output_bytes_max=output_bytes_max, blocking=dependencies.blocking)
 
 
 def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, blocking: Blocking | None = None) -> Probe:
@@ -43,38 +43,42 @@ def http_probe(check: CheckType, client: Client, *, output_bytes_max: int, block
     timeout_s = seconds(check.timeout) or TIMEOUT_S
     request = build_request(check)
     display_url = redacted_url(request.url)
-    expect = check.expect or Expectation()
-    start_bytes = expectations.BODY_BYTES_MAX if expect.body or expect.json else 0
+    expectation = check.expect or Expectation()
+    head_bytes = expectations.BODY_BYTES_MAX if expectation.body or expectation.json else 0
 
     async def probe() -> Result:
-        body = _HeadAndTail(start_bytes, output_bytes_max)
+        body = _HeadAndTail(head_bytes, output_bytes_max)
         try:
-            answer = await client.ask(request, body, timeout_s=timeout_s)
+            response = await client.ask(request, body, timeout_s=timeout_s)
         except NetError as error:
             return Result(CRITICAL, str(error))
-        judge = partial(_evaluate_response, expect, answer, body.start, follows_redirects=request.follows)
-        is_long = expect.body and body.start.total > SEARCHED_INLINE_BYTES_MAX
-        status, failures = await blocking(judge) if blocking and is_long else judge()
-        summary = f"{answer.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
+        evaluate = partial(_evaluate_response, expectation, response, body.start, follows_redirects=request.follows)
+        is_large_body = expectation.body and body.start.total > SEARCHED_INLINE_BYTES_MAX
+        status, failures = await blocking(evaluate) if blocking and is_large_body else evaluate()
+        summary = f"{response.status_text} Output: {body.end.data.decode('utf-8', 'replace')}"
         return Result(status, "\n".join([*failures, f"HTTP {request.method} {display_url}: {summary}"]))
 
     return probe
 
 
 def _evaluate_response(
-    expect: Expectation, answer: ResponseHead, body: HeadBuffer, *, follows_redirects: bool
+    expectation: Expectation, response: ResponseHead, body: HeadBuffer, *, follows_redirects: bool
 ) -> tuple[str, list[str]]:
     """Return the check's status and the failed expectations. The body is evaluated only if the status code passes."""
-    if expect.status:
-        if failure := expectations.status_failure(expect.status, answer.status, follow_redirects=follows_redirects):
+    if expectation.status:
+        if failure := expectations.status_failure(
+            expectation.status, response.status, follow_redirects=follows_redirects
+        ):
             return CRITICAL, [failure]
-    elif (status := http_status(answer.status)) != PASSING:
+    elif (status := http_status(response.status)) != PASSING:
         return status, []
-    if not (expect.body or expect.json):
+    if not (expectation.body or expectation.json):
         return PASSING, []
-    if answer.problem:
-        return CRITICAL, [f"Expect.{'Body' if expect.body else 'JSON'}: wanted a complete body, got {answer.problem}"]
-    failures = expectations.body_failures(expect, body.data, body.total, answer.headers.get("content-type", ""))
+    if response.problem:
+        return CRITICAL, [
+            f"Expect.{'Body' if expectation.body else 'JSON'}: wanted a complete body, got {response.problem}"
+        ]
+    failures = expectations.body_failures(expectation, body.data, body.total, response.headers.get("content-type", ""))
     return CRITICAL if failures else PASSING, failures
 
 

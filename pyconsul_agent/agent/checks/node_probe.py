@@ -23,7 +23,9 @@ FALLBACK_PORTS = (80, 443)
 TRACEROUTE_PORT = 33434
 
 
-def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], tools: CheckDependencies) -> Probe:
+def node_probe(
+    address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], dependencies: CheckDependencies
+) -> Probe:
     """Create the probe. `ports_of` returns the node's service ports; it is called first and after each failure."""
     ports: Sequence[int] = ()
 
@@ -32,12 +34,12 @@ def node_probe(address: str, ports_of: Callable[[], Awaitable[Sequence[int]]], t
         ports = ports or (await ports_of())[:PORTS_MAX] or FALLBACK_PORTS
         try:
             async with timeout(PROBE_TIMEOUT_S):
-                hosts = await tools.resolver.resolve(address)
+                hosts = await dependencies.resolver.resolve(address)
         except (NetError, TimeoutError) as error:
             return Result(
                 CRITICAL, f"Node {address} is not reachable: {str(error) or 'its name could not be resolved'}"
             )
-        if await _is_reachable(tools.net, hosts[:ADDRESSES_MAX], ports):
+        if await _is_reachable(dependencies.net, hosts[:ADDRESSES_MAX], ports):
             return Result(PASSING, f"Node {address} is reachable")
         tried_ports, ports = ", ".join(map(str, ports)), ()
         return Result(

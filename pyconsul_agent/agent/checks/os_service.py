@@ -11,9 +11,9 @@ from pyconsul_agent.structs.checks import CheckType
 STATE_BYTES_MAX = 256
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for an `os_service` check."""
-    return os_service_probe(check, tools.process)
+    return os_service_probe(check, dependencies.process)
 
 
 def os_service_probe(check: CheckType, process: Process) -> Probe:

@@ -10,9 +10,9 @@ from pyconsul_agent.env.base import Process
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `python` check."""
-    return python_probe(check, tools.process, output_bytes_max=output_bytes_max)
+    return python_probe(check, dependencies.process, output_bytes_max=output_bytes_max)
 
 
 def python_probe(check: CheckType, process: Process, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> Probe:

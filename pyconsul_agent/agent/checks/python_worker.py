@@ -36,8 +36,8 @@ def call_function(target: str) -> object:
     if inspect.isawaitable(result):
         import asyncio
 
-        async def whole(waiting: object = result) -> object:
-            return await waiting  # type: ignore[misc]
+        async def whole(awaitable: object = result) -> object:
+            return await awaitable  # type: ignore[misc]
 
         return asyncio.run(whole())
     return result

@@ -59,11 +59,11 @@ async def _fetch_result(
     )
     reply = await caller.call(HEALTH_NODE_CHECKS, request)
     rows = [row for row in reply.health_checks or () if row.service_id in ("", check.alias_service)]
-    exists = True
+    service_exists = True
     if check.alias_service:
         now = NodeSpecificRequest(datacenter=datacenter, node=check.alias_node, token=token, allow_stale=True)
         node_services = (await caller.call(CATALOG_NODE_SERVICE_LIST, now)).node_services
-        exists = any(service.id == check.alias_service for service in node_services.services or ())
-    result = alias_result(check.alias_service, exists, rows, node=check.alias_node)
+        service_exists = any(service.id == check.alias_service for service in node_services.services or ())
+    result = alias_result(check.alias_service, service_exists, rows, node=check.alias_node)
     # If the index went backwards, the history has changed: start over. A reply without one must not cause a busy loop.
     return result, reply.index if reply.index > index or index == 0 else (index if reply.index == index else 0)

@@ -77,10 +77,10 @@ class CheckDependencies(Record):
 MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 
 
-def create_probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def create_probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
     module = import_module(f"{__package__}.{check_kinds(check)[0].name}")
-    return cast(MakeProbe, module.probe)(check, tools, output_bytes_max)
+    return cast(MakeProbe, module.probe)(check, dependencies, output_bytes_max)
 
 
 def create_thresholds(check: CheckType) -> Thresholds:
@@ -159,11 +159,11 @@ def split_address(target: str) -> tuple[str, int]:
 
 
 async def tls_for_check(
-    check: CheckType, host: str, tools: CheckDependencies, protocol: str
+    check: CheckType, host: str, dependencies: CheckDependencies, protocol: str
 ) -> tuple[ssl.SSLContext, str]:
     """Return a check's TLS context and expected server name for `host`. `protocol` is the ALPN name, or ""."""
-    rules = tools.tls.now.checks
-    context = await tools.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
+    rules = dependencies.tls.now.checks
+    context = await dependencies.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
     return context, rules.name(check.tls_server_name, host)
 
 
@@ -216,19 +216,19 @@ class TTLTimer:
                 await self._update_event.wait()
 
 
-def alias_result(service_id: str, exists: bool, checks: Sequence[HealthCheck], *, node: str = "") -> Result:
+def alias_result(service_id: str, service_exists: bool, checks: Sequence[HealthCheck], *, node: str = "") -> Result:
     """Compute an alias's status from the checks of its service and node. Pass `node` only for a remote node."""
-    if service_id and not exists:
+    if service_id and not service_exists:
         return Result(CRITICAL, f"Service {service_id} could not be found on node {node}")
-    worst = None
+    worst_check = None
     for check in checks:
         if check.status == CRITICAL:
-            worst = check
+            worst_check = check
             break
-        if check.status == WARNING and worst is None:
-            worst = check
-    if worst is not None:
-        return Result(worst.status, f'Aliased check "{worst.name}" failing: {worst.output}')
+        if check.status == WARNING and worst_check is None:
+            worst_check = check
+    if worst_check is not None:
+        return Result(worst_check.status, f'Aliased check "{worst_check.name}" failing: {worst_check.output}')
     return Result(PASSING, "All checks passing." if checks else "No checks found.")
 
 

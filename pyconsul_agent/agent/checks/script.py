@@ -14,9 +14,9 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 SCRIPT_TIMEOUT_S = 30.0
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `script` check."""
-    return script_probe(check, tools.process, output_bytes_max=output_bytes_max)
+    return script_probe(check, dependencies.process, output_bytes_max=output_bytes_max)
 
 
 def script_probe(check: CheckType, process: Process, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> Probe:

@@ -17,7 +17,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `tcp` check.
 
     It connects to any of the host's addresses, performs a handshake if `tcp_use_tls` is set, and closes the connection.
@@ -27,9 +27,9 @@ def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> 
     async def run() -> Result:
         try:
             host, port = split_address(check.tcp)
-            tls, name = await tls_for_check(check, host, tools, "") if check.tcp_use_tls else (None, "")
+            tls, name = await tls_for_check(check, host, dependencies, "") if check.tcp_use_tls else (None, "")
             _, writer = await open_by_name(
-                tools.net, tools.resolver, host, port, timeout_s=timeout_s, tls=tls, server_name=name
+                dependencies.net, dependencies.resolver, host, port, timeout_s=timeout_s, tls=tls, server_name=name
             )
         except NetError as error:
             return Result(CRITICAL, str(error))

@@ -13,9 +13,9 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 
 
-def probe(check: CheckType, tools: CheckDependencies, output_bytes_max: int) -> Probe:
+def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `udp` check."""
-    return udp_probe(check, tools.net, tools.resolver)
+    return udp_probe(check, dependencies.net, dependencies.resolver)
 
 
 def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:

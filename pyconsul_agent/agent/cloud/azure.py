@@ -60,14 +60,14 @@ CLOUDS = {
 class AzureProvider:
     """The `discovery.Provider` that lists Azure network interfaces."""
 
-    def __init__(self, environ: Mapping[str, str], rest: RESTClient) -> None:
+    def __init__(self, environ: Mapping[str, str], rest_client: RESTClient) -> None:
         self._environ = environ
-        self._rest = rest
+        self._rest = rest_client
 
     async def __call__(self, settings: Settings) -> list[str]:
         cloud = self._cloud_urls(settings)
         subscription = self._setting_or_env(settings, "subscription_id") or await self._fetch_own_subscription()
-        first = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
+        first_url = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
         session = Session(self._rest, RESOURCE_MANAGER_API, partial(self._fetch_token, settings, cloud))
         addresses: list[str] = []
         while True:
@@ -81,7 +81,7 @@ class AzureProvider:
             if not page.get("nextLink"):
                 return addresses
             url = str(page["nextLink"])
-            if not _is_same_origin(url, first):  # the request would carry the access token
+            if not _is_same_origin(url, first_url):  # the request would carry the access token
                 raise NetError(
                     f"{RESOURCE_MANAGER_API.name} returned a next-page link to a different host, which was not followed"
                 )
@@ -93,10 +93,10 @@ class AzureProvider:
         cloud = CLOUDS.get((self._environ.get("AZURE_ENVIRONMENT") or "AzurePublicCloud").lower())
         if cloud is None:
             raise NetError("AZURE_ENVIRONMENT must be AzurePublicCloud, AzureUSGovernmentCloud or AzureChinaCloud")
-        login = self._environ.get("AZURE_AUTHORITY_HOST") or cloud.login
-        if "://" not in login:
-            login = f"https://{login}"
-        return Cloud(api=(settings.get("endpoint") or cloud.api).rstrip("/"), login=login.rstrip("/"))
+        login_url = self._environ.get("AZURE_AUTHORITY_HOST") or cloud.login
+        if "://" not in login_url:
+            login_url = f"https://{login_url}"
+        return Cloud(api=(settings.get("endpoint") or cloud.api).rstrip("/"), login=login_url.rstrip("/"))
 
     async def _fetch_token(self, settings: Settings, cloud: Cloud) -> str:
         """Return a new access token, using the client secret if there is one, or else the managed identity."""
@@ -105,20 +105,22 @@ class AzureProvider:
             self._setting_or_env(settings, "secret_access_key"),
         )
         if not secret:
-            return await self._token_of_managed_identity(client, cloud)
+            return await self._managed_identity_token(client, cloud)
         tenant = self._setting_or_env(settings, "tenant_id")
         if not (tenant and client):
             raise NetError("a client secret also needs tenant_id and client_id, or ARM_TENANT_ID and ARM_CLIENT_ID")
-        form = {
+        form_fields = {
             "grant_type": "client_credentials",
             "client_id": client,
             "client_secret": secret,
             "scope": f"{cloud.api}/.default",
         }
-        call = Call(url=f"{cloud.login}/{_quote_segment(tenant)}/oauth2/v2.0/token", form=form, secrets=(secret,))
+        call = Call(
+            url=f"{cloud.login}/{_quote_segment(tenant)}/oauth2/v2.0/token", form=form_fields, secrets=(secret,)
+        )
         return await self._rest.access_token(LOGIN_SERVICE, call)
 
-    async def _token_of_managed_identity(self, client: str, cloud: Cloud) -> str:
+    async def _managed_identity_token(self, client: str, cloud: Cloud) -> str:
         for name in UNSUPPORTED_VARIABLES:
             if self._environ.get(name):
                 raise NetError(f"{name} is not supported: use a client secret or a managed identity")
@@ -154,9 +156,9 @@ def _listing_path(subscription: str, settings: Settings) -> str:
     return f"{path}/virtualMachineScaleSets/{_quote_segment(settings['vm_scale_set'])}/networkInterfaces"
 
 
-def _is_same_origin(url: str, other: str) -> bool:
+def _is_same_origin(url: str, other_url: str) -> bool:
     try:
-        return len({(parsed.scheme, parsed.host, parsed.port) for parsed in (parse(url), parse(other))}) == 1
+        return len({(parsed.scheme, parsed.host, parsed.port) for parsed in (parse(url), parse(other_url))}) == 1
     except BadURL:
         return False
 

@@ -37,10 +37,10 @@ class Discovery:
 
         Raises NetError if there are none.
         """
-        answers = await asyncio.gather(*map(self._find_addresses, join_addresses))
-        all_addresses = [address for addresses, _ in answers for address in addresses]
+        results = await asyncio.gather(*map(self._find_addresses, join_addresses))
+        all_addresses = [address for addresses, _ in results for address in addresses]
         if not all_addresses:
-            raise NetError(f"No servers to join: {'; '.join(problem for _, problem in answers)}")
+            raise NetError(f"No servers to join: {'; '.join(problem for _, problem in results)}")
         return list(dict.fromkeys(all_addresses))
 
     async def _find_addresses(self, text: str) -> tuple[list[str], str]:
@@ -72,7 +72,7 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
         )
     except OSError as error:
         raise NetError(f"{sys.executable}: {error.strerror or error}") from None
-    last = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # any warnings precede the last line
+    last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # any warnings precede the last line
     if result.exit_code != 0:
-        raise NetError(last or f"the lookup exited with code {result.exit_code}")
-    return list(json.loads(last))
+        raise NetError(last_line or f"the lookup exited with code {result.exit_code}")
+    return list(json.loads(last_line))

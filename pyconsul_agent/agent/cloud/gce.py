@@ -26,9 +26,9 @@ SKIPPED_STATES = ("STOPPING", "STOPPED", "SUSPENDING", "SUSPENDED", "TERMINATED"
 class GCEProvider:
     """The `discovery.Provider` for Compute Engine. It lists all zones at once, whereas Consul lists each one."""
 
-    def __init__(self, env: Env, rest: RESTClient) -> None:
-        self._rest = rest
-        self._credentials = GoogleCredentials(env, rest)
+    def __init__(self, env: Env, rest_client: RESTClient) -> None:
+        self._rest = rest_client
+        self._credentials = GoogleCredentials(env, rest_client)
 
     async def __call__(self, settings: Settings) -> list[str]:
         project = quote(settings.get("project_name") or await self._fetch_own_project(), safe=":", errors="replace")
@@ -37,19 +37,19 @@ class GCEProvider:
             self._rest, COMPUTE_API, partial(self._credentials.token, settings.get("credentials_file", ""))
         )
         addresses: list[str] = []
-        unreachable: set[str] = set()
+        unreachable_zones: set[str] = set()
         query = LIST_PARAMETERS
         while True:
             page = await session.page(f"{url}?{urlencode(query, errors='replace')}")
             try:
                 addresses += _addresses(page, settings)
-                unreachable.update(zone.rpartition("/")[2] for zone in page.get("unreachables") or ())
+                unreachable_zones.update(zone.rpartition("/")[2] for zone in page.get("unreachables") or ())
             except PARSE_ERRORS:
                 raise NetError(f"the response from {COMPUTE_API.name} is not a list of instances") from None
             if not page.get("nextPageToken"):
                 break
             query = {**LIST_PARAMETERS, "pageToken": page["nextPageToken"]}
-        if not addresses and (zones := sorted(filter(zone_matcher(settings), unreachable))):
+        if not addresses and (zones := sorted(filter(zone_matcher(settings), unreachable_zones))):
             raise NetError(
                 f"{COMPUTE_API.name} found no instances, but could not list {redact_text(', '.join(zones), ())}"
             )

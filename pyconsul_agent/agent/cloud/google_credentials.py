@@ -25,7 +25,7 @@ TOKEN_SERVICE = Service(name="Google's token service")
 TOKEN_URL = "https://oauth2.googleapis.com/token"  # noqa: S105  (a URL)
 OAUTH_SCOPE = "https://www.googleapis.com/auth/compute.readonly"
 JWT_GRANT = "urn:ietf:params:oauth:grant-type:jwt-bearer"
-ASSERTION_S, BACKDATED_S = 3600, 10
+ASSERTION_TTL_S, BACKDATED_S = 3600, 10
 """The lifetime of a JWT assertion, and how far it is backdated.
 
 Google rejects assertions that are valid for more than an hour or dated in the future.
@@ -36,9 +36,9 @@ GCLOUD_FILE = ".config/gcloud/application_default_credentials.json"
 class GoogleCredentials:
     """Looks for credentials in the same order as Google's Application Default Credentials."""
 
-    def __init__(self, env: Env, rest: RESTClient) -> None:
+    def __init__(self, env: Env, rest_client: RESTClient) -> None:
         self._env = env
-        self._rest = rest
+        self._rest = rest_client
 
     def metadata_call(self, path: str) -> Call:
         """Return the request for one entry of the metadata server."""
@@ -47,7 +47,7 @@ class GoogleCredentials:
 
     async def token(self, credentials_file: str) -> str:
         """Return a new access token, using `credentials_file` if it is set. Raises NetError."""
-        call = await self._env.blocking(lambda: self._call_of_file(credentials_file))
+        call = await self._env.blocking(lambda: self._login_call_from_file(credentials_file))
         if call is not None:
             return await self._rest.access_token(TOKEN_SERVICE, call)
         try:
@@ -57,7 +57,7 @@ class GoogleCredentials:
         except NetError as error:
             raise NetError(f"{error}; give this machine a service account, or add credentials_file=") from None
 
-    def _call_of_file(self, configured_path: str) -> Call | None:
+    def _login_call_from_file(self, configured_path: str) -> Call | None:
         """Return the request for a token, or None if there is no credentials file. Raises NetError."""
         files, environ = self._env.files, self._env.environ
         path = configured_path or environ.get("GOOGLE_APPLICATION_CREDENTIALS", "")
@@ -98,8 +98,8 @@ def _login_call(document: Document, now: int) -> Call:
         return Call(url=url, form={"grant_type": JWT_GRANT, "assertion": assertion}, secrets=(assertion,))
     if kind == "authorized_user":
         secrets = {key: _string_field(document, key) for key in ("client_secret", "refresh_token")}
-        form = {"grant_type": "refresh_token", "client_id": _string_field(document, "client_id"), **secrets}
-        return Call(url=url, form=form, secrets=tuple(secrets.values()))
+        form_fields = {"grant_type": "refresh_token", "client_id": _string_field(document, "client_id"), **secrets}
+        return Call(url=url, form=form_fields, secrets=tuple(secrets.values()))
     raise ValueError("only the types service_account and authorized_user are supported")
 
 
@@ -117,7 +117,7 @@ def _jwt_assertion(document: Document, audience: str, now: int) -> str:
         "scope": OAUTH_SCOPE,
         "aud": audience,
         "iat": issued_at,
-        "exp": issued_at + ASSERTION_S,
+        "exp": issued_at + ASSERTION_TTL_S,
     }
     signing_input = f"{_encoded_json(header)}.{_encoded_json(claims)}"
     return f"{signing_input}.{_encode_base64url(key.sign(signing_input.encode(), padding.PKCS1v15(), hashes.SHA256()))}"

@@ -61,10 +61,10 @@ class Credentials:
         self._process = process
         self._environ = environ
 
-    async def access(self, kubeconfig: str) -> APIServerAccess:
-        """Return the address and credentials, from `kubeconfig` if it is set. Raises NetError."""
+    async def access(self, kubeconfig_path: str) -> APIServerAccess:
+        """Return the address and credentials, from `kubeconfig_path` if it is set. Raises NetError."""
         try:
-            entry = await self._blocking(lambda: self._load_context(kubeconfig))
+            entry = await self._blocking(lambda: self._load_context(kubeconfig_path))
             if entry.get("exec") and not any(entry.get(key) for key in STATIC_CREDENTIAL_KEYS):
                 entry |= await self._run_plugin(entry)
             return await self._blocking(lambda: self._api_server_access(entry))
@@ -73,21 +73,25 @@ class Credentials:
         except ValueError as error:
             raise NetError(str(error)) from None
         except KeyError as error:
-            raise NetError(f"{kubeconfig or 'the kubeconfig'} is missing the key {error}") from None
+            raise NetError(f"{kubeconfig_path or 'the kubeconfig'} is missing the key {error}") from None
         except (TypeError, LookupError, AttributeError):
-            raise NetError(f"{kubeconfig or 'the kubeconfig'} has a value of the wrong type") from None
+            raise NetError(f"{kubeconfig_path or 'the kubeconfig'} has a value of the wrong type") from None
 
-    def _load_context(self, kubeconfig: str) -> ContextEntry:
+    def _load_context(self, kubeconfig_path: str) -> ContextEntry:
         environ = self._environ
         default_paths = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
         if (
-            paths := [kubeconfig]
-            if kubeconfig
+            paths := [kubeconfig_path]
+            if kubeconfig_path
             else [path for path in default_paths.split(":") if self._files.is_file(path)]
         ):
             documents = [(path, _parse_kubeconfig(path, self._read(path))) for path in paths]
-            if kubeconfig or not (host and port) or any(document.get("current-context") for _, document in documents):
+            if (
+                kubeconfig_path
+                or not (host and port)
+                or any(document.get("current-context") for _, document in documents)
+            ):
                 return _current_context(documents)
         if not (host and port):
             raise ValueError(
@@ -190,8 +194,8 @@ def _parse_kubeconfig(path: str, data: bytes) -> Mapping[str, Any]:
         except yaml.scanner.ScannerError:  # Go's parser accepts tabs between tokens, as in indented JSON
             return next(yaml.safe_load_all(text.replace("\t", " ")), None) or {}
     except (yaml.YAMLError, RecursionError) as error:
-        mark = getattr(error, "problem_mark", None)
-        raise ValueError(f"{path}{f':{mark.line + 1}' if mark else ''} is not valid YAML") from None
+        problem_mark = getattr(error, "problem_mark", None)
+        raise ValueError(f"{path}{f':{problem_mark.line + 1}' if problem_mark else ''} is not valid YAML") from None
 
 
 def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> ContextEntry:
@@ -219,8 +223,8 @@ def _current_context(documents: list[tuple[str, Mapping[str, Any]]]) -> ContextE
     return entry
 
 
-def _resolve_paths(raw_entry: Mapping[str, Any], folder: str) -> ContextEntry:
-    entry = {**raw_entry, **{key: posixpath.join(folder, raw_entry[key]) for key in PATH_KEYS if raw_entry.get(key)}}
+def _resolve_paths(raw_entry: Mapping[str, Any], directory: str) -> ContextEntry:
+    entry = {**raw_entry, **{key: posixpath.join(directory, raw_entry[key]) for key in PATH_KEYS if raw_entry.get(key)}}
     if (plugin := raw_entry.get("exec")) and "/" in plugin["command"]:
-        entry["exec"] = {**plugin, "command": posixpath.join(folder, plugin["command"])}
+        entry["exec"] = {**plugin, "command": posixpath.join(directory, plugin["command"])}
     return entry

@@ -40,30 +40,35 @@ class KubernetesProvider:
         self._make_client = client
 
     async def __call__(self, settings: Settings) -> list[str]:
-        kubeconfig, on_host = settings.get("kubeconfig", ""), parse_bool(settings.get("host_network") or "false")
-        access, is_fresh = await self._load_credentials(kubeconfig), True
+        kubeconfig_path, use_host_network = (
+            settings.get("kubeconfig", ""),
+            parse_bool(settings.get("host_network") or "false"),
+        )
+        access, is_fresh = await self._load_credentials(kubeconfig_path), True
         all_addresses: list[str] = []
         continue_token, retries = "", 0
         while True:
-            answer, body = await self._fetch_page(access, settings, continue_token)
-            if answer.status == 200:
-                addresses, continue_token = _read_page(body, on_host=on_host)
+            response, body = await self._fetch_page(access, settings, continue_token)
+            if response.status == 200:
+                addresses, continue_token = _read_page(body, on_host=use_host_network)
                 all_addresses += addresses
                 if not continue_token:
                     return all_addresses
                 is_fresh = False
                 continue
-            may_retry, retry_after = retries < RETRIES_MAX, answer.headers.get("retry-after", "")
-            if may_retry and answer.status == 401 and not is_fresh:  # the token has expired between two pages
-                access, is_fresh = await self._load_credentials(kubeconfig), True
-            elif may_retry and answer.status == 410 and continue_token:  # the snapshot being paged through has expired
+            may_retry, retry_after = retries < RETRIES_MAX, response.headers.get("retry-after", "")
+            if may_retry and response.status == 401 and not is_fresh:  # the token has expired between two pages
+                access, is_fresh = await self._load_credentials(kubeconfig_path), True
+            elif (
+                may_retry and response.status == 410 and continue_token
+            ):  # the snapshot being paged through has expired
                 all_addresses, continue_token = [], ""
-            elif may_retry and (answer.status == 429 or (answer.status >= 500 and retry_after)):
+            elif may_retry and (response.status == 429 or (response.status >= 500 and retry_after)):
                 await sleep(
                     min(float(retry_after) if retry_after.isdecimal() else backoff_s(retries, 1.0), RETRY_DELAY_S_MAX)
                 )
             else:
-                raise NetError(f"error listing pods: status {answer.status}{error_reason(body)}")
+                raise NetError(f"error listing pods: status {response.status}{error_reason(body)}")
             retries += 1
 
     async def _fetch_page(
@@ -84,12 +89,12 @@ class KubernetesProvider:
             skip_verify=access.skip_verify,
         )
         body, tls = HeadBuffer(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
-        answer = await self._make_client(tls).ask(request, body, timeout_s=RESPONSE_TIMEOUT_S)
+        response = await self._make_client(tls).ask(request, body, timeout_s=RESPONSE_TIMEOUT_S)
         if body.total > PAGE_BYTES_MAX:
             raise NetError(f"error listing pods: a page is larger than {PAGE_BYTES_MAX} bytes")
-        if answer.status == 200 and answer.problem:
-            raise NetError(f"error listing pods: {answer.problem}")
-        return answer, body.data
+        if response.status == 200 and response.problem:
+            raise NetError(f"error listing pods: {response.problem}")
+        return response, body.data
 
 
 def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
@@ -114,8 +119,8 @@ def pod_address(pod: Mapping[str, Any], *, on_host: bool) -> str:
     if not (port_annotation := (pod["metadata"].get("annotations") or {}).get(PORT_ANNOTATION)):
         return ip
     ports = [port for container in pod["spec"]["containers"] for port in container.get("ports") or ()]
-    numbers = (
+    port_numbers = (
         port.get("hostPort" if on_host else "containerPort") for port in ports if port.get("name") == port_annotation
     )
-    number = next(filter(None, numbers), int(port_annotation) if port_annotation.isdecimal() else 0)
+    number = next(filter(None, port_numbers), int(port_annotation) if port_annotation.isdecimal() else 0)
     return endpoint(ip, number) if number else ""

@@ -20,7 +20,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import Record, field
 
-RESPONSE_S, METADATA_RESPONSE_S = 20.0, 10.0
+RESPONSE_TIMEOUT_S, METADATA_TIMEOUT_S = 20.0, 10.0
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 PAGES_MAX = 1000
 RETRIES_MAX = 5
@@ -76,9 +76,9 @@ class Call(Record, kw_only=True):
 class RESTClient:
     """Sends requests with retries. `direct` is a client without a proxy. `jitter` returns a number from 0 to 1."""
 
-    def __init__(self, client: Client, direct: Client, jitter: Callable[[], float]) -> None:
+    def __init__(self, client: Client, direct_client: Client, jitter: Callable[[], float]) -> None:
         self._client = client
-        self._direct_client = direct
+        self._direct_client = direct_client
         self._jitter = jitter
         self._not_before: dict[str, float] = {}
         """The loop time before which each service has asked not to receive requests, by service name."""
@@ -91,16 +91,16 @@ class RESTClient:
             if wait_s > RETRY_WAIT_S_MAX:
                 raise NetError(f"{service.name} is throttling requests for another {wait_s:.0f}s")
             await sleep(max(wait_s, 0.0))
-            answer, body = await self._send(service, call)
-            if answer.status == 200:
+            response, body = await self._send(service, call)
+            if response.status == 200:
                 return body
-            is_transient = answer.status in service.transient or _is_rate_limit(answer.status, body)
-            retry_after = answer.headers.get("retry-after", "")
+            is_transient = response.status in service.transient or _is_rate_limit(response.status, body)
+            retry_after = response.headers.get("retry-after", "")
             if is_transient and retry_after.isdecimal():
                 self._not_before[service.name] = loop.time() + min(float(retry_after), RETRY_AFTER_S_MAX)
             if not is_transient or retries == RETRIES_MAX:
                 reason = _error_reason(body, call.secrets)
-                raise Refused(f"{service.name} responded with status {answer.status}{reason}", answer.status)
+                raise Refused(f"{service.name} responded with status {response.status}{reason}", response.status)
             if not retry_after.isdecimal():
                 await sleep(backoff_s(retries, FIRST_PAUSE_S, PAUSE_S_MAX) + self._jitter())
             retries += 1
@@ -127,28 +127,28 @@ class RESTClient:
         request = Request(url=call.url, headers=headers, follows=False)
         if call.form is not None:
             headers += (("Content-Type", "application/x-www-form-urlencoded"),)
-            form = urlencode(call.form, errors="replace").encode()
-            request = Request(url=call.url, method="POST", headers=headers, body=form, follows=False)
+            form_body = urlencode(call.form, errors="replace").encode()
+            request = Request(url=call.url, method="POST", headers=headers, body=form_body, follows=False)
         body = HeadBuffer(RESPONSE_BYTES_MAX)
         try:
             if service.is_metadata:
-                answer = await self._direct_client.ask(request, body, timeout_s=METADATA_RESPONSE_S)
+                response = await self._direct_client.ask(request, body, timeout_s=METADATA_TIMEOUT_S)
             else:
-                answer = await self._client.ask(request, body, timeout_s=RESPONSE_S)
+                response = await self._client.ask(request, body, timeout_s=RESPONSE_TIMEOUT_S)
         except NetError as error:
             raise NetError(f"cannot reach {service.name}: {error}") from None
         if body.total > RESPONSE_BYTES_MAX:
             raise NetError(f"a response from {service.name} is larger than {RESPONSE_BYTES_MAX} bytes")
-        if answer.status == 200 and answer.problem:
-            raise NetError(f"a response from {service.name} is incomplete: {answer.problem}")
-        return answer, body.data
+        if response.status == 200 and response.problem:
+            raise NetError(f"a response from {service.name} is incomplete: {response.problem}")
+        return response, body.data
 
 
 class Session:
     """Sends the cloud API requests for a single lookup. `log_in` returns a new access token."""
 
-    def __init__(self, rest: RESTClient, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
-        self._rest = rest
+    def __init__(self, rest_client: RESTClient, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
+        self._rest = rest_client
         self._service = service
         self._log_in = log_in
         self._token = ""

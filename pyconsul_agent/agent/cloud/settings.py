@@ -96,9 +96,9 @@ def _settings_of_command(command: str) -> Settings:
 
 
 def _validate_azure(settings: Settings) -> None:
-    by_tag, by_scale_set = {"tag_name", "tag_value"}, {"resource_group", "vm_scale_set"}
-    set_keys = {key for key in by_tag | by_scale_set if settings.get(key)}
-    if set_keys not in (by_tag, by_scale_set):
+    tag_keys, scale_set_keys = {"tag_name", "tag_value"}, {"resource_group", "vm_scale_set"}
+    set_keys = {key for key in tag_keys | scale_set_keys if settings.get(key)}
+    if set_keys not in (tag_keys, scale_set_keys):
         raise ValueError("provider=azure needs either tag_name and tag_value, or resource_group and vm_scale_set")
 
 

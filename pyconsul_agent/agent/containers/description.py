@@ -31,7 +31,7 @@ SOURCE_META = {"external-source": "docker"}
 LABEL_PREFIX = "SERVICE_"
 PORT_KEY_PATTERN = patterns.pattern(r"(\d+)_(.+)")
 NAME_KEY_PATTERN = patterns.pattern(r"(?:\d+_)?NAME")
-INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
+DEFAULT_INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
 CHECK_OPTION_KEYS = frozenset(
     {
         "CHECK_INTERVAL",
@@ -149,13 +149,13 @@ def _service_settings(container: Mapping[str, Any]) -> dict[str, str]:
     """Return the container's `SERVICE_` labels and variables, without that prefix."""
     config = container["Config"]
     variables = dict(line.split("=", 1) for line in config.get("Env") or () if "=" in line)
-    public = {
+    public_variables = {
         name: text
         for name, text in variables.items()
         if name.startswith(LABEL_PREFIX) and _is_public_variable(name, text)
     }
-    words = {**public, **(config.get("Labels") or {})}
-    return {name.removeprefix(LABEL_PREFIX): text for name, text in words.items() if name.startswith(LABEL_PREFIX)}
+    settings = {**public_variables, **(config.get("Labels") or {})}
+    return {name.removeprefix(LABEL_PREFIX): text for name, text in settings.items() if name.startswith(LABEL_PREFIX)}
 
 
 def _is_public_variable(variable: str, text: str) -> bool:
@@ -164,8 +164,8 @@ def _is_public_variable(variable: str, text: str) -> bool:
     Unlike a label, a variable may be intended only for the program in the container.
     """
     key = variable.removeprefix(LABEL_PREFIX)
-    if of_port := PORT_KEY_PATTERN.fullmatch(key):
-        key = of_port[2]
+    if port_match := PORT_KEY_PATTERN.fullmatch(key):
+        key = port_match[2]
     if key in KNOWN_KEYS or key.startswith("CHECK_"):
         return True
     is_document = "\n" in text or text.startswith("{")
@@ -191,27 +191,31 @@ def _labels_of_unknown_ports(container: Mapping[str, Any], settings: Mapping[str
         container["HostConfig"].get("PortBindings"),
         container["NetworkSettings"].get("Ports"),
     )
-    numbers = {number for port_map in port_maps for number, _ in _port_numbers(port_map)}
+    port_numbers = {number for port_map in port_maps for number, _ in _port_numbers(port_map)}
     return tuple(
         LABEL_PREFIX + key
         for key, text in sorted(settings.items())
-        if text and (match := PORT_KEY_PATTERN.fullmatch(key)) and int(match[1]) not in numbers
+        if text and (match := PORT_KEY_PATTERN.fullmatch(key)) and int(match[1]) not in port_numbers
     )
 
 
 def _describe_service(
     container: Mapping[str, Any], settings: Mapping[str, str], port: Port, node: str, address: str, *, several: bool
 ) -> ContainerService:
-    words = _port_settings(settings, port, several=several)
+    port_settings = _port_settings(settings, port, several=several)
     name = container["Name"].lstrip("/")
     image = container["Config"]["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
-    udp = ":udp" if port.protocol == "udp" else ""
-    meta = {key.lower(): text for key, text in words.items() if key not in KNOWN_KEYS and not key.startswith("CHECK_")}
-    tags = tuple(tag.replace("\\,", ",") for tag in UNESCAPED_COMMA.split(words.get("TAGS", "")) if tag)
+    udp_suffix = ":udp" if port.protocol == "udp" else ""
+    meta = {
+        key.lower(): text
+        for key, text in port_settings.items()
+        if key not in KNOWN_KEYS and not key.startswith("CHECK_")
+    }
+    tags = tuple(tag.replace("\\,", ",") for tag in UNESCAPED_COMMA.split(port_settings.get("TAGS", "")) if tag)
     service = NodeService(
-        id=words.get("ID") or f"{node}:{name}:{port.container_port}{udp}",
-        service=words.get("NAME") or (f"{image}-{port.container_port}" if several else image),
-        tags=(*tags, "udp") if udp and "udp" not in tags else tags,
+        id=port_settings.get("ID") or f"{node}:{name}:{port.container_port}{udp_suffix}",
+        service=port_settings.get("NAME") or (f"{image}-{port.container_port}" if several else image),
+        tags=(*tags, "udp") if udp_suffix and "udp" not in tags else tags,
         address=port.address,
         port=port.host_port,
         meta={**meta, **SOURCE_META, "container": name},
@@ -220,8 +224,8 @@ def _describe_service(
         raise ValueError(re.sub(r"\*+", "***", problem))  # the error is logged, so mask the value
     if problem := meta_problem(service.meta):
         raise ValueError(problem)
-    kind = next((kind for kind in CHECKS if words.get(kind)), "")
-    check_keys = [key for key, text in words.items() if text and key.startswith("CHECK_")]
+    kind = next((kind for kind in CHECKS if port_settings.get(kind)), "")
+    check_keys = [key for key, text in port_settings.items() if text and key.startswith("CHECK_")]
     ignored_labels = tuple(
         LABEL_PREFIX + key for key in sorted(check_keys) if key != kind and key not in CHECK_OPTION_KEYS
     )
@@ -230,60 +234,60 @@ def _describe_service(
             f"{ignored_labels[0]} does not define a supported check: use one of "
             f"{', '.join(LABEL_PREFIX + kind for kind in CHECKS)}"
         )
-    check = _build_check(words, kind, port.address or address, port.host_port)
+    check = _build_check(port_settings, kind, port.address or address, port.host_port)
     ignored_labels += _labels_of_unknown_ports(container, settings)
     return ContainerService(service, (check,) if check else (), ignored_labels)
 
 
-def _build_check(words: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
+def _build_check(settings: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
     """Build the check that a container requests. Raises ValueError for an invalid label."""
-    if words.get("CHECK_EXPECT") and "HTTP" not in kind:
+    if settings.get("CHECK_EXPECT") and "HTTP" not in kind:
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
     if not kind:
         return None
-    text, host_port = words[kind], endpoint(address, port)
-    status = words.get("CHECK_INITIAL_STATUS", "")
+    text, host_port = settings[kind], endpoint(address, port)
+    status = settings.get("CHECK_INITIAL_STATUS", "")
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")
-    reap_after = _duration_setting(words, "CHECK_DEREGISTER_AFTER")
+    reap_after = _duration_setting(settings, "CHECK_DEREGISTER_AFTER")
     if kind == "CHECK_TTL":
         return CheckType(
-            ttl=_duration_setting(words, kind), status=status, deregister_critical_service_after=reap_after
+            ttl=_duration_setting(settings, kind), status=status, deregister_critical_service_after=reap_after
         )
     script = text.replace("$SERVICE_IP", address).replace("$SERVICE_PORT", str(port))
     return CheckType(
         http=f"{kind.removeprefix('CHECK_').lower()}://{host_port}/{text.lstrip('/')}" if "HTTP" in kind else "",
-        method=words.get(f"{kind}_METHOD") or words.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
+        method=settings.get(f"{kind}_METHOD") or settings.get("CHECK_HTTP_METHOD", "") if "HTTP" in kind else "",
         tcp=host_port if kind == "CHECK_TCP" else "",
         grpc=host_port if kind == "CHECK_GRPC" else "",
-        grpc_use_tls=kind == "CHECK_GRPC" and _bool_setting(words, "CHECK_GRPC_USE_TLS"),
-        tls_skip_verify=_bool_setting(words, "CHECK_TLS_SKIP_VERIFY"),
+        grpc_use_tls=kind == "CHECK_GRPC" and _bool_setting(settings, "CHECK_GRPC_USE_TLS"),
+        tls_skip_verify=_bool_setting(settings, "CHECK_TLS_SKIP_VERIFY"),
         deregister_critical_service_after=reap_after,
         script_args=("/bin/sh", "-c", script) if kind == "CHECK_SCRIPT" else None,
-        interval=_duration_setting(words, "CHECK_INTERVAL", INTERVAL),
-        timeout=_duration_setting(words, "CHECK_TIMEOUT"),
+        interval=_duration_setting(settings, "CHECK_INTERVAL", DEFAULT_INTERVAL),
+        timeout=_duration_setting(settings, "CHECK_TIMEOUT"),
         status=status,
-        expect=_parse_expectation(words),
+        expect=_parse_expectation(settings),
     )
 
 
-def _bool_setting(words: Mapping[str, str], key: str) -> bool:
+def _bool_setting(settings: Mapping[str, str], key: str) -> bool:
     try:
-        return parse_bool(words.get(key) or "false")
+        return parse_bool(settings.get(key) or "false")
     except ValueError:
         raise ValueError(f"{LABEL_PREFIX}{key} must be true or false") from None
 
 
-def _duration_setting(words: Mapping[str, str], key: str, default: str = "0") -> Duration:
+def _duration_setting(settings: Mapping[str, str], key: str, default: str = "0") -> Duration:
     try:
-        return parse_duration(words.get(key) or default)
+        return parse_duration(settings.get(key) or default)
     except ValueError as error:
         raise ValueError(f"{LABEL_PREFIX}{key}: {error}") from None
 
 
-def _parse_expectation(words: Mapping[str, str]) -> Expectation | None:
+def _parse_expectation(settings: Mapping[str, str]) -> Expectation | None:
     """Parse `SERVICE_CHECK_EXPECT`, a JSON object in the format of the HTTP API. Raises ValueError."""
-    if not (text := words.get("CHECK_EXPECT")):
+    if not (text := settings.get("CHECK_EXPECT")):
         return None
     try:
         return decode(Expectation, parse(text.encode(errors="replace")))

@@ -79,8 +79,8 @@ class _ChangedContainers:
         try:
             async for event in events:
                 actor = event.get("Actor") or {}
-                of_network = event.get("Type") == "network"
-                identity = (actor.get("Attributes") or {}).get("container") if of_network else actor.get("ID")
+                is_network_event = event.get("Type") == "network"
+                identity = (actor.get("Attributes") or {}).get("container") if is_network_event else actor.get("ID")
                 if (
                     identity
                     and self._changed_containers is not None
@@ -140,7 +140,7 @@ class ContainerRegistrar:
 
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
-        failures, was_there = 0, False
+        failures, was_connected = 0, False
         while True:
             try:
                 async with self._engine.stream(EVENTS_PATH) as events:
@@ -148,11 +148,11 @@ class ContainerRegistrar:
                     self._log.info(
                         "registering containers", which=self._address_mode, services=len(self._known_services)
                     )
-                    failures, was_there = 0, True
+                    failures, was_connected = 0, True
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
-                if was_there:
+                if was_connected:
                     self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
                 else:
                     self._log.warn("cannot list containers", error=str(error))
@@ -168,9 +168,9 @@ class ContainerRegistrar:
     async def _watch_events(self, events: AsyncIterator[Any]) -> None:
         """Scan after each burst of events, and periodically without one. Return when the event stream ends."""
         loop, changes = asyncio.get_running_loop(), _ChangedContainers()
-        reading = asyncio.ensure_future(changes.read(events))
+        reader_task = asyncio.ensure_future(changes.read(events))
         try:
-            whole_at = loop.time() + RESYNC_INTERVAL_S
+            full_sync_at = loop.time() + RESYNC_INTERVAL_S
             while True:
                 pause_s = (
                     backoff_s(self._denied_scan_count - 1, RETRY_MIN_S, RETRY_MAX_S)
@@ -178,18 +178,18 @@ class ContainerRegistrar:
                     else RESYNC_INTERVAL_S
                 )
                 with suppress(TimeoutError):
-                    async with timeout_at(min(loop.time() + pause_s, whole_at)):
+                    async with timeout_at(min(loop.time() + pause_s, full_sync_at)):
                         await changes.changed.wait()
                 await sleep(DEBOUNCE_S)
-                if reading.done():
-                    return reading.result()
+                if reader_task.done():
+                    return reader_task.result()
                 changed_ids = changes.take()
-                if loop.time() >= whole_at:
-                    changed_ids, whole_at = None, loop.time() + RESYNC_INTERVAL_S
+                if loop.time() >= full_sync_at:
+                    changed_ids, full_sync_at = None, loop.time() + RESYNC_INTERVAL_S
                 await self.sync_services(changed_ids)
         finally:
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+            reader_task.cancel()
+            await asyncio.gather(reader_task, return_exceptions=True)
 
     async def sync_services(self, changed_ids: Set[str] | None = None) -> None:
         """Sync the services with the running containers.
@@ -236,7 +236,7 @@ class ContainerRegistrar:
         Return the number of services that were removed.
         """
         token = self._token()
-        judge = await self._authorizer(token)
+        authorize = await self._authorizer(token)
         registered_services = {
             name: service
             for name, service in self._registry.state.live_services().items()
@@ -246,7 +246,7 @@ class ContainerRegistrar:
             name: service for name, service in self._known_services.items() if name in registered_services
         }
         refusals: dict[str, str] = {}
-        lacks_right, removed_count = False, 0
+        lacks_permission, removed_count = False, 0
         for name in [*sorted(registered_services.keys() - desired_services.keys()), *desired_services]:
             desired_service = desired_services.get(name)
             try:
@@ -255,11 +255,11 @@ class ContainerRegistrar:
                         name not in known_services
                         or known_services.pop(name).service.service != registered_services[name].service
                     ):
-                        judge(registered_services[name], ())  # any client could have set this metadata on a service
+                        authorize(registered_services[name], ())  # any client could have set this metadata on a service
                     self._registry.remove_service(name)
                     removed_count += 1
                 elif known_services.get(name) != desired_service or token != self._tokens_used.get(name):
-                    judge(desired_service.service, desired_service.checks)
+                    authorize(desired_service.service, desired_service.checks)
                     self._registry.add_service(
                         desired_service.service, desired_service.checks, token=token, replace_checks=True
                     )
@@ -272,13 +272,13 @@ class ContainerRegistrar:
                         )
             except (ValueError, PermissionDenied) as error:
                 refusals[name] = f"{name}: {error}"
-                lacks_right |= isinstance(error, PermissionDenied)
+                lacks_permission |= isinstance(error, PermissionDenied)
         self._log_refusals(refusals)
         self._known_services, self._tokens_used = (
             known_services,
             {name: self._tokens_used[name] for name in known_services},
         )
-        self._denied_scan_count = self._denied_scan_count + 1 if lacks_right else 0
+        self._denied_scan_count = self._denied_scan_count + 1 if lacks_permission else 0
         return removed_count
 
     async def _authorizer(self, token: str) -> ServiceAuthorizer:

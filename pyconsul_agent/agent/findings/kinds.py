@@ -300,7 +300,7 @@ _RENEWAL_ADVICE = (
     "servers, and its log. If the certificate comes from a file in its configuration, replace the file and "
     "reload the agent."
 )
-_OR_REMOVE = "If the machine is permanently gone, run `cluster retire` for it (this needs a leader)."
+_RETIRE_ADVICE = "If the machine is permanently gone, run `cluster retire` for it (this needs a leader)."
 ENROLLED_ACTIONS: Mapping[str, str] = {
     "certificate-expired": _RENEWAL_ADVICE,
     "certificate-expiring": _RENEWAL_ADVICE,
@@ -314,11 +314,13 @@ ENROLLED_ACTIONS: Mapping[str, str] = {
         "credentials -renew`. If this server was reinstalled with -init and without -restore, stop it instead, and "
         "enroll it in the existing cluster."
     ),
-    "server-silent": f"{KINDS['server-silent'].action} {_OR_REMOVE} A server that has lost its disk must enroll again.",
+    "server-silent": (
+        f"{KINDS['server-silent'].action} {_RETIRE_ADVICE} A server that has lost its disk must enroll again."
+    ),
     "server-missing": (
         "Read that server's log and start it. After a restore or `operator recover`, start old servers one at a time, "
-        f"and wait for each to rejoin. {_OR_REMOVE}"
+        f"and wait for each to rejoin. {_RETIRE_ADVICE}"
     ),
-    "agent-failed": f"Start that agent. {_OR_REMOVE}",
+    "agent-failed": f"Start that agent. {_RETIRE_ADVICE}",
 }
 """The remedies for an enrolled cluster, where the usual ones would be refused or leave a machine enrolled."""

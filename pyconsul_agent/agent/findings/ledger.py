@@ -22,9 +22,9 @@ SETTLING_S = 20
 """The longest time that the `SETTLING_KINDS` findings normally last. They appear at every startup or election."""
 CUT_OFF_KINDS = ("no-leader", "servers-unreachable", "certificate-refused", "join-failed", "gossip-key-wrong")
 """The kinds that an agent reports while it cannot reach a leader."""
-SIGNS_OF_SILENCE = ("agent-silent", "link-broken")
+SILENCE_SYMPTOM_KINDS = ("agent-silent", "link-broken")
 """The kinds that are redundant when the same node has `server-silent`."""
-SILENCE_WARNED_S = 60.0
+SILENCE_WARNING_S = 60.0
 """How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
 KIND_ORDER = {kind: position for position, kind in enumerate(KINDS)}
 
@@ -94,11 +94,13 @@ def _rank(fault: Fault) -> tuple[int, int, str]:
 
 
 def _escalate_if_long_silent(fault: Fault, age_s: float) -> Fault:
-    return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNED_S else fault
+    return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNING_S else fault
 
 
-def _update_start_times(since: dict[FaultKey, float], faults: Iterable[Fault], now: float) -> dict[FaultKey, float]:
-    return {_key(fault): since.get(_key(fault), now - fault.age_s) for fault in faults}
+def _update_start_times(
+    start_times: dict[FaultKey, float], faults: Iterable[Fault], now: float
+) -> dict[FaultKey, float]:
+    return {_key(fault): start_times.get(_key(fault), now - fault.age_s) for fault in faults}
 
 
 def _to_finding(fault: Fault, observations: Observations, age_s: float = 0.0) -> Finding:
@@ -115,7 +117,7 @@ def _to_finding(fault: Fault, observations: Observations, age_s: float = 0.0) ->
 
 def _printable_line(text: str) -> str:
     """Return `text` as one truncated line that is safe to print."""
-    line = "".join(letter if letter.isprintable() else " " for letter in text[: TEXT_MAX + 1])
+    line = "".join(character if character.isprintable() else " " for character in text[: TEXT_MAX + 1])
     return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
 
 
@@ -123,10 +125,10 @@ def _shareable_faults(local_faults: Sequence[Fault], observations: Observations)
     """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
     faults_by_key: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in local_faults:
-        public = KINDS[fault.kind].public
+        public_summary = KINDS[fault.kind].public
         node, summary = (
-            "" if public and fault.node != observations.node else fault.node,
-            _printable_line(public or fault.summary),
+            "" if public_summary and fault.node != observations.node else fault.node,
+            _printable_line(public_summary or fault.summary),
         )
         reported_fault = ReportedFault(
             kind=fault.kind, severity=fault.severity, node=node, summary=summary, age_s=int(fault.age_s)
@@ -149,7 +151,7 @@ def _merge_faults(local_faults: Sequence[Fault], observations: Observations) -> 
     all_faults = [
         fault
         for fault in all_faults
-        if fault.kind not in SIGNS_OF_SILENCE or ("server-silent", fault.node) not in seen_keys
+        if fault.kind not in SILENCE_SYMPTOM_KINDS or ("server-silent", fault.node) not in seen_keys
     ]
     # A server from another cluster is already running, so advice to start it would be misleading.
     all_faults = [
@@ -202,6 +204,15 @@ def _merge_no_leader_faults(faults: Sequence[Fault], observations: Observations)
     servers = {peer.name for peer in observations.peers if peer.is_server} | (
         {observations.node} if observations.is_server else set()
     )
-    best = max((fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers)
-    summary = best.summary if best.node == observations.node else f"{best.summary} Reported by {best.node}."
-    return [*(fault for fault in faults if fault.kind != "no-leader"), replace(best, node="", summary=summary)]
+    preferred_fault = max(
+        (fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers
+    )
+    summary = (
+        preferred_fault.summary
+        if preferred_fault.node == observations.node
+        else f"{preferred_fault.summary} Reported by {preferred_fault.node}."
+    )
+    return [
+        *(fault for fault in faults if fault.kind != "no-leader"),
+        replace(preferred_fault, node="", summary=summary),
+    ]

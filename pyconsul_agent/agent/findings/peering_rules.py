@@ -19,9 +19,9 @@ def peering_faults(observations: Observations) -> Iterator[Fault]:
     These are only warnings, because this cluster still works and serves the last known state of its imported services.
     """
     yield from islice(_stream_faults(observations), FAULTS_PER_RULE_MAX)
-    for peer, user in islice(observations.server.unknown_peers.items(), FAULTS_PER_RULE_MAX):
+    for peer, referrer in islice(observations.server.unknown_peers.items(), FAULTS_PER_RULE_MAX):
         yield Fault(
-            "peer-unknown", WARNING, "", f"{user} refers to the peer {peer}, but no peering has that name.", peer
+            "peer-unknown", WARNING, "", f"{referrer} refers to the peer {peer}, but no peering has that name.", peer
         )
     if problem := observations.server.peering_port_problem:
         yield Fault(

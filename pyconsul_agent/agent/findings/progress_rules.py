@@ -43,21 +43,21 @@ def raft_log_faults(observations: Observations) -> Iterator[Fault]:
     When logs do not match, each side considers the other foreign. A side with a leader blames the other side, and a
     side without a leader blames itself, so that the operator is not sent to a healthy server.
     """
-    foreign = observations.server.foreign_servers
+    foreign_servers = observations.server.foreign_servers
     if observations.server.is_stray:
         summary = (
             "The server's Raft log belongs to another cluster, not the one it joined, so it is not serving requests."
         )
         yield Fault("stray-server", CRITICAL, observations.node, summary)
-    elif foreign and observations.leaderless:
+    elif foreign_servers and observations.leaderless:
         yield Fault(
             "foreign-log",
             CRITICAL,
             observations.node,
-            f"The server's Raft log belongs to another cluster, not the one that {foreign[0]} is in.",
+            f"The server's Raft log belongs to another cluster, not the one that {foreign_servers[0]} is in.",
         )
     else:
-        for name in foreign:
+        for name in foreign_servers:
             yield Fault(
                 "foreign-log",
                 CRITICAL,
@@ -83,13 +83,16 @@ def raft_log_faults(observations: Observations) -> Iterator[Fault]:
 
 def link_faults(observations: Observations) -> Iterator[Fault]:
     """Report each server that other servers cannot connect to, and a client that cannot reach a server."""
-    by_target: dict[str, list[BrokenLink]] = {}
+    links_by_target: dict[str, list[BrokenLink]] = {}
     for link in observations.server.broken_links:
-        by_target.setdefault(link.target, []).append(link)
-    for target, broken in by_target.items():
-        sources = ", ".join(sorted(link.source for link in broken))
+        links_by_target.setdefault(link.target, []).append(link)
+    for target, target_links in links_by_target.items():
+        sources = ", ".join(sorted(link.source for link in target_links))
         yield Fault(
-            "link-broken", WARNING, target, f"{sources} cannot connect to this node's server port ({broken[0].error})."
+            "link-broken",
+            WARNING,
+            target,
+            f"{sources} cannot connect to this node's server port ({target_links[0].error}).",
         )
     if broken_links := observations.broken_client_links:
         targets = ", ".join(sorted(link.target for link in broken_links))
@@ -193,10 +196,10 @@ def notification_faults(observations: Observations) -> Iterator[Fault]:
 
 def proxy_faults(observations: Observations) -> Iterator[Fault]:
     """Report this agent's Envoy proxies that lack some or all of their configuration."""
-    for kind, form in PROXY_SUMMARIES.items():
+    for kind, template in PROXY_SUMMARIES.items():
         faults = [fault for fault in observations.proxy_faults if fault.kind == kind]
         for fault in faults[:PROXY_FAULTS_MAX]:
-            summary = form.format(proxy=fault.proxy, evidence=fault.evidence)
+            summary = template.format(proxy=fault.proxy, evidence=fault.evidence)
             yield Fault(kind, WARNING, observations.node, summary, f"{fault.proxy}: {fault.evidence}")
         if (omitted_count := len(faults) - PROXY_FAULTS_MAX) > 0:
             yield Fault(

@@ -24,23 +24,23 @@ class RevertDetector:
     """Compares the positions that leaders report. All times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._latest = LeaderPosition()
+        self._latest_position = LeaderPosition()
         self._earlier_term_positions: set[LeaderPosition] = set()
         self._lost_index = 0
         self._detected_at = -math.inf
 
     def observe(self, position: LeaderPosition, now: float) -> None:
         """Record a position. It must have been requested after the positions of earlier polls had arrived."""
-        latest = self._latest
+        latest_position = self._latest_position
         # Another log is not comparable, and a recovery has already told the operator what it loses.
-        if (position.log_id, position.recovery) == (latest.log_id, latest.recovery):
-            if position.term < latest.term:
+        if (position.log_id, position.recovery) == (latest_position.log_id, latest_position.recovery):
+            if position.term < latest_position.term:
                 self._earlier_term_positions.add(position)
                 if len(self._earlier_term_positions) < EARLIER_TERM_POSITIONS_MIN:
                     return
-            if not _continues(latest, position):
-                self._lost_index, self._detected_at = latest.commit_index, now
-        self._latest = position
+            if not _continues(latest_position, position):
+                self._lost_index, self._detected_at = latest_position.commit_index, now
+        self._latest_position = position
         self._earlier_term_positions.clear()
 
     def lost_index(self, now: float) -> int:

@@ -64,9 +64,9 @@ class Client:
         """
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
-            answer, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
+            response, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
             return ResponseHead(
-                answer.status, answer.status_text, answer.headers, await _read_body(answer, reader, end) or ""
+                response.status, response.status_text, response.headers, await _read_body(response, reader, end) or ""
             )
 
     async def begin(
@@ -82,18 +82,18 @@ class Client:
             url = parse(request.url)
             for _ in range(REDIRECTS_MAX):
                 current_url = url.text
-                answer, reader = await self._exchange(request, url, body, connection, end)
-                if not answer.location:
+                response, reader = await self._exchange(request, url, body, connection, end)
+                if not response.location:
                     break
                 connection.close()
-                request, url = follow_redirect(request, url, answer.status, answer.location)
+                request, url = follow_redirect(request, url, response.status, response.location)
             else:
                 raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
         except NetError as error:
             raise type(error)(f'{verb} "{redacted_url(current_url)}": {error}') from error
         except (BadURL, BadRequest, DecodeError) as error:
             raise NetError(f'{verb} "{redacted_url(current_url)}": {error}') from error
-        return answer, reader
+        return response, reader
 
     async def _exchange(
         self, request: Request, url: URL, body: BodySink, connection: ExitStack, end: float
@@ -108,17 +108,17 @@ class Client:
                 if proxy is not None and url.scheme == "https":
                     await self._open_tunnel(request, url, proxy, (reader, writer))
                 writer.write(request_bytes)
-                answer = ResponseParser(
+                response = ResponseParser(
                     body, method=request.method, follows_redirects=request.follows, takes_gzip=request.accepts_gzip
                 )
-                await _read_head(answer, reader)
+                await _read_head(response, reader)
         except TimeoutError:
             raise NetTimeout(HEADER_TIMEOUT_ERROR) from None
         except ssl.SSLError as error:
             raise ConnectionLost(tls_reason(error)) from error
         except OSError as error:
             raise ConnectionLost(error_text(error)) from error
-        return answer, reader
+        return response, reader
 
     async def _connect(self, request: Request, url: URL, proxy: URL | None, end: float) -> Stream:
         loop = asyncio.get_running_loop()
@@ -151,34 +151,34 @@ class Client:
                 [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}", *map(": ".join, headers), "", ""]
             ).encode()
         )
-        answer = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
-        await _read_head(answer, reader)
-        if answer.status != 200:
-            raise ConnectionLost(f"proxyconnect tcp: {answer.status_text}")
+        response = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
+        await _read_head(response, reader)
+        if response.status != 200:
+            raise ConnectionLost(f"proxyconnect tcp: {response.status_text}")
         context, name = await self._tls_for_host(request, url.host)
         await writer.start_tls(context, server_hostname=name)
 
 
-async def _read_head(answer: ResponseParser, reader: asyncio.StreamReader) -> None:
+async def _read_head(response: ResponseParser, reader: asyncio.StreamReader) -> None:
     """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
-    while not answer.has_started:
+    while not response.has_started:
         data = await reader.read(READ_BYTES)
         if not data:
             raise ConnectionLost("EOF")
-        answer.feed(data)
+        response.feed(data)
 
 
-async def _read_body(answer: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
+async def _read_body(response: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
     """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):
-            while not answer.is_complete:
+            while not response.is_complete:
                 data = await reader.read(READ_BYTES)
                 if not data:
-                    return "unexpected EOF" if answer.has_length else None
-                answer.feed(data)
+                    return "unexpected EOF" if response.has_length else None
+                response.feed(data)
     except TimeoutError:
         return BODY_TIMEOUT_ERROR
     except OSError as error:
         return error_text(error)
-    return answer.problem or None
+    return response.problem or None

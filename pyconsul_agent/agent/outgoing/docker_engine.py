@@ -46,8 +46,10 @@ class DockerEngine:
 
     async def version(self) -> str:
         """Return the API version as a path prefix, such as "/v1.43", or "" if the engine reports none."""
-        ping = await self._client.ask(self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=RESPONSE_TIMEOUT_S)
-        api_version = ping.headers.get("api-version", "")
+        ping_response = await self._client.ask(
+            self._build_request("GET", "/_ping"), HeadBuffer(0), timeout_s=RESPONSE_TIMEOUT_S
+        )
+        api_version = ping_response.headers.get("api-version", "")
         return f"/v{api_version}" if api_version.replace(".", "").isdecimal() else ""
 
     async def ask(
@@ -92,29 +94,31 @@ class DockerEngine:
         """Open a successful response's body. The version is queried each time, as the engine may have been replaced."""
         if not (self._host.startswith("unix://") or self._host.rstrip("/").rpartition(":")[2].isdigit()):
             raise BadHost(self._host)
-        unread = _BufferedBody()
+        body_buffer = _BufferedBody()
         with contextlib.ExitStack() as connection:
             with self._translate_errors():
                 request = self._build_request("GET", await self.version() + path)
-                answer, reader = await self._client.begin(request, unread, connection, timeout_s=RESPONSE_TIMEOUT_S)
+                response, reader = await self._client.begin(
+                    request, body_buffer, connection, timeout_s=RESPONSE_TIMEOUT_S
+                )
 
             async def pieces() -> AsyncIterator[bytes]:
                 while True:
-                    chunk, unread[:] = bytes(unread), b""
+                    chunk, body_buffer[:] = bytes(body_buffer), b""
                     yield chunk
                     with self._translate_errors():
-                        data = b"" if answer.is_complete else await reader.read(READ_BYTES)
+                        data = b"" if response.is_complete else await reader.read(READ_BYTES)
                     if not data:
                         break
-                    answer.feed(data)
-                if answer.problem or (answer.has_length and not answer.is_complete):
+                    response.feed(data)
+                if response.problem or (response.has_length and not response.is_complete):
                     raise self._engine_error("the response is not HTTP")
 
-            if answer.status != 200:
+            if response.status != 200:
                 text = (await self._read_all(pieces())).decode(errors="replace").strip()
                 with contextlib.suppress(ValueError, TypeError, KeyError):
                     text = json.loads(text)["message"]
-                raise self._engine_error(text or f"status {answer.status}")
+                raise self._engine_error(text or f"status {response.status}")
             yield pieces()
 
     async def _read_all(self, chunks: AsyncIterator[bytes]) -> bytes:
@@ -128,12 +132,12 @@ class DockerEngine:
         return data
 
     async def _decode_json_lines(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[Any]:
-        rest = b""
+        partial_line = b""
         async for chunk in chunks:
-            *lines, rest = (rest + chunk).split(b"\n")
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
             for line in filter(bytes.strip, lines):
                 yield self._decode_json(line)
-            if len(rest) > LINE_BYTES_MAX:
+            if len(partial_line) > LINE_BYTES_MAX:
                 raise self._engine_error("a line in the response is too long")
 
     @contextlib.contextmanager

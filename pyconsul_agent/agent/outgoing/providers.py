@@ -38,10 +38,12 @@ class ProviderClient:
         if body is not None:
             headers.append(("Content-Type", "application/json"))
         method = "GET" if body is None else "POST"
-        status, answer = await self.request(method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True)
+        status, response_body = await self.request(
+            method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True
+        )
         if status not in (200, 201):
-            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(answer)}")
-        return answer
+            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(response_body)}")
+        return response_body
 
     async def request(
         self, method: str, url: str, headers: Sequence[tuple[str, str]], body: bytes, *, tls: AgentTLS, verify: bool
@@ -53,24 +55,24 @@ class ProviderClient:
         )
         response_body = HeadBuffer(REPLY_BYTES_MAX)
         try:
-            answer = await self._make_client(tls).ask(request, response_body, timeout_s=REQUEST_TIMEOUT_S)
+            response = await self._make_client(tls).ask(request, response_body, timeout_s=REQUEST_TIMEOUT_S)
         except NetError as error:
             raise NetError(_URL_CREDENTIALS.sub("", str(error))) from None
-        problem = answer.problem
+        problem = response.problem
         if response_body.total > REPLY_BYTES_MAX:
             problem = f"the response is larger than {REPLY_BYTES_MAX} bytes"
-        if problem and answer.status < 300:
+        if problem and response.status < 300:
             raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: {problem}")
-        return answer.status, response_body.data
+        return response.status, response_body.data
 
 
-def error_reason(answer: bytes) -> str:
+def error_reason(response_body: bytes) -> str:
     """Extract the reason from an OAuth or Kubernetes error response.
 
     The rest of the body is never quoted, because the URL could point to any server.
     """
     try:
-        document = json.loads(answer)
+        document = json.loads(response_body)
         text = document.get("error_description") or document.get("message") or document.get("error")
     except (ValueError, AttributeError, RecursionError):
         return ""

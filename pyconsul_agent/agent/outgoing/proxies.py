@@ -53,8 +53,8 @@ def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
     try:
         return ipaddress.ip_address(host) in ipaddress.ip_network(entry, strict=False)
     except ValueError:  # the host or the entry is not an IP address
-        name, colon, its_port = entry.rpartition(":")
-    if colon and its_port.isdecimal() and (name.endswith("]") or ":" not in name):
-        return int(its_port) == port and _matches_no_proxy(name.removeprefix("[").removesuffix("]"), host, port)
+        name, colon, entry_port = entry.rpartition(":")
+    if colon and entry_port.isdecimal() and (name.endswith("]") or ":" not in name):
+        return int(entry_port) == port and _matches_no_proxy(name.removeprefix("[").removesuffix("]"), host, port)
     domain = entry.removeprefix("*")
     return host.endswith(domain if domain.startswith(".") else f".{domain}") or host == domain

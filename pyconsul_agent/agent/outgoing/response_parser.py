@@ -93,7 +93,7 @@ class ResponseParser:
         self._follows_redirects = follows_redirects
         self._accepts_gzip = takes_gzip
         self._decompressor: Any = None
-        self._unread = bytearray()
+        self._unread_data = bytearray()
         self._head_bytes = 0
         self._body_bytes = 0
         self._parse_steps = self._read_response()
@@ -117,7 +117,7 @@ class ResponseParser:
         """Parse more data. Raises DecodeError for a malformed head. A malformed body just ends the response."""
         if self.is_complete:
             return
-        self._unread += data
+        self._unread_data += data
         try:
             next(self._parse_steps)
         except StopIteration:
@@ -142,22 +142,22 @@ class ResponseParser:
         else:
             yield from self._read_bytes(BODY_BYTES_MAX if length is None else length)
 
-    def _read_line(self, bytes_max: int, too_long: str) -> ParseSteps[bytes]:
+    def _read_line(self, bytes_max: int, too_long_message: str) -> ParseSteps[bytes]:
         """Read one line, without its LF or CRLF."""
         search_offset = 0
-        while (end := self._unread.find(b"\n", search_offset, bytes_max)) < 0:
-            if (search_offset := len(self._unread)) >= bytes_max:
-                raise DecodeError(too_long)
+        while (end := self._unread_data.find(b"\n", search_offset, bytes_max)) < 0:
+            if (search_offset := len(self._unread_data)) >= bytes_max:
+                raise DecodeError(too_long_message)
             yield
-        line = bytes(self._unread[:end])
-        del self._unread[: end + 1]
+        line = bytes(self._unread_data[:end])
+        del self._unread_data[: end + 1]
         return line.removesuffix(b"\r")
 
     # --- the head -------------------------------------------------------------------------------------------------
 
     def _read_head_line(self) -> ParseSteps[bytes]:
-        too_long = f"net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted"
-        line = yield from self._read_line(max(HEAD_BYTES_MAX - self._head_bytes, 0), too_long)
+        too_long_message = f"net/http: server response headers exceeded {HEAD_BYTES_MAX} bytes; aborted"
+        line = yield from self._read_line(max(HEAD_BYTES_MAX - self._head_bytes, 0), too_long_message)
         self._head_bytes += len(line) + 1
         return line
 
@@ -182,10 +182,10 @@ class ResponseParser:
             header = bytearray(line)
 
     def _store_header(self, line: bytes) -> None:
-        raw_name, colon, rest = line.partition(b":")
+        raw_name, colon, raw_value = line.partition(b":")
         if not colon or not _HEADER_NAME.fullmatch(raw_name):
             raise DecodeError(f"malformed MIME header line: {_quote_line(line)}")
-        name, value = raw_name.decode().lower(), rest.strip(b" \t").decode("utf-8", "surrogateescape")
+        name, value = raw_name.decode().lower(), raw_value.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
             if len(self.headers) < HEADERS_KEPT_MAX or name in USED_HEADERS:
                 self.headers[name] = value
@@ -218,10 +218,10 @@ class ResponseParser:
 
     def _read_bytes(self, count: int) -> ParseSteps[None]:
         while count and not self.is_complete:
-            while not self._unread:
+            while not self._unread_data:
                 yield
-            data = bytes(self._unread[:count])
-            del self._unread[:count]
+            data = bytes(self._unread_data[:count])
+            del self._unread_data[:count]
             count -= len(data)
             self._decompress(data)
 

@@ -76,8 +76,8 @@ def parse(text: str) -> URL:
 
 
 def _basic_auth_header(netloc: str) -> str:
-    user, separator, _ = netloc.rpartition("@")
+    userinfo, separator, _ = netloc.rpartition("@")
     if not separator:
         return ""
-    name, _, password = user.partition(":")
+    name, _, password = userinfo.partition(":")
     return "Basic " + b64encode(f"{unquote(name)}:{unquote(password)}".encode()).decode("ascii")
