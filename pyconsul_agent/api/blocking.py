@@ -73,8 +73,8 @@ class Consul(BlockingClient):
         self._agents = Agents(connection)
         self._transports = [HTTPTransport(agent_connection, limits) for agent_connection in self._agents.connections]
         super().__init__(BlockingCaller(self))
-        self._retries = ReleaseRetrier(self._caller)
-        self._caller.connection, self._caller.retry_release = connection, self._retries.start
+        self._release_retrier = ReleaseRetrier(self._caller)
+        self._caller.connection, self._caller.retry_release = connection, self._release_retrier.start
         self._directory = BlockingDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
@@ -106,7 +106,7 @@ class Consul(BlockingClient):
         """Close the client's connections. Calls and watches in progress in other threads raise ConsulError."""
         for transport in self._transports:
             transport.close()
-        run_blocking(self._retries.close())
+        run_blocking(self._release_retrier.close())
         self._directory.close()
 
     def send(

@@ -44,11 +44,11 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     return block_frame
 
 
-def _owner_frame(exits: object, caller: FrameType | None) -> FrameType | None:
+def _owner_frame(exit_stack: object, caller: FrameType | None) -> FrameType | None:
     """Return the outermost frame in the chain of calls that passed the `ExitStack` down to `caller`."""
     owner = caller if caller is not None and "enter_context" in caller.f_code.co_names else None
     for frame in walk_stack(caller):
-        if not any(value is exits for value in list(frame.f_locals.values())):
+        if not any(value is exit_stack for value in list(frame.f_locals.values())):
             break
         owner = frame
     return owner
@@ -98,8 +98,8 @@ def may_skip_a_handler(frame: FrameType) -> bool:
     Python 3.11 and 3.12 raise it after a backward jump, and look up its handler at the instruction before the jump's
     target. If a loop is the first thing in a `try`, that instruction is outside of the `try`.
     """
-    unsafe = _unsafe_jumps(frame.f_code)
-    return bool(unsafe) and (frame.f_lasti in unsafe or not is_at_checkpoint(frame))
+    unsafe_offsets = _unsafe_jumps(frame.f_code)
+    return bool(unsafe_offsets) and (frame.f_lasti in unsafe_offsets or not is_at_checkpoint(frame))
 
 
 @functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
@@ -128,17 +128,17 @@ def _is_context_manager(frame: FrameType) -> bool:
     return bool(is_generator) and parent is not None and parent.f_code.co_name in ("__enter__", "__aenter__")
 
 
-def _inner_awaitable(awaiting: object) -> object:
-    if type(awaiting).__name__ in _ASYNC_GEN_AWAITABLES:
-        inner = gc.get_referents(awaiting)
+def _inner_awaitable(awaitable: object) -> object:
+    if type(awaitable).__name__ in _ASYNC_GEN_AWAITABLES:
+        referents = gc.get_referents(awaitable)
         return next(
             (
                 referent
-                for referent in inner
+                for referent in referents
                 if inspect.isasyncgen(referent) or type(referent).__name__ in _ASYNC_GEN_AWAITABLES
             ),
             None,
         )
     return next(
-        filter(None, (getattr(awaiting, name, None) for name in ("cr_await", "ag_await", "gi_yieldfrom"))), None
+        filter(None, (getattr(awaitable, name, None) for name in ("cr_await", "ag_await", "gi_yieldfrom"))), None
     )

@@ -72,8 +72,8 @@ class Caller:
             call = self._with_remaining_timeout(call, started_at)
         started_at = self.now()
         reply = await self.send_call(call, call.target(), call.timeout_s)
-        may_ask_again = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
-        return await self.result(self._with_remaining_timeout(call, started_at) if may_ask_again else call, reply)
+        may_retry = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
+        return await self.result(self._with_remaining_timeout(call, started_at) if may_retry else call, reply)
 
     def _with_remaining_timeout(self, call: Call[T], started_at: float) -> Call[T]:
         """Return the call with its timeout reduced by the time elapsed since `started_at`, for a follow-up request."""

@@ -197,12 +197,13 @@ def check_names(options: Mapping[str, Any], known_names: Collection[str]) -> Non
         if name not in known_names:
             from difflib import get_close_matches
 
-            words = [
+            candidates = [
                 *known_names,
                 *(word for word, option_name in _OPTION_SUGGESTIONS.items() if option_name in known_names),
             ]
             hint = "".join(
-                f". Did you mean {_OPTION_SUGGESTIONS.get(w, w)!r}?" for w in get_close_matches(name, words, 1)
+                f". Did you mean {_OPTION_SUGGESTIONS.get(suggestion, suggestion)!r}?"
+                for suggestion in get_close_matches(name, candidates, 1)
             )
             raise TypeError(f"unexpected keyword argument {name!r}{hint}")
 

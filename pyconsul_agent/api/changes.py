@@ -205,14 +205,17 @@ class Rollback:
 def roll_back_tree(query: Query, options: Options) -> Call[Rollback]:
     """Build a call that rolls back the keys under a prefix. `query` contains the prefix, which may be empty."""
 
-    def plan(answer: Any) -> Rollback:
+    def plan(response: Any) -> Rollback:
         steps = (
-            RollbackStep(row["Key"], row["Action"], _decode_value(row), row.get("Flags", 0)) for row in answer["Steps"]
+            RollbackStep(row["Key"], row["Action"], _decode_value(row), row.get("Flags", 0))
+            for row in response["Steps"]
         )
-        names = tuple(answer["Locked"]), tuple(answer["Missing"])
-        skipped_keys = tuple((row["Key"], row["Reason"]) for row in answer.get("Skipped", ()))
-        rewound = tuple((row["Key"], row["Reason"]) for row in answer.get("Rewound", ()))
-        return Rollback(answer["Index"], answer["Done"], answer["Reason"], tuple(steps), *names, skipped_keys, rewound)
+        names = tuple(response["Locked"]), tuple(response["Missing"])
+        skipped_keys = tuple((row["Key"], row["Reason"]) for row in response.get("Skipped", ()))
+        rewound_keys = tuple((row["Key"], row["Reason"]) for row in response.get("Rewound", ()))
+        return Rollback(
+            response["Index"], response["Done"], response["Reason"], tuple(steps), *names, skipped_keys, rewound_keys
+        )
 
     call = write_call("PUT", f"{PATH}/rollback", plan, options, query={**query, "values": True})
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
@@ -227,7 +230,7 @@ def forget_values(key: str, options: Options, *, recurse: bool = False) -> Call[
         raise ValueError("the key must not be empty")
     # Wrapping the prefix in a list sends it even if it is empty.
     query: Query = {"prefix": [key]} if recurse else {"key": key}
-    return write_call("PUT", f"{PATH}/forget", lambda answer: list(answer["Pending"]), options, query=query)
+    return write_call("PUT", f"{PATH}/forget", lambda response: list(response["Pending"]), options, query=query)
 
 
 def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
@@ -241,23 +244,25 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
         if name in _Selectors.__optional_keys__
     }
     read_options = {name: value for name, value in options.items() if name not in _Selectors.__optional_keys__}
-    narrowing = [name for name in _NEWER_FILTERS if options.get(name)]
+    newer_filters = [name for name in _NEWER_FILTERS if options.get(name)]
 
-    def read(answer: Any) -> Changes:
-        if narrowing and "Unattributed" not in answer:
-            raise APIError(f"the agent runs an older release, which cannot select changes by {narrowing[0]}")
-        return _parse_changes(answer)
+    def read(response: Any) -> Changes:
+        if newer_filters and "Unattributed" not in response:
+            raise APIError(f"the agent runs an older release, which cannot select changes by {newer_filters[0]}")
+        return _parse_changes(response)
 
     call = read_call(PATH, read, cast("ReadOptions", read_options), {**cast("Query", selectors), **query})
     call.is_blocking = False  # the index is a cursor, so a generic watch would skip changes
     return call
 
 
-def _parse_changes(answer: Any) -> Changes:
-    horizon, history = answer["Since"], answer.get("History", "")
-    changes = tuple(_parse_change(row, history) for row in answer["Changes"])
-    reach = horizon["Index"], datetime.fromisoformat(horizon["Time"])
-    return Changes(answer["Index"], changes, answer["More"], *reach, history, answer.get("Unattributed", False))
+def _parse_changes(response: Any) -> Changes:
+    horizon, history = response["Since"], response.get("History", "")
+    changes = tuple(_parse_change(row, history) for row in response["Changes"])
+    horizon_position = horizon["Index"], datetime.fromisoformat(horizon["Time"])
+    return Changes(
+        response["Index"], changes, response["More"], *horizon_position, history, response.get("Unattributed", False)
+    )
 
 
 def _parse_change(row: Any, history: str) -> Change:
@@ -322,25 +327,25 @@ class Follower:
         self._index, self._history = index, options.get("history", "")
         self._pending_changes: deque[Change] = deque()
         if index is None:
-            caller.preludes += (self._try_to_begin,)
+            caller.preludes += (self._try_start,)
             self._prefetch()
 
     def _prefetch(self) -> None:
         if isinstance(self._caller, BlockingCaller):
-            run_blocking(self._try_to_begin(self._call.timeout_s))
+            run_blocking(self._try_start(self._call.timeout_s))
             return
         import asyncio  # synchronous programs should not import asyncio
 
         with suppress(RuntimeError):  # no event loop is running yet
-            self._task = asyncio.get_running_loop().create_task(self._try_to_begin(self._call.timeout_s))
+            self._task = asyncio.get_running_loop().create_task(self._try_start(self._call.timeout_s))
 
-    async def _try_to_begin(self, limit_s: float | None) -> None:
+    async def _try_start(self, limit_s: float | None) -> None:
         """Try to fetch the starting position, ignoring errors. `next` will hit the same error and raise it or retry."""
         try:
             await self._begin(CONNECT_TIMEOUT_S if limit_s is None else min(limit_s, CONNECT_TIMEOUT_S))
         except ConsulError as error:
             if not (isinstance(error, RequestFailed) and is_passing(error)):
-                self._let_calls_pass()
+                self._remove_prelude()
 
     async def _begin(self, limit_s: float) -> None:
         if self._index is None:
@@ -348,10 +353,10 @@ class Follower:
             page = newest_call.result(await self._caller.send_call(newest_call, newest_call.target(), limit_s))
             if self._index is None:  # if two requests race, keep the first response, which precedes all other calls
                 self._index, self._history = page.index, page.history
-        self._let_calls_pass()
+        self._remove_prelude()
 
-    def _let_calls_pass(self) -> None:
-        self._caller.preludes = tuple(prelude for prelude in self._caller.preludes if prelude != self._try_to_begin)
+    def _remove_prelude(self) -> None:
+        self._caller.preludes = tuple(prelude for prelude in self._caller.preludes if prelude != self._try_start)
 
     async def next(self) -> Change:
         """Return the next change, retrying during outages.
@@ -393,15 +398,15 @@ class Follower:
         self._pending_changes += page.changes
 
 
-async def _newest_changes(caller: Caller, options: ChangeOptions, limit: int, before: int) -> list[Change]:
+async def _newest_changes(caller: Caller, options: ChangeOptions, limit: int, before_index: int) -> list[Change]:
     changes: list[Change] = []
     while len(changes) < limit:
-        query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before or None}
+        query = {"newest": True, "limit": min(limit - len(changes), 1000), "before": before_index or None}
         page = await caller.perform(read_changes(options, query))
         changes[:0] = page.changes
         if not page.more:
             break
-        before = changes[0].index
+        before_index = changes[0].index
     return changes
 
 

@@ -50,7 +50,7 @@ class Connection:
 
     def __post_init__(self) -> None:
         """Raise ConfigError for a malformed token, before an HTTP library can leak it in an error message."""
-        if not _fits_a_header(self.token):
+        if not _is_header_safe(self.token):
             raise ConfigError(NO_TOKEN)
         if self._token_file is not None and self.token != self._token_file.first:  # `replace` has set another token
             object.__setattr__(self, "_token_file", None)
@@ -89,12 +89,12 @@ def validate_token(token: str | None) -> str | None:
         raise TypeError(f"a token must be a str, not {type(token).__name__}: pass only its SecretID")
     if not (token := token.strip()):  # an empty token must not fall back to the client's permissions
         raise ValueError("the token is empty; pass None to use the client's token")
-    if not _fits_a_header(token):
+    if not _is_header_safe(token):
         raise ValueError(NO_TOKEN)
     return token
 
 
-def _fits_a_header(token: str) -> bool:
+def _is_header_safe(token: str) -> bool:
     return len(token) <= TOKEN_CHARACTERS_MAX and token.isprintable()
 
 
@@ -112,8 +112,8 @@ def with_fallbacks(
     )
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul addresses is empty or contains an empty item")
-    first, *fallbacks = (from_environment(environ, agent_url, token, tls) for agent_url in urls)
-    return replace(first, fallbacks=tuple(fallbacks))
+    primary, *fallbacks = (from_environment(environ, agent_url, token, tls) for agent_url in urls)
+    return replace(primary, fallbacks=tuple(fallbacks))
 
 
 def split_addresses(text: str) -> list[str]:
@@ -169,10 +169,10 @@ def _scheme(url: str) -> str:
     try:
         parts = urlsplit(url)
         (parts.hostname or "").encode("idna")
-        is_good = url.startswith(("http://", "https://")) and parts.netloc and parts.port != 0
+        is_valid = url.startswith(("http://", "https://")) and parts.netloc and parts.port != 0
     except ValueError as error:
         raise ConfigError(f"invalid HTTP API URL: {url}: {error}") from None
-    if not is_good or " " in url or not url.isprintable():
+    if not is_valid or " " in url or not url.isprintable():
         raise ConfigError(f"invalid HTTP API URL: {url}")
     return parts.scheme
 
@@ -229,13 +229,13 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
     from pyconsul_agent.env.pem import load_key_pair, read_client_cas, read_file, read_key_pair
     from pyconsul_agent.env.tls_client import client_context, system_trust_context
 
-    file, folder = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
+    file, ca_directory = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
     certificate = environ.get("CONSUL_CLIENT_CERT")
-    is_verified = (environ.get("CONSUL_HTTP_SSL_VERIFY") or "true").lower() not in FALSE
-    if not (file or folder or certificate) and is_verified:
+    should_verify = (environ.get("CONSUL_HTTP_SSL_VERIFY") or "true").lower() not in FALSE
+    if not (file or ca_directory or certificate) and should_verify:
         return system_trust_context("http/1.1")
     try:
-        context = client_context(read_client_cas(file, folder))
+        context = client_context(read_client_cas(file, ca_directory))
     except (OSError, ValueError) as error:
         raise BadVariable("CONSUL_CACERT or CONSUL_CAPATH", str(error)) from None
     if certificate:
@@ -246,7 +246,7 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
             load_key_pair(context, *key_pair)
         except ValueError as error:
             raise BadVariable("CONSUL_CLIENT_CERT or CONSUL_CLIENT_KEY", f"{error}{paths_note}") from None
-    if not is_verified:
+    if not should_verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context

@@ -69,8 +69,8 @@ class Consul(Client):
         self._transports: list[AiohttpTransport] = []
         self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
-        self._retries = ReleaseRetrier(self._caller)
-        self._caller.connection, self._caller.retry_release = connection, self._retries.start
+        self._release_retrier = ReleaseRetrier(self._caller)
+        self._caller.connection, self._caller.retry_release = connection, self._release_retrier.start
         self._directory = AsyncDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
@@ -97,7 +97,7 @@ class Consul(Client):
         async with AsyncExitStack() as stack:
             for transport in transports:
                 stack.push_async_callback(transport.close)
-            stack.push_async_callback(self._retries.close)
+            stack.push_async_callback(self._release_retrier.close)
             await self._directory.close()
 
     if not TYPE_CHECKING:

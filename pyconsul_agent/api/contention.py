@@ -19,14 +19,14 @@ class ContentionBackoff:
     """The backoff state of one client that is waiting for a lock."""
 
     def __init__(self) -> None:
-        self._losses = 0
+        self._lost_race_count = 0
         self._backoff_left_s = 0.0
         self._free_since: float | None = None
 
     def note_lost_race(self, took_s: float) -> None:
         """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
-        self._losses = min(self._losses + 1, LOST_RACES_MAX)
-        self._backoff_left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._losses, DELAY_S_MAX))  # noqa: S311
+        self._lost_race_count = min(self._lost_race_count + 1, LOST_RACES_MAX)
+        self._backoff_left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._lost_race_count, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 
     def delay_s(self, now: float, *, is_free: bool) -> float:

@@ -84,19 +84,19 @@ class Directory:
                 name, "service", None if timeout is None else to_seconds(timeout)
             )
         except NoInstance as error:
-            site = f" of the peer {peer}" if peer else ""
-            raise NoInstance(f"{'.'.join([*tags, service])}{site}: {error}") from None
+            peer_suffix = f" of the peer {peer}" if peer else ""
+            raise NoInstance(f"{'.'.join([*tags, service])}{peer_suffix}: {error}") from None
         if avoid is not None:
             destinations.avoid(avoid)
         return Address(*destinations.pick(prefer))
 
-    async def _passing_instances(self, name: ServiceName, via: str, timeout_s: float | None) -> Destinations:
+    async def _passing_instances(self, name: ServiceName, lookup_kind: str, timeout_s: float | None) -> Destinations:
         end = math.inf if timeout_s is None else self._caller.now() + timeout_s
         node = await self._table_value(self._table("node", _read_node), end) if name.place == "local" else ""
-        table = self._instances(name, via, node)
+        table = self._instances(name, lookup_kind, node)
         destinations = await self._table_value(table, end)
         if not destinations and name.place == "nearest":
-            destinations = await self._failover_instances(name, via, end) or destinations
+            destinations = await self._failover_instances(name, lookup_kind, end) or destinations
         if destinations:
             return destinations
         permission_hint = NEEDED_FOR_PEERS if name.peer else PERMISSION_HINT
@@ -105,10 +105,10 @@ class Directory:
                 f"the token may not read the service's instances: {permission_hint}", HTTPStatus.FORBIDDEN
             )
         acl_hint = "" if table.is_filtered is False else f", or the token may not read it: {permission_hint}"
-        not_imported = ", or no peer of this name exports it" if name.peer else ""
-        raise NoInstance(NONE_PASSING + not_imported + acl_hint)
+        export_hint = ", or no peer of this name exports it" if name.peer else ""
+        raise NoInstance(NONE_PASSING + export_hint + acl_hint)
 
-    async def _failover_instances(self, name: ServiceName, via: str, end: float) -> Destinations | None:
+    async def _failover_instances(self, name: ServiceName, lookup_kind: str, end: float) -> Destinations | None:
         """Return the instances in the nearest datacenter that has any.
 
         Raises ConsulError if none are found and a datacenter failed to respond.
@@ -119,7 +119,7 @@ class Directory:
         ]:
             try:
                 if destinations := await self._table_value(
-                    self._instances(name._replace(datacenter=datacenter, place=""), via), end
+                    self._instances(name._replace(datacenter=datacenter, place=""), lookup_kind), end
                 ):
                     return destinations
             except ConsulError as error:
@@ -128,8 +128,8 @@ class Directory:
             raise failure
         return None
 
-    def _instances(self, name: ServiceName, via: str, node: str = "") -> Table[Destinations]:
-        return self._table((name, via, node), lambda: _read_destinations(name, via, node), name.service)
+    def _instances(self, name: ServiceName, lookup_kind: str, node: str = "") -> Table[Destinations]:
+        return self._table((name, lookup_kind, node), lambda: _read_destinations(name, lookup_kind, node), name.service)
 
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
         if (owner := self._owner()) != self._owned_by:
@@ -142,8 +142,8 @@ class Directory:
             table = _SHARED_TABLES.setdefault((connection_key(self._connection), self.shared_prefix, owner, key), table)
         if (inherited_table := self._inherited_tables.pop(key, None)) is not None:
             table.start_from(inherited_table)
-        for oldest in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
-            self._stop(self._tables.pop(oldest, table))
+        for oldest_key in list(self._tables)[: max(len(self._tables) + 1 - TABLES_MAX, 0)]:
+            self._stop(self._tables.pop(oldest_key, table))
         return self._tables.setdefault(key, table)
 
     def _shared_file(self, key: Hashable) -> LocalCopy | None:
@@ -219,7 +219,7 @@ class BlockingDirectory(Directory):
             watch.stop(STOP_TIMEOUT_S)
 
 
-def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinations]:
+def _read_destinations(name: ServiceName, lookup_kind: str, node: str) -> Call[Destinations]:
     is_nearest = name.place == "nearest"
 
     def read(rows: Any) -> Destinations:
@@ -229,11 +229,11 @@ def _read_destinations(name: ServiceName, via: str, node: str) -> Call[Destinati
         )
 
     query: Query = {"passing": True, "tag": name.tags, "dc": name.datacenter, "near": "_agent" if is_nearest else ""}
-    return read_call(read_instances(name.service, query, {}, via).path, read, {"peer": name.peer}, query)
+    return read_call(read_instances(name.service, query, {}, lookup_kind).path, read, {"peer": name.peer}, query)
 
 
 def _read_node() -> Call[str]:
-    return read_call("/v1/agent/self", lambda own: str(own["Config"]["NodeName"]), {})
+    return read_call("/v1/agent/self", lambda agent_info: str(agent_info["Config"]["NodeName"]), {})
 
 
 def _read_datacenters() -> Call[list[str]]:

@@ -115,13 +115,13 @@ class Destinations:
         return len(self._all)
 
     def __iter__(self) -> Iterator[Destination]:
-        last = []
+        avoided_destinations = []
         for destination in self._all if self._is_ordered else self._weighted_order():
             if destination in self._avoided_until and boot_clock.now() < self._avoided_until[destination]:
-                last.append(destination)
+                avoided_destinations.append(destination)
             else:
                 yield destination
-        yield from last
+        yield from avoided_destinations
 
     def _weighted_order(self) -> Iterator[Destination]:
         """Yield each instance once, in weighted random order.
@@ -129,9 +129,9 @@ class Destinations:
         Most requests need only the first instance, so it is chosen without sorting.
         """
         if self._all:
-            (first,) = random.choices(self._all, cum_weights=self._cumulative_weights)  # noqa: S311
-            yield first
-            others = (destination for destination in self._all if destination != first)
+            (first_choice,) = random.choices(self._all, cum_weights=self._cumulative_weights)  # noqa: S311
+            yield first_choice
+            others = (destination for destination in self._all if destination != first_choice)
             yield from sorted(others, key=lambda destination: random.expovariate(self._weights[destination]))
 
     def pick(self, preferred: Destination | None) -> Destination:
@@ -190,8 +190,8 @@ class Attempts:
 
     def __init__(self, destinations: Destinations, method: str, *, is_replayable: bool) -> None:
         """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
-        self._destinations, self._untried = destinations, iter(destinations)
-        self.destination = next(self._untried)
+        self._destinations, self._untried_destinations = destinations, iter(destinations)
+        self.destination = next(self._untried_destinations)
         self._is_idempotent = method.upper() in IDEMPOTENT_METHODS
         self._sends_left = SENDS_MAX if is_replayable else 1
 
@@ -214,6 +214,6 @@ class Attempts:
         self._sends_left -= was_connected
         if was_connected and not (self._sends_left and (self._is_idempotent or is_wanted)):
             return False
-        next_destination = next(self._untried, None)
+        next_destination = next(self._untried_destinations, None)
         self.destination = next_destination or self.destination
         return next_destination is not None or (was_connected and is_wanted)

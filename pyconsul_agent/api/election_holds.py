@@ -72,8 +72,8 @@ class ElectionHold(LockHold):
             self._rewound_until = previous._rewound_until
             self._own_marks += previous._own_marks[:OWN_MARKS_MAX]
 
-    async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
-        entries = await super()._read_keys(caller, wait_s, late_s)
+    async def _read_keys(self, caller: Caller, wait_s: float, timeout_margin_s: float) -> list[Entry]:
+        entries = await super()._read_keys(caller, wait_s, timeout_margin_s)
         before, entry = self._marked_entry, next(iter(entries), None)
         if before is not None and (entry is None or entry.index < before.index):
             if before.flags not in self._own_marks:
@@ -126,8 +126,8 @@ class ElectionHold(LockHold):
         """Take the key from its session and keep its mark, unless the key has changed since it was read."""
         check = {"Verb": "check-index", "Key": self.key, "Index": entry.index}
         entry_fields = {"Flags": entry.flags, "Value": b64encode(entry.value).decode()}
-        unlock = {"Verb": "unlock", "Key": self.key, "Session": entry.session, **entry_fields}
-        await self._transact([{"KV": check}, {"KV": unlock}])
+        unlock_op = {"Verb": "unlock", "Key": self.key, "Session": entry.session, **entry_fields}
+        await self._transact([{"KV": check}, {"KV": unlock_op}])
 
     async def _transact(self, steps: list[dict[str, Any]]) -> str:
         """Run a transaction and return its error messages. Raises PermissionDenied."""

@@ -107,28 +107,30 @@ class _ElectionBase:
                 if self._is_stopping:
                     return
                 self._is_in_term = True
-            has_worked = await self._run_term(caller, hold)
+            has_succeeded = await self._run_term(caller, hold)
             with self._transition_lock:
                 self._is_in_term = False
-            if not has_worked and not self._is_stopping:
+            if not has_succeeded and not self._is_stopping:
                 await caller.pause(RETRY_S)
 
     async def _run_term(self, caller: Caller, hold: ElectionHold) -> bool:
         """Run one term, and release the key only after `on_lost` has returned. Return False if `on_elected` failed."""
 
-        async def keep(own: Caller) -> None:
-            await hold.keep(own)
+        async def keep(job_caller: Caller) -> None:
+            await hold.keep(job_caller)
             if is_starting:
                 LOG.error("the leadership of %s was lost, but on_elected is still running: %s", self.key, hold.lost)
 
         is_starting = True
-        keeper = Job(f"election {self.key}: renewal", self._caller, keep)
+        renewal_job = Job(f"election {self.key}: renewal", self._caller, keep)
         try:
             LOG.info("elected leader for %s", self.key)
             self._term_hold = hold
-            has_worked = await call_back(caller, self._on_elected, f"the on_elected callback for election {self.key}")
+            has_succeeded = await call_back(
+                caller, self._on_elected, f"the on_elected callback for election {self.key}"
+            )
             is_starting = False
-            while has_worked and not hold.lost and not self._is_stopping:
+            while has_succeeded and not hold.lost and not self._is_stopping:
                 await caller.pause(POLL_S)
             self._term_hold = None
             if hold.lost:
@@ -136,10 +138,10 @@ class _ElectionBase:
             await call_back(caller, self._on_lost, f"the on_lost callback for election {self.key}")
         finally:
             self._term_hold = None
-            keeper.stop()
-            await keeper.join(0)
+            renewal_job.stop()
+            await renewal_job.join(0)
         await hold.give_up()
-        return has_worked
+        return has_succeeded
 
     async def _stop(self) -> None:
         """Stop campaigning. A leader ends its term cleanly, while a waiting candidate is cancelled."""

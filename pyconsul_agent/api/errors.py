@@ -134,14 +134,14 @@ def is_passing(error: RequestFailed) -> bool:
 
 def no_response_error(url: str, method: str, target: str, cause: Exception, *, was_sent: bool = True) -> NoAnswer:
     """Convert a transport failure to a NoAnswer or RequestTimeout exception."""
-    is_late = isinstance(cause, TimeoutError)
-    reason = "timed out" if is_late else str(cause) or type(cause).__name__
+    is_timeout = isinstance(cause, TimeoutError)
+    reason = "timed out" if is_timeout else str(cause) or type(cause).__name__
     if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote binary responses, such as gRPC's
         reason = "that port does not speak HTTP/1"
-    is_unknown = was_sent and _is_write(method)
-    caveat = "; the write may have been applied" if is_unknown else ""
-    error = (RequestTimeout if is_late else NoAnswer)(f"{url} did not respond: {reason}{caveat}")
-    error.method, error.target, error.outcome_unknown = method, target, is_unknown
+    is_outcome_unknown = was_sent and _is_write(method)
+    caveat = "; the write may have been applied" if is_outcome_unknown else ""
+    error = (RequestTimeout if is_timeout else NoAnswer)(f"{url} did not respond: {reason}{caveat}")
+    error.method, error.target, error.outcome_unknown = method, target, is_outcome_unknown
     return error
 
 
@@ -205,17 +205,17 @@ _MESSAGE_REWRITES: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] 
 """Substitutions that simplify Go's decoder errors and error prefixes, applied in order."""
 
 
-_OF_THE_JOURNAL = ("/v1/changes", "/v1/changes/rollback")
+_JOURNAL_PATHS = ("/v1/changes", "/v1/changes/rollback")
 
 
 def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
-    if target.partition("?")[0] in _OF_THE_JOURNAL and (gone_error := _parse_changes_gone(status, body)) is not None:
+    if target.partition("?")[0] in _JOURNAL_PATHS and (gone_error := _parse_changes_gone(status, body)) is not None:
         gone_error.method, gone_error.target, gone_error.body = method, target, body
         return gone_error
     text = _error_message(method, unquote(target.partition("?")[0]), status, body)
     kind = _ERROR_BY_STATUS.get(status) or next(
-        (kind for code, kind in _ERROR_BY_CODE.items() if find_code(text, code)), APIError
+        (kind for error_code, kind in _ERROR_BY_CODE.items() if find_code(text, error_code)), APIError
     )
     body_text = body[: 4 * TEXT_CHARACTERS_MAX].decode("utf-8", "replace").strip()
     had_no_effect = find_code(body_text, ErrorCode.LEADER_NOT_REACHED)
@@ -229,9 +229,9 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
         kind = BadRequest
     error = kind(text, status)
     error.method, error.target, error.body = method, target, body
-    is_doubtful = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
-    is_doubtful &= not find_code(body_text, ErrorCode.QUOTA_EXCEEDED)
-    error.outcome_unknown = is_doubtful and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
+    is_outcome_unknown = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
+    is_outcome_unknown &= not find_code(body_text, ErrorCode.QUOTA_EXCEEDED)
+    error.outcome_unknown = is_outcome_unknown and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED
     return error
 
 
@@ -270,4 +270,4 @@ def _error_message(method: str, path: str, status: int, body: bytes) -> str:
 
 
 def _python_type(go_type: str) -> str:
-    return next(words for start, words in _GO_TYPES if re.match(start, go_type))
+    return next(description for start, description in _GO_TYPES if re.match(start, go_type))

@@ -36,12 +36,12 @@ _PINNED_AGENT: ContextVar[int | None] = ContextVar("pinned_agent", default=None)
 @contextmanager
 def pin_to_agent(position: int) -> Iterator[None]:
     """Within the block, send requests only to the address at `position`."""
-    outer = _PINNED_AGENT.set(position)
+    reset_token = _PINNED_AGENT.set(position)
     try:
         yield
     finally:
         with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-            _PINNED_AGENT.reset(outer)
+            _PINNED_AGENT.reset(reset_token)
 
 
 def knows_leader(reply: Reply) -> bool:
@@ -108,7 +108,7 @@ class Route:
         self.is_probe = False
         count, pinned_position = len(agents.connections), _PINNED_AGENT.get()
         self.position = (pinned_position or HOME_POSITION) % count
-        self._is_agent_fixed = count == 1 or pinned_position is not None or _concerns_the_agent(target)
+        self._is_agent_fixed = count == 1 or pinned_position is not None or _is_agent_specific(target)
         if self._is_agent_fixed:
             return
         self._started_at = boot_clock.now()
@@ -123,18 +123,18 @@ class Route:
             self._start(elapsed_s=0)
 
     def _start(self, elapsed_s: float) -> None:
-        first, count = self._agents.active, len(self._agents.connections)
-        self._untried_agents = [(first + step) % count for step in range(1, count)]
-        self._select_agent(first, elapsed_s)
+        active_position, count = self._agents.active, len(self._agents.connections)
+        self._untried_agents = [(active_position + step) % count for step in range(1, count)]
+        self._select_agent(active_position, elapsed_s)
 
     def _select_agent(self, position: int, elapsed_s: float) -> None:
         left_s = max(self._timeout_s - elapsed_s, 0)
         self.is_probe, self.position = False, position
         self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
         self.timeout = None if left_s == math.inf else left_s
-        share_s = (left_s - blocked_s(self.target)) / (len(self._untried_agents) + 1)
+        attempt_timeout_s = (left_s - blocked_s(self.target)) / (len(self._untried_agents) + 1)
         self.patience_s = (
-            min(max(share_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried_agents else None
+            min(max(attempt_timeout_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried_agents else None
         )
 
     def advance(self, error: NoAnswer) -> bool:
@@ -151,16 +151,16 @@ class Route:
         self._agents.note_failure(self.position, error)
         if error.outcome_unknown or elapsed_s >= self._timeout_s:
             return False
-        is_late = isinstance(error, RequestTimeout)
+        is_timeout = isinstance(error, RequestTimeout)
         if self._untried_agents:
-            if is_late and self._slow_agent is None:
+            if is_timeout and self._slow_agent is None:
                 self._slow_agent = self.position
             self._select_agent(self._untried_agents.pop(0), elapsed_s)
             return True
-        slow, self._slow_agent = self._slow_agent, None
-        if slow is None or is_late:
+        slow_agent, self._slow_agent = self._slow_agent, None
+        if slow_agent is None or is_timeout:
             return False
-        self._select_agent(slow, elapsed_s)
+        self._select_agent(slow_agent, elapsed_s)
         return True
 
     def is_final(self, reply: Reply) -> bool:
@@ -188,7 +188,7 @@ class Route:
         return True
 
 
-def _concerns_the_agent(target: str) -> bool:
+def _is_agent_specific(target: str) -> bool:
     """Return whether the request is specific to one agent. For example, `leave` must never stop a different machine."""
     return target.startswith("/v1/agent/") and not target.startswith("/v1/agent/connect/")
 

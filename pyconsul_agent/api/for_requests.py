@@ -60,11 +60,11 @@ class ServiceAdapter(HTTPAdapter):
         if not is_service(host):
             return super().send(request, stream, timeout, verify, cert, proxies)
         attempts, retries = self._plan_attempts(host, request, timeout), _Retries(self.max_retries, request)
-        sender = self._single_send_adapter()
+        adapter = self._single_send_adapter()
         while True:
             instance_request = _InstanceRequest(request, attempts.destination)
             try:
-                response = HTTPAdapter.send(sender, instance_request, stream, timeout, verify, cert, {})
+                response = HTTPAdapter.send(adapter, instance_request, stream, timeout, verify, cert, {})
             except TRANSPORT_ERRORS as error:
                 if _is_timeout(error):
                     attempts.note_timeout()
@@ -82,17 +82,19 @@ class ServiceAdapter(HTTPAdapter):
 
         The copy shares this adapter's pools. `_Retries` handles all other retries.
         """
-        sender = object.__new__(type(self))
-        vars(sender).update(vars(self))
-        sender.max_retries = self.max_retries.new(
+        adapter = object.__new__(type(self))
+        vars(adapter).update(vars(self))
+        adapter.max_retries = self.max_retries.new(
             read=False, other=0, status_forcelist=None, respect_retry_after_header=False
         )
-        return sender
+        return adapter
 
     def _plan_attempts(self, host: str, request: requests.PreparedRequest, timeout: Any) -> Attempts:
-        connect = timeout[0] if isinstance(timeout, tuple) else getattr(timeout, "connect_timeout", timeout)
+        connect_timeout = timeout[0] if isinstance(timeout, tuple) else getattr(timeout, "connect_timeout", timeout)
         try:
-            lookup = self._directory.destinations(host, timeout_s=connect if isinstance(connect, int | float) else None)
+            lookup = self._directory.destinations(
+                host, timeout_s=connect_timeout if isinstance(connect_timeout, int | float) else None
+            )
             is_replayable = isinstance(request.body, bytes | str | None)
             return Attempts(run_blocking(lookup), request.method or "", is_replayable=is_replayable)
         except ConsulError as error:
@@ -117,7 +119,7 @@ class _Retries:
     """Applies the adapter's `max_retries` to one request across instances, within the overall limit on attempts."""
 
     def __init__(self, retry: Retry, request: requests.PreparedRequest) -> None:
-        self._left, self._method, self._url = retry, request.method or "", request.path_url
+        self._retry_state, self._method, self._url = retry, request.method or "", request.path_url
 
     def after_failure(self, error: Exception, attempts: Attempts) -> bool:
         """Return whether to retry the request after a transport error."""
@@ -125,24 +127,26 @@ class _Retries:
         reason = reason.reason if isinstance(reason, failures.MaxRetryError) else reason
         if not isinstance(error, requests.ConnectionError | requests.ReadTimeout) or _is_connect_failure(reason):
             return attempts.advance(was_connected=False)
-        methods = self._left.allowed_methods
+        methods = self._retry_state.allowed_methods
         is_wanted = (not methods or self._method in methods) and self._consume_retry(error=reason)
         if isinstance(error, requests.ReadTimeout) and not is_wanted:
             return False
-        goes_on = attempts.advance(was_connected=True, is_wanted=is_wanted)
-        if goes_on and is_wanted:
-            self._left.sleep()
-        return goes_on
+        should_retry = attempts.advance(was_connected=True, is_wanted=is_wanted)
+        if should_retry and is_wanted:
+            self._retry_state.sleep()
+        return should_retry
 
     def after_answer(self, response: requests.Response, attempts: Attempts) -> bool:
         """Return whether to retry the request because of its response status. Raises RetryError as requests does."""
-        if not self._left.is_retry(self._method, response.status_code, bool(response.headers.get("Retry-After"))):
+        if not self._retry_state.is_retry(
+            self._method, response.status_code, bool(response.headers.get("Retry-After"))
+        ):
             return False
         if self._consume_retry(response=response.raw) and attempts.advance(was_connected=True, is_wanted=True):
             response.close()
-            self._left.sleep(response.raw)
+            self._retry_state.sleep(response.raw)
             return True
-        if self._left.raise_on_status:
+        if self._retry_state.raise_on_status:
             response.close()
             text = f"{response.url}: too many {response.status_code} error responses"
             raise requests.exceptions.RetryError(text, request=response.request)
@@ -151,7 +155,7 @@ class _Retries:
     def _consume_retry(self, **cause: Any) -> bool:
         """Use up one retry. Returns False if no more retries are allowed."""
         try:
-            self._left = self._left.increment(self._method, self._url, **cause)
+            self._retry_state = self._retry_state.increment(self._method, self._url, **cause)
         except (failures.HTTPError, OSError):  # MaxRetryError, or the cause itself
             return False
         return True
@@ -171,5 +175,5 @@ def _is_connect_failure(reason: Any) -> bool:
     if isinstance(reason, failures.NewConnectionError | failures.ConnectTimeoutError):
         return True
     causes = [reason.__context__] if isinstance(reason, failures.ReadTimeoutError) else getattr(reason, "args", ())
-    traces = (cause.__traceback__ for cause in causes if isinstance(cause, BaseException))
-    return any(frame.f_code.co_name == "do_handshake" for trace in traces for frame, _ in walk_tb(trace))
+    tracebacks = (cause.__traceback__ for cause in causes if isinstance(cause, BaseException))
+    return any(frame.f_code.co_name == "do_handshake" for trace in tracebacks for frame, _ in walk_tb(trace))

@@ -83,8 +83,8 @@ class SettingsKeys(Generic[S]):
         present_keys = {entry.key for entry in entries}
         listed_keys = {entry.key.lower() for entry in entries if entry.value or not entry.key.endswith("/")}
         vanished_keys = [key for key in previous_keys if key not in present_keys and is_url_safe_key(key)]
-        missing = _missing_keys(self._model, self.folder, listed_keys, is_thorough=bool(is_filtered))
-        keys = list(dict.fromkeys([*missing, *vanished_keys]))
+        missing_keys = _missing_keys(self._model, self.folder, listed_keys, is_thorough=bool(is_filtered))
+        keys = list(dict.fromkeys([*missing_keys, *vanished_keys]))
         if is_filtered and len(keys) > PROBES_MAX:
             raise self._hidden_keys_error()
         for key in keys[:PROBES_MAX]:
@@ -101,7 +101,7 @@ class SettingsKeys(Generic[S]):
 
 def _missing_keys(
     model: type[BaseModel],
-    folder: str,
+    prefix: str,
     listed_keys: set[str],
     parents: tuple[type[BaseModel], ...] = (),
     *,
@@ -113,19 +113,19 @@ def _missing_keys(
     does not rule out hidden keys of the other.
     """
     for name, field in model.model_fields.items():
-        for key in (folder + alias for alias in _aliases(field) or [name]):
+        for key in (prefix + alias for alias in _aliases(field) or [name]):
             if not is_url_safe_key(key):
                 continue
             is_listed = key.lower() in listed_keys
-            is_folder = any(other.startswith(f"{key.lower()}/") for other in listed_keys)
-            if not is_listed and (is_thorough or not is_folder):
+            is_prefix = any(listed_key.startswith(f"{key.lower()}/") for listed_key in listed_keys)
+            if not is_listed and (is_thorough or not is_prefix):
                 yield key
                 if _is_nested(field.annotation):
                     yield f"{key}/"
             if is_listed and not is_thorough:
                 continue
             for kind in filter(_is_model, _union_members(field.annotation)):
-                if is_folder or kind not in (*parents, model):  # a recursive model has no last key
+                if is_prefix or kind not in (*parents, model):  # a recursive model has no last key
                     yield from _missing_keys(kind, f"{key}/", listed_keys, (*parents, model), is_thorough=is_thorough)
 
 
@@ -165,22 +165,22 @@ def _has_free_keys(model: type[BaseModel], parents: tuple[type[BaseModel], ...] 
 
 def _is_setting(model: type[BaseModel], name: str) -> bool:
     """Return whether the key `name`, relative to the prefix, provides a value for one of the model's fields."""
-    fold = str if model.model_config.get("case_sensitive") else str.lower
-    return not name.endswith("/") and _matches_a_field(model, fold(name), fold)
+    fold_case = str if model.model_config.get("case_sensitive") else str.lower
+    return not name.endswith("/") and _matches_a_field(model, fold_case(name), fold_case)
 
 
-def _matches_a_field(model: type[BaseModel], name: str, fold: Callable[[str], str]) -> bool:
+def _matches_a_field(model: type[BaseModel], name: str, fold_case: Callable[[str], str]) -> bool:
     for field_name, field in model.model_fields.items():
-        for key in map(fold, (field_name, *_aliases(field))):
+        for key in map(fold_case, (field_name, *_aliases(field))):
             if name == key:
                 return True
             if not name.startswith(f"{key}/"):
                 continue
             if field.validation_alias is not None and not isinstance(field.validation_alias, str):
                 return True  # an alias path can lead into nested keys, whatever the field's type
-            rest = name.removeprefix(f"{key}/")
+            nested_name = name.removeprefix(f"{key}/")
             for kind in _union_members(field.annotation):
-                if _takes_any_key(kind) or (_is_model(kind) and _matches_a_field(kind, rest, fold)):
+                if _takes_any_key(kind) or (_is_model(kind) and _matches_a_field(kind, nested_name, fold_case)):
                     return True
     return False
 
@@ -225,8 +225,8 @@ class KVSettingsSource(EnvSettingsSource):
                 raise ConfigError(f"the value of {entry.key} is not UTF-8") from None
             line = text.removesuffix("\n").removesuffix("\r")  # drop the newline that `echo` and editors append
             values[name] = text if "\n" in line else line
-        folders = {name[:end] for name in names for end, letter in enumerate(name) if letter == "/"}
-        return {name: value for name, value in values.items() if value or name not in folders}
+        prefixes = {name[:end] for name in names for end, character in enumerate(name) if character == "/"}
+        return {name: value for name, value in values.items() if value or name not in prefixes}
 
     def __call__(self) -> dict[str, object]:
         """Return the field values, converting the `env_parse_none_str` string to None."""
@@ -235,5 +235,5 @@ class KVSettingsSource(EnvSettingsSource):
 
 def _parse_none(value: object, none_text: str | None) -> object:
     if isinstance(value, dict):
-        return {name: _parse_none(inner, none_text) for name, inner in value.items()}
+        return {name: _parse_none(item, none_text) for name, item in value.items()}
     return None if value == none_text else value

@@ -66,10 +66,10 @@ async def _lacks_permission(send: Send, call: Call[Any]) -> bool:
 
     Consul reports hidden items only to requests with a token, and only since 1.11.
     """
-    questions = _required_permissions(unquote(call.path))
-    if not questions:
+    permissions = _required_permissions(unquote(call.path))
+    if not permissions:
         return False
-    query = replace(authorize(questions), token=call.token).with_query({"dc": call.query.get("dc")})
+    query = replace(authorize(permissions), token=call.token).with_query({"dc": call.query.get("dc")})
     timeout_s = PROBE_TIMEOUT_S if call.timeout_s is None else min(PROBE_TIMEOUT_S, call.timeout_s)
     try:
         reply = await send(query, query.target(), timeout_s)

@@ -111,7 +111,7 @@ class Hold(ABC):
         self.fencing_token = 0
         self._caller = caller
         self._value = value
-        self._terms = terms
+        self._settings = terms
         self._guaranteed_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
         """How long after sending a renewal the lock is guaranteed not to pass to another client."""
         self._valid_s = self._guaranteed_s - terms.margin_s
@@ -143,7 +143,7 @@ class Hold(ABC):
     @property
     def grace_s(self) -> float:
         """How long the holder may keep working after SIGTERM."""
-        return self._terms.grace_s
+        return self._settings.grace_s
 
     def revoke(self, reason: str) -> None:
         """Make the holder see the lock as lost, without releasing it. This is safe in any thread."""
@@ -156,11 +156,11 @@ class Hold(ABC):
 
     async def acquire(self) -> None:
         """Wait until the lock is acquired. Raises LockTimeout, LockConflict, or RequestFailed for permanent errors."""
-        terms = self._terms
-        self._acquire_deadline = self._caller.now() + (math.inf if terms.timeout_s is None else terms.timeout_s)
+        settings = self._settings
+        self._acquire_deadline = self._caller.now() + (math.inf if settings.timeout_s is None else settings.timeout_s)
         self._contention = ContentionBackoff()
-        if terms.marks_session:
-            self._name = f"{terms.session_name} ({os.urandom(8).hex()})"
+        if settings.marks_session:
+            self._name = f"{settings.session_name} ({os.urandom(8).hex()})"
         try:
             await self._wait_to_acquire()
         except BaseException:
@@ -173,20 +173,20 @@ class Hold(ABC):
         while True:
             failure = None
             try:
-                next_s = await self._attempt(wait_s)
-                if next_s is None:
+                next_wait_s = await self._attempt(wait_s)
+                if next_wait_s is None:
                     return
-                wait_s, errors = next_s, 0
+                wait_s, errors = next_wait_s, 0
             except RequestFailed as error:
                 failure, errors = error, errors + 1
-                if not self._is_waited_out(error, errors):
+                if not self._should_retry(error, errors):
                     raise
                 if errors == 1:
                     LOG.warning("the lock %s is waiting for Consul: %s", self.key, error)
                 wait_s, self._renew_at = 0, -math.inf  # the session may have ended
                 await caller.pause(max(min(RETRY_DELAY_S, self._acquire_deadline - caller.now()), 0))
             if caller.now() >= self._acquire_deadline:
-                text = f"the lock {self.key} could not be acquired within {self._terms.timeout_s:g} s"
+                text = f"the lock {self.key} could not be acquired within {self._settings.timeout_s:g} s"
                 kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
                 raise kind(text if failure is None else f"{text}: {failure}") from failure
 
@@ -219,10 +219,10 @@ class Hold(ABC):
         """Return the timeout for a request while acquiring. For a blocking query, this is added to its wait time."""
         return min(REQUEST_TIMEOUT_S, max(self._acquire_deadline - self._caller.now() - after_s, WAIT_OVERRUN_MAX_S))
 
-    def _is_waited_out(self, error: RequestFailed, errors: int) -> bool:
+    def _should_retry(self, error: RequestFailed, errors: int) -> bool:
         if not is_passing(error) or isinstance(error, PermissionDenied):
             return False
-        return self._terms.errors_max is None or (bool(self.session) and not self._is_too_many(errors))
+        return self._settings.errors_max is None or (bool(self.session) and not self._exceeds_error_limit(errors))
 
     async def _renew_if_due(self) -> bool:
         """Renew the session if a renewal is due. Returns False if the session was gone and had to be replaced."""
@@ -234,12 +234,12 @@ class Hold(ABC):
         return False
 
     async def _open(self) -> None:
-        ttl_s, sent_at = self._terms.ttl_s, self._caller.now()
+        ttl_s, sent_at = self._settings.ttl_s, self._caller.now()
         body = {
             "Name": self._name,
             "TTL": duration_text(ttl_s),
             "NodeChecks": [],
-            "Behavior": "delete" if self._terms.deletes_key else self.behavior,
+            "Behavior": "delete" if self._settings.deletes_key else self.behavior,
             "LockDelay": duration_text(self._lock_delay_s()),
         }
         call = write_call("PUT", "/v1/session/create", parse_id, {"timeout": self._limit_s()}, body)
@@ -253,7 +253,7 @@ class Hold(ABC):
         await shielded(self._caller, create(), IN_FLIGHT_S)
 
     def _lock_delay_s(self) -> float:
-        return min(max(self._terms.ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)
+        return min(max(self._settings.ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
         """Renew the session. Returns False if it no longer exists."""
@@ -268,18 +268,18 @@ class Hold(ABC):
     def _record_renewal(self, sent_at: float) -> None:
         self._renewed_at, self._renew_at = sent_at, sent_at + self._valid_s / RENEWALS_PER_LEASE
 
-    async def _read_keys(self, caller: Caller, wait_s: float, late_s: float) -> list[Entry]:
+    async def _read_keys(self, caller: Caller, wait_s: float, timeout_margin_s: float) -> list[Entry]:
         """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""
         call, index, self._index = self._read(), self._index, 0
         wait_s = min(wait_s, WAIT_S) if index and wait_s > 0 else 0
         target = call.target(index=index, wait=wait_text(wait_s)) if wait_s else call.target()
-        reply = await caller.send("GET", target, b"", wait_s * JITTER + late_s)
+        reply = await caller.send("GET", target, b"", wait_s * JITTER + timeout_margin_s)
         entries = call.result(reply)
         self._index, self._last_read_at = max(reply.index, 1) if reply.index >= index else 0, caller.now()
         return entries
 
-    def _is_too_many(self, errors: int) -> bool:
-        return self._terms.errors_max is not None and errors > self._terms.errors_max
+    def _exceeds_error_limit(self, errors: int) -> bool:
+        return self._settings.errors_max is not None and errors > self._settings.errors_max
 
     # --- holding ---------------------------------------------------------------------------------------------------
 
@@ -294,7 +294,7 @@ class Hold(ABC):
                 await caller.pause(0)
             except RequestFailed as error:
                 errors += 1
-                if not is_passing(error) or self._is_too_many(errors):
+                if not is_passing(error) or self._exceeds_error_limit(errors):
                     self._mark_lost(
                         f"the lock could not be {'watched' if error.method != 'PUT' else 'renewed'}: {error}"
                     )
@@ -338,8 +338,8 @@ class Hold(ABC):
             await self._release_if_held(limit_s)
         except ConsulError as error:
             # Destroying a session that holds the key starts the lock delay. Retrying the release avoids that.
-            is_repeated = self._terms.retries_release and isinstance(error, RequestFailed) and is_passing(error)
-            if not is_repeated and not isinstance(error, RequestTimeout):
+            should_retry = self._settings.retries_release and isinstance(error, RequestFailed) and is_passing(error)
+            if not should_retry and not isinstance(error, RequestTimeout):
                 await self._destroy(self.session, limit_s)
             raise
         await self._destroy(self.session, limit_s)
@@ -357,7 +357,7 @@ class Hold(ABC):
                 LOG.info("a session for the lock %s may remain until its TTL expires: %r", self.key, error)
                 return
             LOG.warning("the lock %s could not be released: %r", self.key, error)
-            if self._terms.retries_release:
+            if self._settings.retries_release:
                 releases.record_unreleased(hold)
                 if self._caller.retry_release is not None and isinstance(error, RequestFailed):
                     self._caller.retry_release(hold)
@@ -365,9 +365,9 @@ class Hold(ABC):
     async def _remove_all(self, limit_s: float) -> None:
         had_session = bool(self.session)
         await self.release(limit_s)
-        if had_session and self._terms.deletes_key:
+        if had_session and self._settings.deletes_key:
             await self.clean_up(limit_s)
-        if self._unanswered_creates and self._terms.marks_session:
+        if self._unanswered_creates and self._settings.marks_session:
             await self._destroy_stray_sessions(limit_s)
 
     def blocks(self, entries: list[Entry]) -> bool:
@@ -383,13 +383,13 @@ class Hold(ABC):
 
     def copy_for(self, caller: Caller) -> Self:
         """Return a copy that makes its requests through another caller."""
-        other = copy.copy(self)
-        other._caller = caller
-        return other
+        hold_copy = copy.copy(self)
+        hold_copy._caller = caller
+        return hold_copy
 
     async def _destroy(self, session: str, limit_s: float) -> None:
-        destroy = command("PUT", f"/v1/session/destroy/{quote_name(session)}", {"timeout": limit_s})
-        await perform_idempotent(self._caller, destroy)
+        destroy_call = command("PUT", f"/v1/session/destroy/{quote_name(session)}", {"timeout": limit_s})
+        await perform_idempotent(self._caller, destroy_call)
 
     async def _destroy_stray_sessions(self, limit_s: float) -> None:
         """Destroy sessions whose create responses were lost. These sessions hold no keys."""
@@ -397,8 +397,8 @@ class Hold(ABC):
         def strays(rows: list[dict[str, str]] | None) -> list[str]:
             return [row["ID"] for row in rows or () if row["Name"] == self._name]
 
-        listing = read_call("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
-        for session in await self._caller.perform(listing):
+        list_call = read_call("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
+        for session in await self._caller.perform(list_call):
             await self._destroy(session, limit_s)
         self._unanswered_creates = 0
 

@@ -68,25 +68,30 @@ class TaskBlock:
         self._generator = blocks.generator_of_block(caller)
         self._task = asyncio.current_task()
         self._initial_cancel_count = 0 if self._task is None else self._task.cancelling()
-        self._cancelled: Counter[asyncio.Task[Any]] = Counter()
+        self._cancel_counts: Counter[asyncio.Task[Any]] = Counter()
 
     def stop(self) -> float:
         """Cancel the task that is running the block, if any. Returns the seconds to wait before trying again."""
         task = self._task if self._generator is None else blocks.task_in(self._generator)
         if task is None or not task.cancel():
             return TICK_S
-        self._cancelled[task] += 1
+        self._cancel_counts[task] += 1
         return CANCEL_AGAIN_S
 
     def leave(self, kind: type[BaseException] | None) -> bool:
         """Undo the cancellations made by `stop`, and return whether they are the only reason the block is exiting."""
         task = asyncio.current_task()
-        is_cancelled = task in self._cancelled
-        for cancelled_task in self._cancelled.elements():
+        is_cancelled = task in self._cancel_counts
+        for cancelled_task in self._cancel_counts.elements():
             cancelled_task.uncancel()
-        self._cancelled.clear()
-        before = self._initial_cancel_count if task is self._task else 0
-        return is_cancelled and kind is asyncio.CancelledError and task is not None and task.cancelling() <= before
+        self._cancel_counts.clear()
+        initial_cancel_count = self._initial_cancel_count if task is self._task else 0
+        return (
+            is_cancelled
+            and kind is asyncio.CancelledError
+            and task is not None
+            and task.cancelling() <= initial_cancel_count
+        )
 
 
 class ThreadBlock:
@@ -122,9 +127,9 @@ class ThreadBlock:
                 return TICK_S
             kind = self._exception_class = self._exception_class or _interrupt_class(self._last_interrupt)
             send = _sender()
-            thread, frames = _find_block_thread(self._frame)
+            thread_id, frames = _find_block_thread(self._frame)
             position = (frames[0], frames[0].f_lasti) if frames else None
-            if not frames or _is_cleaning_up(thread, frames):
+            if not frames or _is_cleaning_up(thread_id, frames):
                 return TICK_S
             if blocks.can_suspend(self._frame) and not blocks.is_at_checkpoint(frames[0]):
                 return TICK_S  # it might yield first
@@ -135,10 +140,10 @@ class ThreadBlock:
                 self._deferred_polls += 1
                 return QUICK_RETRY_S
             if (
-                _thread_position(thread) != position or self._is_interrupt_delivered()
+                _thread_position(thread_id) != position or self._is_interrupt_delivered()
             ):  # the thread ran while we were inspecting it
                 return QUICK_RETRY_S
-            send(thread, kind)
+            send(thread_id, kind)
         return TICK_S
 
     def leave(self, kind: type[BaseException] | None) -> bool:
@@ -199,7 +204,7 @@ def _sender() -> Callable[[int, type[BaseException]], object]:
     import ctypes
 
     set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
-    return lambda thread, kind: set_exception(ctypes.c_ulong(thread), ctypes.py_object(kind))
+    return lambda thread_id, kind: set_exception(ctypes.c_ulong(thread_id), ctypes.py_object(kind))
 
 
 def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
@@ -207,25 +212,25 @@ def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
 
     The stack is empty if no thread is running the frame.
     """
-    for thread, innermost in _call_with_gc_paused(sys._current_frames).items():
+    for thread_id, innermost in _call_with_gc_paused(sys._current_frames).items():
         frames = list(blocks.walk_stack(innermost))
         if block in frames:
-            return thread, frames[: frames.index(block) + 1]
+            return thread_id, frames[: frames.index(block) + 1]
     return 0, []
 
 
-def _thread_position(thread: int) -> tuple[FrameType, int] | None:
-    frame = _call_with_gc_paused(sys._current_frames).get(thread)
+def _thread_position(thread_id: int) -> tuple[FrameType, int] | None:
+    frame = _call_with_gc_paused(sys._current_frames).get(thread_id)
     return None if frame is None else (frame, frame.f_lasti)
 
 
-def _is_cleaning_up(thread: int, frames: list[FrameType]) -> bool:
+def _is_cleaning_up(thread_id: int, frames: list[FrameType]) -> bool:
     """Return whether the thread is in `__del__`, `__exit__` or other cleanup code, or is handling an interrupt."""
     if any(
         frame.f_code in _UNINTERRUPTIBLE_CODE or frame.f_code.co_name in ("__del__", "__exit__") for frame in frames
     ):
         return True
-    current_exception = _call_with_gc_paused(sys._current_exceptions).get(thread)
+    current_exception = _call_with_gc_paused(sys._current_exceptions).get(thread_id)
     error = (
         current_exception[1] if isinstance(current_exception, tuple) else current_exception
     )  # a tuple before Python 3.12
@@ -248,8 +253,8 @@ def _is_in_fragile_code(frames: list[FrameType]) -> bool:
     A function that was only just entered has changed nothing yet, and is ignored.
     """
     code = frames[0].f_code
-    has_begun = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
-    return _frame_package(frames[0 if has_begun or len(frames) == 1 else 1]) in UNINTERRUPTIBLE_MODULES
+    has_started = frames[0].f_lineno != code.co_firstlineno or code.co_name in ("__exit__", "release")
+    return _frame_package(frames[0 if has_started or len(frames) == 1 else 1]) in UNINTERRUPTIBLE_MODULES
 
 
 def _frame_package(frame: FrameType) -> str:

@@ -71,8 +71,8 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, labe
     if callback is None:
         return True
 
-    async def warn_if_slow(own: Caller) -> None:
-        await own.pause(SLOW_CALLBACK_S)
+    async def warn_if_slow(job_caller: Caller) -> None:
+        await job_caller.pause(SLOW_CALLBACK_S)
         LOG.warning("%s has not returned after %g s and is delaying later callbacks", label, SLOW_CALLBACK_S)
 
     try:

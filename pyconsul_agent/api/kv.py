@@ -238,12 +238,12 @@ def _count(limit: int) -> int:
     return limit
 
 
-def _paginate(call: Call[list[T]], limit: int | None, after: str, name: Callable[[T], str]) -> Call[list[T]]:
+def _paginate(call: Call[list[T]], limit: int | None, after_key: str, name: Callable[[T], str]) -> Call[list[T]]:
     """Add pagination to a list call. HashiCorp Consul ignores the parameters, so the result is also trimmed locally."""
-    if limit is None and not after:
+    if limit is None and not after_key:
         return call
-    query, read = {**call.query, "limit": None if limit is None else _count(limit), "after": after}, call.read
-    return replace(call, query=query, read=lambda rows: [row for row in read(rows) if name(row) > after][:limit])
+    query, read = {**call.query, "limit": None if limit is None else _count(limit), "after": after_key}, call.read
+    return replace(call, query=query, read=lambda rows: [row for row in read(rows) if name(row) > after_key][:limit])
 
 
 def _require_session(session: str) -> str:

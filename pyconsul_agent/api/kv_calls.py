@@ -131,10 +131,10 @@ def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
     return replace(call, method="PUT", body=encode_body([{"KV": {"Verb": "get", "Key": key}}]))
 
 
-def _parse_key_result(answer: Any) -> Entry | None:
+def _parse_key_result(response: Any) -> Entry | None:
     """Parse the result of a transaction that reads one key. Returns None if it failed because the key is missing."""
-    _is_expected_failure(answer, "doesn't exist")
-    return first_item_parser(Entry)([result["KV"] for result in answer["Results"] or ()])
+    _is_expected_failure(response, "doesn't exist")
+    return first_item_parser(Entry)([result["KV"] for result in response["Results"] or ()])
 
 
 def write_any_key(key: str, value: bytes, flags: int, options: Options) -> Call[object]:
@@ -151,14 +151,14 @@ def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options
         return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
     change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
     steps = [{"KV": {**change, "Key": key, "Index": cas, "Flags": flags}}]
-    call = write_call("PUT", TXN, lambda answer: not _is_expected_failure(answer, "index is stale"), options, steps)
+    call = write_call("PUT", TXN, lambda response: not _is_expected_failure(response, "index is stale"), options, steps)
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
 
 
-def _is_expected_failure(answer: Any, expected: str) -> bool:
-    """Return whether a transaction failed for the `expected` reason. Raises APIError for any other failure."""
-    reason = "".join(error["What"] for error in answer["Errors"] or ())
-    if reason and not reason.endswith(expected):
+def _is_expected_failure(response: Any, expected_error: str) -> bool:
+    """Return whether a transaction failed for the `expected_error` reason. Raises APIError for any other failure."""
+    reason = "".join(error["What"] for error in response["Errors"] or ())
+    if reason and not reason.endswith(expected_error):
         status = HTTPStatus.FORBIDDEN if "Permission denied" in reason else HTTPStatus.CONFLICT
         raise error_for_response("PUT", TXN, status, reason.encode())
     return bool(reason)

@@ -135,7 +135,7 @@ class _LiveSettingsBase(Generic[S]):
             await self._save_copy(caller, self._local_copy, texts, replaces=bool(used_keys))
         return has_changed
 
-    async def _save_copy(self, caller: Caller, copy: LocalCopy, texts: dict[str, str], *, replaces: bool) -> None:
+    async def _save_copy(self, caller: Caller, local_copy: LocalCopy, texts: dict[str, str], *, replaces: bool) -> None:
         """Write the local copy in a thread, so that a hung disk stops neither the reloads nor the event loop.
 
         Without `replaces`, an existing file is kept. It may have settings that only another process has seen.
@@ -144,8 +144,8 @@ class _LiveSettingsBase(Generic[S]):
 
         def save_all() -> None:
             for keys, may_replace in save_queue:
-                if may_replace or not os.path.exists(copy.path):
-                    copy.save({"prefix": self._keys.folder, "keys": keys})
+                if may_replace or not os.path.exists(local_copy.path):
+                    local_copy.save({"prefix": self._keys.folder, "keys": keys})
 
         if not save_queue.put((texts, replaces)):
             return
@@ -154,7 +154,7 @@ class _LiveSettingsBase(Generic[S]):
         while save_queue.has_worker:
             if caller.now() >= end:
                 LOG.warning(
-                    "the local copy %s has not been saved after %g s: check its disk", copy.path, SAVE_TIMEOUT_S
+                    "the local copy %s has not been saved after %g s: check its disk", local_copy.path, SAVE_TIMEOUT_S
                 )
                 return
             await caller.pause(SAVE_POLL_S)

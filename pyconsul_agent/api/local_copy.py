@@ -26,17 +26,17 @@ class LocalCopy:
         directory, name = os.path.split(self.path)
         try:
             os.makedirs(directory, mode=0o700, exist_ok=True)
-            descriptor, temporary = tempfile.mkstemp(prefix=f"{name}.", dir=directory)
+            descriptor, temp_path = tempfile.mkstemp(prefix=f"{name}.", dir=directory)
             try:
                 with open(descriptor, "w", encoding="utf-8") as file:
                     json.dump(document, file)
                     if self._is_durable:
                         file.flush()
                         os.fsync(descriptor)
-                os.replace(temporary, self.path)
+                os.replace(temp_path, self.path)
             finally:
                 with suppress(FileNotFoundError):
-                    os.unlink(temporary)
+                    os.unlink(temp_path)
         except OSError as error:
             if not self._has_warned:
                 LOG.warning("cannot save the local copy %s: %s", self.path, error)

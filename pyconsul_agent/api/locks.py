@@ -124,8 +124,11 @@ class Lock(_LockBase):
         Unlike `async with`, this cancels nothing if the lock is lost, so check `held` or use `wait_lost`.
         """
         await self._acquire()
-        keeper = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
-        self._tasks = (keeper, asyncio.create_task(self._monitor_loss(keeper), name=f"lock {self.key}: guard"))
+        renewal_task = asyncio.create_task(self._hold.keep(self._caller), name=f"lock {self.key}")
+        self._tasks = (
+            renewal_task,
+            asyncio.create_task(self._monitor_loss(renewal_task), name=f"lock {self.key}: guard"),
+        )
 
     async def release(self) -> None:
         """Release the lock, even if the calling task is cancelled.
@@ -157,12 +160,12 @@ class Lock(_LockBase):
             AT_SIGTERM.leave(self)
         self._raise_if_lost(loss_reason if is_stopped or kind in (None, GeneratorExit) else "")
 
-    async def _monitor_loss(self, keeper: asyncio.Task[None]) -> None:
+    async def _monitor_loss(self, renewal_task: asyncio.Task[None]) -> None:
         while not self._hold.lost:
-            if keeper.done():
+            if renewal_task.done():
                 await sleep(TICK_S)
             else:
-                await asyncio.wait([keeper], timeout=TICK_S)
+                await asyncio.wait([renewal_task], timeout=TICK_S)
         self._report_loss(self._hold.lost, self._loss_reported)
         while self._block is not None:
             await sleep(self._block.stop())
@@ -248,10 +251,10 @@ class BlockingLock(_LockBase):
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
         run_blocking(self._acquire())
         try:
-            hold, report_guard, self._block = self._hold, self._loss_reported, block
-            guard = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, report_guard))
-            self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), guard]
-            guard.start()
+            hold, report_lock, self._block = self._hold, self._loss_reported, block
+            loss_monitor = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, report_lock))
+            self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), loss_monitor]
+            loss_monitor.start()
         except BaseException:
             self._release_once()
             raise

@@ -125,14 +125,16 @@ class Intentions(Group[M]):
         """List the intentions that apply to a service, in evaluation order."""
         query = {"by": by, "name": service}
         return read_call(
-            f"{INTENTIONS}/match", lambda found: list_parser(Intention)(found.get(service)), options, query
+            f"{INTENTIONS}/match", lambda response: list_parser(Intention)(response.get(service)), options, query
         )
 
     @operation
     def allows(self, source: str, destination: str, **options: Unpack[ReadOptions]) -> Call[bool]:
         """Return whether `source` may connect to `destination`."""
         query = {"source": source, "destination": destination}
-        return read_call(f"{INTENTIONS}/check", lambda found: parser_for(bool)(found.get("Allowed")), options, query)
+        return read_call(
+            f"{INTENTIONS}/check", lambda response: parser_for(bool)(response.get("Allowed")), options, query
+        )
 
 
 def _without_legacy_fields(entry: Document) -> Document:
@@ -192,24 +194,24 @@ class ConfigEntries(Group[M]):
         current_entry = await self._caller.perform(
             read_call(path, _parse_config_entry, read_options, accepted_statuses=MISSING)
         )
-        cas = {"cas": 0 if current_entry is None else current_entry["ModifyIndex"]}
+        cas_query = {"cas": 0 if current_entry is None else current_entry["ModifyIndex"]}
         entry_versions = await config_versions(self._caller, kind, name, VERSIONS_MAX, read_options)
         version = next((version for version in entry_versions if version.index == index), None)
         if version is None or (version.entry is None and not version.deleted):
             raise NotFound(f"the journal does not have version {index} of {kind}/{name}")
         if version.entry is not None:
             return await self._caller.perform(
-                write_call("PUT", CONFIG, parser_for(bool), options, _without_legacy_fields(version.entry), cas)
+                write_call("PUT", CONFIG, parser_for(bool), options, _without_legacy_fields(version.entry), cas_query)
             )
         return current_entry is None or await self._caller.perform(
-            write_call("DELETE", path, parser_for(bool), options, None, cas)
+            write_call("DELETE", path, parser_for(bool), options, None, cas_query)
         )
 
     @operation
     def discovery_chain(self, service: str, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Return the compiled routers, splitters and resolvers of a service."""
         return read_call(
-            f"/v1/discovery-chain/{quote_name(service)}", lambda found: parse_document(found["Chain"]), options
+            f"/v1/discovery-chain/{quote_name(service)}", lambda response: parse_document(response["Chain"]), options
         )
 
 
@@ -219,7 +221,7 @@ class CA(Group[M]):
     @operation
     def roots(self, **options: Unpack[ReadOptions]) -> Call[list[Root]]:
         """List the trusted root certificates."""
-        return read_call(f"{CA_PATH}/roots", lambda found: list_parser(Root)(found.get("Roots")), options)
+        return read_call(f"{CA_PATH}/roots", lambda response: list_parser(Root)(response.get("Roots")), options)
 
     @operation
     def leaf(self, service: str, **options: Unpack[ReadOptions]) -> Call[Leaf]:

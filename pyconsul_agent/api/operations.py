@@ -46,8 +46,8 @@ class Group(Generic[M]):
     def __init_subclass__(cls, *, blocking: bool = False) -> None:
         super().__init_subclass__()
         for name in dir(cls) if blocking else ():
-            if (form := getattr(getattr(cls, name, None), "_blocking", None)) is not None:
-                setattr(cls, name, form)
+            if (blocking_method := getattr(getattr(cls, name, None), "_blocking", None)) is not None:
+                setattr(cls, name, blocking_method)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a Consul>"
@@ -139,7 +139,7 @@ def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
 
 
 def _attach_blocking(
-    build: Callable[..., Any], async_form: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
+    build: Callable[..., Any], async_method: Any, blocking: Any, *, is_watch: bool = False, builds_call: bool = True
 ) -> Any:
     """Attach the blocking version of a method to the async version, and return the latter.
 
@@ -147,15 +147,15 @@ def _attach_blocking(
     """
     signature = inspect.signature(build)
     value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
-    results = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
-    for form, result in zip((async_form, blocking), results, strict=True):
-        functools.update_wrapper(form, build)
-        form.__signature__ = signature.replace(return_annotation=result)
-        form.__annotations__ = {**build.__annotations__, "return": result}
+    return_types = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
+    for method, result in zip((async_method, blocking), return_types, strict=True):
+        functools.update_wrapper(method, build)
+        method.__signature__ = signature.replace(return_annotation=result)
+        method.__annotations__ = {**build.__annotations__, "return": result}
         if builds_call:
-            form._build = build
-    async_form._blocking = blocking
-    return async_form
+            method._build = build
+    async_method._blocking = blocking
+    return async_method
 
 
 def call_of(method: Callable[..., Any], /, *arguments: Any, **kwargs: Any) -> Call[Any]:

@@ -62,7 +62,9 @@ class Operator(Group[M]):
     def servers(self, **options: Unpack[ReadOptions]) -> Call[list[RaftServer]]:
         """List the servers in the Raft configuration."""
         return read_call(
-            f"{OPERATOR_PATH}/raft/configuration", lambda found: list_parser(RaftServer)(found["Servers"]), options
+            f"{OPERATOR_PATH}/raft/configuration",
+            lambda response: list_parser(RaftServer)(response["Servers"]),
+            options,
         )
 
     @operation
@@ -109,7 +111,7 @@ class Operator(Group[M]):
     @operation
     def usage(self, **options: Unpack[ReadOptions]) -> Call[Document]:
         """Count the nodes, services and instances, by datacenter."""
-        return read_call(f"{OPERATOR_PATH}/usage", lambda found: parse_document(found["Usage"]), options)
+        return read_call(f"{OPERATOR_PATH}/usage", lambda response: parse_document(response["Usage"]), options)
 
     @operation
     def keyrings(self, **options: Unpack[ReadOptions]) -> Call[list[Keyring]]:

@@ -102,8 +102,8 @@ class Placement:
         position = next((position for position in self._agents_with_copy if position != self.agent), None)
         if position is not None:
             is_removed = await self._remove_copy(caller, position, timeout_s)
-            others = [other for other in self._agents_with_copy if other != position]
-            self._agents_with_copy = others if is_removed else [*others, position]
+            other_agents = [other for other in self._agents_with_copy if other != position]
+            self._agents_with_copy = other_agents if is_removed else [*other_agents, position]
 
     async def _remove_copy(self, caller: Caller, position: int, timeout_s: float) -> bool:
         timeout_s = min(timeout_s, PROBE_TIMEOUT_S)

@@ -168,13 +168,13 @@ class _RegistrationBase:
                     await perform_idempotent(caller, update)
             except APIError as error:  # an agent that has restarted without its data knows no such check
                 if self._pid in (0, os.getpid()):
-                    await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
+                    await shielded(caller, self._reregister(caller, timeout_s), IN_FLIGHT_S)
                 elif not isinstance(error, NotFound):  # a forked child cannot know whether its parent has removed it
                     raise
             if self._status.get() == status:
                 return
 
-    async def _register_again(self, caller: Caller, timeout_s: float | None) -> None:
+    async def _reregister(self, caller: Caller, timeout_s: float | None) -> None:
         if not self._is_maintained:
             return
         await self._register(caller, timeout_s)
@@ -188,7 +188,7 @@ class _RegistrationBase:
             try:
                 # The agent writes the entry to the catalog with the token of its registration, which may expire.
                 if self._is_failing or self._last_credentials != self._connection_headers():
-                    await shielded(caller, self._register_again(caller, timeout_s), IN_FLIGHT_S)
+                    await shielded(caller, self._reregister(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
                 await self._consolidate_at_home(caller, timeout_s)
             except ConsulError as error:
@@ -219,9 +219,9 @@ class _RegistrationBase:
 
     async def _wait_for_renewal(self, caller: Caller) -> None:
         """Wait for one renewal interval, returning early after a failure, a failover or a change of the token file."""
-        polls = max(math.ceil(self._interval_s / POLL_S), 1)
-        for _ in range(polls):
-            await caller.pause(self._interval_s / polls)
+        poll_count = max(math.ceil(self._interval_s / POLL_S), 1)
+        for _ in range(poll_count):
+            await caller.pause(self._interval_s / poll_count)
             if self._is_failing or self._last_credentials != self._connection_headers():
                 return
             if self._placement.agent != HOME_POSITION or self._placement.has_moved:
@@ -237,7 +237,7 @@ class _RegistrationBase:
         if self._pid == os.getpid() and self._last_credentials != self._connection_headers():
             # Otherwise the agent would write the status to the catalog with the old token. If that token has been
             # deleted, Consul does not try again until its next full sync, a minute or more later.
-            await shielded(self._caller, self._register_again(self._caller, None), IN_FLIGHT_S)
+            await shielded(self._caller, self._reregister(self._caller, None), IN_FLIGHT_S)
         await self._renew(self._caller)
 
     async def _deregister(
@@ -247,8 +247,8 @@ class _RegistrationBase:
             self._workers.leave()
             return
         try:
-            with self._leave_workers() as is_last:
-                if is_last:
+            with self._leave_workers() as is_last_worker:
+                if is_last_worker:
                     await self._placement.deregister(caller, timeout_s)
         except ConsulError as failure:  # the TTL will eventually mark the service critical
             LOG.log(level, "%s could not be deregistered: %r", self.id, failure)

@@ -47,8 +47,8 @@ lock.
 def record_unreleased(hold: UnreleasedLock) -> None:
     """Record a failed release so that any waiter in this process can complete it."""
     _UNRELEASED_LOCKS[hold.session] = hold
-    for oldest in list(_UNRELEASED_LOCKS)[:-UNRELEASED_MAX]:
-        _UNRELEASED_LOCKS.pop(oldest, None)
+    for oldest_key in list(_UNRELEASED_LOCKS)[:-UNRELEASED_MAX]:
+        _UNRELEASED_LOCKS.pop(oldest_key, None)
 
 
 def blocking_locks(key: str, entries: list[Entry]) -> Sequence[UnreleasedLock]:

@@ -68,8 +68,8 @@ def _files_fingerprint(paths: Sequence[str]) -> list[object]:
 
 def _list_directory(directory: str) -> dict[str, tuple[int, int, int]]:
     stats_by_path = {}
-    for folder, _, names in os.walk(directory):
-        for path in (os.path.join(folder, name) for name in names):
+    for subdirectory, _, names in os.walk(directory):
+        for path in (os.path.join(subdirectory, name) for name in names):
             if os.path.exists(path):
                 status = os.stat(path)
                 stats_by_path[path] = (status.st_ino, status.st_size, status.st_ctime_ns)

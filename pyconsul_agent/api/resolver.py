@@ -63,8 +63,8 @@ class AsyncDirectory(Directory):
         return asyncio.get_running_loop()
 
     def _start(self, work: Work) -> Stoppable:
-        empty = contextvars.Context()  # the watch must not inherit the context of the request that starts it
-        return _StoppableTask(asyncio.create_task(work(self._caller), name="watch of a service", context=empty))
+        empty_context = contextvars.Context()  # the watch must not inherit the context of the request that starts it
+        return _StoppableTask(asyncio.create_task(work(self._caller), name="watch of a service", context=empty_context))
 
     async def close(self) -> None:
         """Stop the watches."""
@@ -112,7 +112,7 @@ class ServiceConnector(aiohttp.TCPConnector):
         return connection
 
     async def _connect_to(self, candidates: list[_ResolvedInstance] | OSError, *arguments: Any) -> Any:
-        outer, started_at = _CURRENT_LOOKUP.set(candidates), boot_clock.now()
+        reset_token, started_at = _CURRENT_LOOKUP.set(candidates), boot_clock.now()
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
@@ -122,7 +122,7 @@ class ServiceConnector(aiohttp.TCPConnector):
             raise
         finally:
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-                _CURRENT_LOOKUP.reset(outer)
+                _CURRENT_LOOKUP.reset(reset_token)
 
 
 @functools.lru_cache(RESPONSE_CLASSES_MAX)
@@ -150,8 +150,8 @@ def _tracking_response_class(base: Any) -> Any:
     return Observed
 
 
-def _peer_address(offer: _ResolvedInstance) -> tuple[str, int]:
-    _, _, result = offer
+def _peer_address(instance: _ResolvedInstance) -> tuple[str, int]:
+    _, _, result = instance
     return result["host"], result["port"]
 
 
@@ -162,8 +162,8 @@ def _avoid_passed_over(candidates: list[_ResolvedInstance], peer: tuple[str, int
     """
     for position, (_, peer_destination, result) in enumerate(candidates):
         if (result["host"], result["port"]) == peer:
-            for number, (destinations, destination, other) in enumerate(candidates[:position]):
-                if destination != peer_destination and (number == 0 or other["family"] == result["family"]):
+            for number, (destinations, destination, other_result) in enumerate(candidates[:position]):
+                if destination != peer_destination and (number == 0 or other_result["family"] == result["family"]):
                     destinations.avoid(destination)
             return candidates[position]
     return None
@@ -209,14 +209,19 @@ class ServiceResolver(AbstractResolver):
         try:
             destinations = await self._instances(host)
         except ConsulError as error:
-            code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
-            raise socket.gaierror(code, f"{host}: {error}") from error
+            error_code = socket.EAI_NONAME if isinstance(error, NoInstance) else socket.EAI_AGAIN
+            raise socket.gaierror(error_code, f"{host}: {error}") from error
         candidates: list[_ResolvedInstance] = []
         reason = NONE_PASSING
-        for address, own_port in destinations:  # an address may be a host name; the port defaults to the URL's port
+        for (
+            address,
+            instance_port,
+        ) in destinations:  # an address may be a host name; the port defaults to the URL's port
             try:
-                results = await self._resolve_address(address, own_port or port, family)
-                candidates += [(destinations, (address, own_port), {**result, "hostname": host}) for result in results]
+                results = await self._resolve_address(address, instance_port or port, family)
+                candidates += [
+                    (destinations, (address, instance_port), {**result, "hostname": host}) for result in results
+                ]
             except (OSError, UnicodeError) as error:  # one bad address must not hide the good ones
                 reason = f"{address}: {error}"
         if not candidates:

@@ -51,7 +51,7 @@ Documents returned by the client are read-only, and contain tuples instead of li
 def frozen(value: Any) -> Any:
     """Return an immutable, hashable copy of decoded JSON."""
     if isinstance(value, Mapping):
-        return FrozenDict({key: frozen(inner) for key, inner in value.items()})
+        return FrozenDict({key: frozen(item) for key, item in value.items()})
     return tuple(map(frozen, value)) if isinstance(value, list | tuple) else value
 
 
@@ -131,14 +131,14 @@ def _reader(kind: Any) -> Reader[Any]:
 
 
 def _compile_reader(kind: Any) -> Reader[Any]:
-    origin, inner = get_origin(kind), get_args(kind)
+    origin, type_args = get_origin(kind), get_args(kind)
     if origin is UnionType:
-        return optional_parser(next(argument for argument in inner if argument is not NoneType))
+        return optional_parser(next(argument for argument in type_args if argument is not NoneType))
     if origin is tuple:
-        read: Reader[list[Any]] = list_parser(inner[0])
+        read: Reader[list[Any]] = list_parser(type_args[0])
         return lambda values: tuple(read(values))
     if origin is Mapping:
-        mapping: Reader[Any] = mapping_parser(inner[1])
+        mapping: Reader[Any] = mapping_parser(type_args[1])
         return mapping
     if hasattr(kind, "fromisoformat"):  # detect `datetime` by duck typing, because freezegun swaps the class
         return lambda text: datetime.fromisoformat(text)
@@ -146,8 +146,8 @@ def _compile_reader(kind: Any) -> Reader[Any]:
     plan = [(_go_name(field), _reader(hints[field.name])) for field in dataclasses.fields(kind)]
 
     def read_row(value: Any) -> Any:
-        get = _require_type(dict, value).get
-        return kind(*[read(get(name)) for name, read in plan])
+        get_field = _require_type(dict, value).get
+        return kind(*[read(get_field(name)) for name, read in plan])
 
     return read_row
 

@@ -67,8 +67,8 @@ class SeenChanges:
         if update is None:
             return True
         status = (update[1], re.findall(rb'(?i)"status"\s*:\s*"(\w+)"', body))
-        before, self._check_statuses[update[2]] = self._check_statuses.get(update[2]), status
-        return status != before
+        old_status, self._check_statuses[update[2]] = self._check_statuses.get(update[2]), status
+        return status != old_status
 
 
 SEEN_CHANGES = SeenChanges()

@@ -82,15 +82,15 @@ class SemaphoreHold(Hold):
         if self._contender_entry(entries) is None and not await self._claim_key(self.session, options):
             return True
         for _ in range(CONFLICTS_MAX):
-            entry, alive = self._own_key(entries), {entry.session for entry in entries}
+            entry, live_sessions = self._own_key(entries), {entry.session for entry in entries}
             other_holders = [holder for holder in self._holders(entry) if holder != self.session]
             holders = [
                 holder
                 for holder in other_holders
-                if holder in alive or not await self._has_holder_stopped(holder, options)
+                if holder in live_sessions or not await self._has_holder_stopped(holder, options)
             ]
             if len(holders) >= self._limit:
-                return not alive.issuperset(holders)
+                return not live_sessions.issuperset(holders)
             started_at = self._caller.now()
             if await self._write(entry, [*holders, self.session], options):
                 break

@@ -21,13 +21,13 @@ async def targets(server: tuple[str, int], name: str) -> list[tuple[tuple[str, i
     """
     try:
         async with timeout(LOOKUP_TIMEOUT_S):
-            answer = DNSRecord.parse(await _exchange(server, DNSRecord.question(name, "SRV").pack()))
+            response = DNSRecord.parse(await _exchange(server, DNSRecord.question(name, "SRV").pack()))
     except (OSError, EOFError, DNSError) as error:
         raise NoAnswer(f"DNS at {endpoint(*server)} did not respond: {str(error) or 'timed out'}") from error
-    if answer.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
-        raise ConsulError(f"DNS at {endpoint(*server)} responded with {RCODE.get(answer.header.rcode)}")
-    hosts = {row.rname: row.rdata for row in answer.ar if row.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME)}
-    records = [row.rdata for row in answer.rr if row.rtype == QTYPE.SRV]
+    if response.header.rcode not in (RCODE.NOERROR, RCODE.NXDOMAIN):
+        raise ConsulError(f"DNS at {endpoint(*server)} responded with {RCODE.get(response.header.rcode)}")
+    hosts = {row.rname: row.rdata for row in response.ar if row.rtype in (QTYPE.A, QTYPE.AAAA, QTYPE.CNAME)}
+    records = [row.rdata for row in response.rr if row.rtype == QTYPE.SRV]
     return [
         ((str(hosts.get(record.target, record.target)).rstrip("."), record.port), record.weight) for record in records
     ]

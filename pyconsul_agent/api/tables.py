@@ -86,7 +86,9 @@ class Table(Generic[T]):
         """Whether the watch is working and would report a change."""
         self._last_error: RequestFailed | None = None
         """The error from the last read, or None if it succeeded."""
-        self._index = self._stores = self._refreshes = self._seen = self._empty_reads = self._empty_second = 0
+        self._index = self._store_count = self._refresh_count = self._seen = self._empty_read_count = (
+            self._empty_read_second
+        ) = 0
         self._confirmed_at = self._used_at = self._reading_until = -math.inf
         self._has_warned = False
 
@@ -105,11 +107,13 @@ class Table(Generic[T]):
         """Return the cached result, refreshing it if necessary before the deadline `end`. Raises ConsulError."""
         now, latest_change = caller.now(), SEEN_CHANGES.latest
         self._used_at = now
-        if self._is_in_doubt(now, latest_change):
-            refreshes = self._refreshes
+        if self._may_be_stale(now, latest_change):
+            refresh_count = self._refresh_count
             while (now := caller.now()) < min(self._reading_until, end):
                 await caller.pause(POLL_INTERVAL_S)
-            is_settled = self._refreshes != refreshes and (self._seen >= latest_change or self._last_error is not None)
+            is_settled = self._refresh_count != refresh_count and (
+                self._seen >= latest_change or self._last_error is not None
+            )
             if now < end and not is_settled:
                 await self._refresh(caller, end)
         if (
@@ -120,7 +124,7 @@ class Table(Generic[T]):
             raise self._error()
         return self._value
 
-    def _is_in_doubt(self, now: float, latest_change: int) -> bool:
+    def _may_be_stale(self, now: float, latest_change: int) -> bool:
         if self._value is None or not self._watch_owner or now - self._confirmed_at >= USABLE_IN_OUTAGE_S:
             return True
         if self._seen != latest_change:
@@ -132,10 +136,10 @@ class Table(Generic[T]):
             return True  # a response can be overdue if the process was suspended
         if self._value:
             return False  # during an outage, leave it to the watch to detect recovery
-        if self._empty_second != int(now):
-            self._empty_second, self._empty_reads = int(now), 0
-        self._empty_reads += 1
-        return self._empty_reads <= EMPTY_READS_MAX
+        if self._empty_read_second != int(now):
+            self._empty_read_second, self._empty_read_count = int(now), 0
+        self._empty_read_count += 1
+        return self._empty_read_count <= EMPTY_READS_MAX
 
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Refresh the result from the leader, which has every acknowledged write, or failing that from any server."""
@@ -156,7 +160,7 @@ class Table(Generic[T]):
             self._record_failure(error)
         finally:
             self._reading_until = -math.inf
-        self._seen, self._refreshes = latest_change, self._refreshes + 1
+        self._seen, self._refresh_count = latest_change, self._refresh_count + 1
 
     def _error(self) -> RequestFailed:
         """Return a copy of the last error, because raising the same exception repeatedly accumulates tracebacks."""
@@ -220,13 +224,13 @@ class Table(Generic[T]):
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
         """Fetch and store the result, and return the response's index. Raises ConsulError."""
-        stores, started_at = self._stores, caller.now()
+        store_count, started_at = self._store_count, caller.now()
         target = self._call.target(
             stale=stale, index=index or "", wait=wait_text(longest_wait_s(caller)) if index else ""
         )
         reply = await caller.send("GET", target, b"", limit_s)
         value = self._call.result(reply)
-        if self._stores != stores and reply.index <= max(self._index, index):
+        if self._store_count != store_count and reply.index <= max(self._index, index):
             self._mark_fresh(caller.now())  # a concurrent read stored the same or a newer result
         elif stale and reply.index < self._index:  # the server is lagging or the index was reset; ask the leader
             return await self._read(
@@ -242,7 +246,7 @@ class Table(Generic[T]):
             value.inherit(self._value)
         self._mark_fresh(now)
         self._value, self._index, self.is_filtered = value, reply.index, reply.is_filtered
-        self._stores += 1
+        self._store_count += 1
         if self._local_copy is not None and isinstance(value, Destinations):
             self._local_copy.save(value.weighted_pairs())
 

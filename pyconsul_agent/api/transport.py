@@ -92,7 +92,7 @@ def validate_request(target: str, body: bytes) -> str:
         raise ValueError(f"{target} is an endless stream: read it with an HTTP client")
     if not isinstance(body, bytes):
         raise TypeError(f"a body must be bytes, not {type(body).__name__}")
-    return _UNSAFE_CHARACTERS.sub(lambda found: quote(found[0]), target)
+    return _UNSAFE_CHARACTERS.sub(lambda match: quote(match[0]), target)
 
 
 def query_parameter(target: str, name: str) -> str:

@@ -126,14 +126,14 @@ class _Failure:
 
 
 def _parse_result(body: bytes) -> TxnResult:
-    answer = json.loads(body)
-    if failures := list_parser(_Failure)(answer.get("Errors")):
+    response = json.loads(body)
+    if failures := list_parser(_Failure)(response.get("Errors")):
         text = "; ".join(f"operation {failure.op_index}: {failure.what}" for failure in failures)
         error = (_Denied if "Permission denied" in text else TransactionFailed)(text, HTTPStatus.CONFLICT.value)
         error.method, error.target, error.body = "PUT", TXN, body
         error.failures = tuple((failure.op_index, failure.what) for failure in failures)
         raise error
-    rows = answer.get("Results") or ()
+    rows = response.get("Results") or ()
     result_lists: list[Any] = [
         tuple(parser_for(kind)(row[name]) for row in rows if row.get(name)) for name, kind in _RESULT_TYPES.items()
     ]

@@ -74,9 +74,9 @@ class Watch(Generic[T]):
                 index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
             else:
                 self.failure = None
-                essence = value if call.essence is None else call.essence(value)
-                if essence != self._last_value:
-                    self._last_value = essence
+                comparison_key = value if call.essence is None else call.essence(value)
+                if comparison_key != self._last_value:
+                    self._last_value = comparison_key
                     return value
                 if caller.now() >= end:
                     raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")

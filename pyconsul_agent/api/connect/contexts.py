@@ -80,10 +80,10 @@ class ServiceContext(ssl.SSLContext):
 
     def wrap_for(self, expected: Identity | None, incoming: ssl.MemoryBIO, outgoing: ssl.MemoryBIO) -> ssl.SSLObject:
         """Wrap memory BIOs as a client that connects to the `expected` service, or as a server if it is None."""
-        inner = self._current_context()
-        ssl_object = inner.wrap_bio(incoming, outgoing, server_side=expected is None)
+        inner_context = self._current_context()
+        ssl_object = inner_context.wrap_bio(incoming, outgoing, server_side=expected is None)
         assert isinstance(ssl_object, CheckedSSLObject)
-        ssl_object.check = self._make_peer_check(inner.made_of[0], expected)
+        ssl_object.check = self._make_peer_check(inner_context.made_of[0], expected)
         return ssl_object
 
     def wrap_socket(
@@ -95,9 +95,9 @@ class ServiceContext(ssl.SSLContext):
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,
     ) -> ssl.SSLSocket:
-        inner = self._current_context()
-        check = self._make_peer_check(inner.made_of[0], self._expected_peer(server_side, server_hostname))
-        ssl_socket = inner.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
+        inner_context = self._current_context()
+        check = self._make_peer_check(inner_context.made_of[0], self._expected_peer(server_side, server_hostname))
+        ssl_socket = inner_context.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
         assert isinstance(ssl_socket, _CheckedSocket)
         ssl_socket.check, ssl_socket.outer, ssl_socket.do_handshake_on_connect = check, self, do_handshake_on_connect
         if do_handshake_on_connect:
@@ -135,22 +135,22 @@ class ServiceContext(ssl.SSLContext):
         return check
 
     def _current_context(self) -> _InnerContext:
-        roots, leaf, inner = self._credentials.roots.value, self._credentials.leaf.value, self._inner_context
-        made_of = (roots, leaf, self._alpn, self.minimum_version)
-        if inner is None or inner.made_of != made_of:
-            inner = _InnerContext(self.protocol)
-            inner.made_of = made_of
-            inner.check_hostname, inner.verify_mode = False, ssl.CERT_REQUIRED
-            inner.minimum_version = max(self.minimum_version, ssl.TLSVersion.TLSv1_2)
-            inner.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
+        roots, leaf, inner_context = self._credentials.roots.value, self._credentials.leaf.value, self._inner_context
+        context_inputs = (roots, leaf, self._alpn, self.minimum_version)
+        if inner_context is None or inner_context.made_of != context_inputs:
+            inner_context = _InnerContext(self.protocol)
+            inner_context.made_of = context_inputs
+            inner_context.check_hostname, inner_context.verify_mode = False, ssl.CERT_REQUIRED
+            inner_context.minimum_version = max(self.minimum_version, ssl.TLSVersion.TLSv1_2)
+            inner_context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
             if self._server_side:
-                inner.num_tickets = 0
-            inner.set_ecdh_curve("prime256v1")  # as in env.tls, for quick handshakes
+                inner_context.num_tickets = 0
+            inner_context.set_ecdh_curve("prime256v1")  # as in env.tls, for quick handshakes
             if self._alpn:
-                inner.set_alpn_protocols(self._alpn)
-            verify_as_go(inner)
+                inner_context.set_alpn_protocols(self._alpn)
+            verify_as_go(inner_context)
             if roots.certificates:
-                inner.load_verify_locations(cadata=b"".join(roots.certificates))
-            load_key_pair(inner, leaf.chain, leaf.key)
-            self._inner_context = inner
-        return inner
+                inner_context.load_verify_locations(cadata=b"".join(roots.certificates))
+            load_key_pair(inner_context, leaf.chain, leaf.key)
+            self._inner_context = inner_context
+        return inner_context

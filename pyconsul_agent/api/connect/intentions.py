@@ -50,10 +50,10 @@ async def default_decision(caller: Caller, own_identity: Identity) -> Decision:
     ).encode()
     for _ in range(ATTEMPTS_MAX):
         try:
-            answer = (await caller.ask("POST", "/v1/agent/connect/authorize", body=body)).json()
+            response = (await caller.ask("POST", "/v1/agent/connect/authorize", body=body)).json()
         except APIError as error:  # an APIError would look like a server outage and keep the old intentions
             raise ConsulError(f"the default policy is unknown: {error}") from error
-        if not answer["Reason"].startswith("Matched"):
-            return Decision(answer["Authorized"] is True, answer["Reason"])
+        if not response["Reason"].startswith("Matched"):
+            return Decision(response["Authorized"] is True, response["Reason"])
         await sleep(RETRY_S)  # the agent has cached a wildcard intention that the servers did not list
-    raise ConsulError(f"the default policy is unknown: {answer['Reason']}")
+    raise ConsulError(f"the default policy is unknown: {response['Reason']}")

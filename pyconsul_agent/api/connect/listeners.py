@@ -93,8 +93,8 @@ class Listeners:
         self._connect_tasks[task] = client_socket
         task.add_done_callback(partial(self._on_connected, peer or "a local process", address))
 
-    async def _connect(self, route: Inbound | Outbound, accepted: socket.socket) -> None:
-        relay = Relay(*await route.connect(accepted), self._on_closed)
+    async def _connect(self, route: Inbound | Outbound, client_socket: socket.socket) -> None:
+        relay = Relay(*await route.connect(client_socket), self._on_closed)
         self._relays.add(relay)
         relay.start()
 

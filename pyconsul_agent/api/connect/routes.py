@@ -96,11 +96,11 @@ class Outbound:
         candidates = random.sample(self._known_instances, min(len(self._known_instances), ATTEMPTS_MAX))
         reason = "no healthy instances found"
         while candidates:
-            share_s = (started_at + upstream.connect_timeout_s - now()) / len(candidates)
-            address, expected = candidates.pop()
+            attempt_timeout_s = (started_at + upstream.connect_timeout_s - now()) / len(candidates)
+            address, expected_identity = candidates.pop()
             try:
-                async with timeout(share_s):
-                    return accepted, await self._connect_tls(address, expected)
+                async with timeout(attempt_timeout_s):
+                    return accepted, await self._connect_tls(address, expected_identity)
             except (OSError, NetError) as error:
                 reason = str(error) if isinstance(error, NetError) else f"{format_address(address)}: {describe(error)}"
                 if candidates:
@@ -127,10 +127,10 @@ class Outbound:
                 LOG.warning("using the last known instances of %s: %s", upstream.name, describe(error))
             self._refreshed_at, self._is_outdated = now(), True
 
-    async def _connect_tls(self, address: Address, expected: Identity) -> TLSSession:
+    async def _connect_tls(self, address: Address, expected_identity: Identity) -> TLSSession:
         sock = await dial(address)
         try:
-            session = TLSSession(sock, self._context, expected)
+            session = TLSSession(sock, self._context, expected_identity)
             await session.handshake()
         except BaseException:
             sock.close()
@@ -138,17 +138,22 @@ class Outbound:
         return session
 
     async def _instances(self) -> list[tuple[Address, Identity]]:
-        expected, is_query = self._expected_identity, self._upstream.is_query
-        query = {"dc": expected.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
+        expected_identity, is_query = self._expected_identity, self._upstream.is_query
+        query = {"dc": expected_identity.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
         reply = await self._caller.get(self._path, query)
         if reply.status == NOT_FOUND:
             raise APIError(f"GET {self._path}: not found", reply.status)
         rows = reply.json()
         try:
             if is_query:
-                rows, expected = rows["Nodes"], expected._replace(datacenter=rows["Datacenter"], name=rows["Service"])
+                rows, expected_identity = (
+                    rows["Nodes"],
+                    expected_identity._replace(datacenter=rows["Datacenter"], name=rows["Service"]),
+                )
             return [
-                ((instance.address, instance.port), expected) for instance in parse_instances(rows) if instance.port
+                ((instance.address, instance.port), expected_identity)
+                for instance in parse_instances(rows)
+                if instance.port
             ]
         except PARSE_ERRORS as error:
             raise ConsulError(f"GET {self._path}: unusable response: {error}") from None

@@ -39,12 +39,12 @@ class ServiceTLS:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        folder, self._folder = self._folder, None
+        directory, self._folder = self._folder, None
         try:
             await self._listeners.close()
         finally:
-            if folder is not None:
-                folder.cleanup()
+            if directory is not None:
+                directory.cleanup()
             await self._credentials.stop()
 
     @property
@@ -65,10 +65,10 @@ class ServiceTLS:
         if datacenter and not service:
             raise ValueError("the datacenter argument requires a service argument")
         own_identity = self.identity
-        expected = (
+        expected_identity = (
             Identity(own_identity.trust_domain, datacenter or own_identity.datacenter, service) if service else None
         )
-        return ServiceContext(self._credentials, server_side=False, expected=expected)
+        return ServiceContext(self._credentials, server_side=False, expected=expected_identity)
 
     def connector(self) -> aiohttp.TCPConnector:
         """Return a mutual TLS connector for `aiohttp.ClientSession(connector=...)`.

@@ -36,13 +36,13 @@ async def dial(address: Address) -> socket.socket:
     """Connect to an address. The caller must apply a timeout. Raises NetError."""
     if isinstance(address, str):
         return await _connect_socket(address)
-    *first_hosts, last = await _resolve_host(address[0])
+    *first_hosts, last_host = await _resolve_host(address[0])
     for host in first_hosts:
         try:
             return await _connect_socket((host, address[1]))
         except NetError:
             continue  # only the last address's error is reported
-    return await _connect_socket((last, address[1]))
+    return await _connect_socket((last_host, address[1]))
 
 
 async def _connect_socket(address: Address) -> socket.socket:
@@ -50,10 +50,10 @@ async def _connect_socket(address: Address) -> socket.socket:
     try:
         sock.setblocking(False)
         if isinstance(address, str):
-            while (code := sock.connect_ex(address)) == errno.EAGAIN:  # a full backlog cannot be polled for
+            while (error_code := sock.connect_ex(address)) == errno.EAGAIN:  # a full backlog cannot be polled for
                 await sleep(BUSY_RETRY_S)
-            if code:
-                raise OSError(code, os.strerror(code))
+            if error_code:
+                raise OSError(error_code, os.strerror(error_code))
         else:
             set_stream_options(sock)
             await connect_socket(sock, address)

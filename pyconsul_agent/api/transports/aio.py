@@ -144,41 +144,41 @@ class AiohttpTransport:
         )
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
-        lane, turn = delivery.lane, asyncio.Event()
+        lane, ticket = delivery.lane, asyncio.Event()
         try:
-            lane.turns.append(turn)
-            if not lane.admits(turn):
-                await self._wait_for_turn(delivery, turn)
+            lane.turns.append(ticket)
+            if not lane.admits(ticket):
+                await self._wait_for_turn(delivery, ticket)
             while True:
                 try:
                     reply = await self._attempt(delivery, body)
-                    if (again_s := delivery.pause_after(reply)) is None:
+                    if (retry_delay_s := delivery.pause_after(reply)) is None:
                         return SEEN_CHANGES.note(delivery.method, target, body, reply)
                 except (aiohttp.ClientError, TimeoutError) as error:
                     self._check_open()
-                    again_s = delivery.pause_after_failure(error)
-                await sleep(again_s)
+                    retry_delay_s = delivery.pause_after_failure(error)
+                await sleep(retry_delay_s)
         finally:
-            lane.turns.remove(turn)
+            lane.turns.remove(ticket)
             lane.wake()
 
-    async def _wait_for_turn(self, delivery: Delivery, turn: asyncio.Event) -> None:
-        self._waiters.add(turn)
+    async def _wait_for_turn(self, delivery: Delivery, ticket: asyncio.Event) -> None:
+        self._waiters.add(ticket)
         try:
-            while not (turn.is_set() or self._is_closed):
+            while not (ticket.is_set() or self._is_closed):
                 left_s = delivery.turn_s()
                 with suppress(TimeoutError):  # `turn_s` raises the error
                     async with time_limit(left_s):
-                        await turn.wait()
+                        await ticket.wait()
         finally:
-            self._waiters.remove(turn)
+            self._waiters.remove(ticket)
 
     async def _attempt(self, delivery: Delivery, body: bytes) -> Reply:
         self._check_open()
         attempt = _Attempt(delivery)
-        outer = _CURRENT_ATTEMPT.set(attempt)
+        reset_token = _CURRENT_ATTEMPT.set(attempt)
         try:
-            limits = aiohttp.ClientTimeout(
+            timeouts = aiohttp.ClientTimeout(
                 total=delivery.left_s(),
                 sock_connect=delivery.connect_s,
                 sock_read=delivery.silence_s,
@@ -190,11 +190,11 @@ class AiohttpTransport:
                 data=body,
                 allow_redirects=False,
                 server_hostname=self._connection.server_name,
-                timeout=limits,
+                timeout=timeouts,
                 headers=delivery.headers,
                 ssl=self._connection.context() or True,
-            ) as answer:
-                return build_reply(answer.status, answer.headers.get, await answer.read())
+            ) as response:
+                return build_reply(response.status, response.headers.get, await response.read())
         except aiohttp.ClientError:
             if (refusal := attempt.unread_refusal()) is None:
                 raise
@@ -203,7 +203,7 @@ class AiohttpTransport:
             if attempt.socket is not None:
                 attempt.socket.close()
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
-                _CURRENT_ATTEMPT.reset(outer)
+                _CURRENT_ATTEMPT.reset(reset_token)
 
     def _session(self, lane: Lane) -> aiohttp.ClientSession:
         """Return the aiohttp session for a lane. Each lane has its own connections and enforces its own limit."""
@@ -221,8 +221,8 @@ class AiohttpTransport:
     async def close(self) -> None:
         """Close all connections, even if the task is cancelled while doing so. Pending calls raise ConsulError."""
         self._is_closed = True
-        for turn in self._waiters:
-            turn.set()
+        for ticket in self._waiters:
+            ticket.set()
         async with AsyncExitStack() as stack:
             for session in self._sessions.values():
                 stack.push_async_callback(session.close)

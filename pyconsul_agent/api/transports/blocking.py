@@ -83,8 +83,10 @@ class _PooledConnection(http.client.HTTPConnection):
         """Return the timeout for the next socket operation. Raises TimeoutError if the deadline has passed."""
         if self.delivery is None:
             return None
-        step_s = self.delivery.connect_s if is_connecting else self.delivery.silence_s
-        return min(limit_s for limit_s in (self.delivery.left_s(), step_s, TIMEOUT_S_MAX) if limit_s is not None)
+        phase_timeout_s = self.delivery.connect_s if is_connecting else self.delivery.silence_s
+        return min(
+            limit_s for limit_s in (self.delivery.left_s(), phase_timeout_s, TIMEOUT_S_MAX) if limit_s is not None
+        )
 
     def connect(self) -> None:
         self.timeout = self._socket_timeout_s(is_connecting=True)
@@ -112,11 +114,11 @@ class _PooledConnection(http.client.HTTPConnection):
 
     def getresponse(self) -> http.client.HTTPResponse:
         """Return the response, rejecting truncated headers that http.client would accept as a complete response."""
-        answer = super().getresponse()
+        response = super().getresponse()
         if self._reader.has_ended:
-            answer.close()
+            response.close()
             raise http.client.RemoteDisconnected("the connection was closed in the middle of the response headers")
-        return answer
+        return response
 
     def interrupt(self) -> None:
         """Wake up the thread that is blocked on this connection."""
@@ -132,8 +134,8 @@ def _pop_connection(links: deque[_PooledConnection], *, oldest: bool = False) ->
         return None
 
 
-def _close_all(idle: dict[Lane, deque[_PooledConnection]]) -> None:
-    for links in list(idle.values()):
+def _close_all(idle_by_lane: dict[Lane, deque[_PooledConnection]]) -> None:
+    for links in list(idle_by_lane.values()):
         while (link := _pop_connection(links)) is not None:
             link.close()
 
@@ -194,24 +196,24 @@ class HTTPTransport:
         )
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
-        lane, turn = delivery.lane, _ThreadTicket()
+        lane, ticket = delivery.lane, _ThreadTicket()
         try:
-            lane.turns.append(turn)
-            while not lane.admits(turn):
+            lane.turns.append(ticket)
+            while not lane.admits(ticket):
                 self._check_open()
-                turn.wait(min(delivery.turn_s(), POLL_INTERVAL_S))
+                ticket.wait(min(delivery.turn_s(), POLL_INTERVAL_S))
             while True:
                 try:
-                    with self.exchange(method, delivery.target, body or None, delivery) as answer:
-                        reply = build_reply(answer.status, answer.getheader, answer.read())
-                    if (again_s := delivery.pause_after(reply)) is None:
+                    with self.exchange(method, delivery.target, body or None, delivery) as response:
+                        reply = build_reply(response.status, response.getheader, response.read())
+                    if (retry_delay_s := delivery.pause_after(reply)) is None:
                         return SEEN_CHANGES.note(method, target, body, reply)
                 except TRANSPORT_ERRORS as error:
                     self._check_open()
-                    again_s = delivery.pause_after_failure(error)
-                time.sleep(again_s)
+                    retry_delay_s = delivery.pause_after_failure(error)
+                time.sleep(retry_delay_s)
         finally:
-            lane.turns.remove(turn)
+            lane.turns.remove(ticket)
             lane.wake()
             self._close_idle()  # after leaving the lane, so that the last request to finish sees it empty
 
@@ -228,15 +230,15 @@ class HTTPTransport:
             self._busy_connections.add(link)
             was_open = link.sock is not None
             try:
-                answer = self._send_request(link, method, target, body)
+                response = self._send_request(link, method, target, body)
             except ConnectionError:
                 if not was_open or method != "GET":  # a write may have been done
                     raise
                 link.close()  # Consul has just closed the pooled connection
-                answer = self._send_request(link, method, target, body)
-            with answer:
-                yield answer
-                is_reusable = answer.isclosed() and link.sock is not None
+                response = self._send_request(link, method, target, body)
+            with response:
+                yield response
+                is_reusable = response.isclosed() and link.sock is not None
         finally:
             self._busy_connections.discard(link)
             if is_reusable and self._idle_max and not self.is_closed:

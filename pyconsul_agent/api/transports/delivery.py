@@ -92,8 +92,8 @@ class Delivery:
         """Return how much longer the request may wait for a free connection. Raises RequestTimeout."""
         left_s = self._queue_deadline - boot_clock.now()
         if left_s <= 0:
-            busy = f"all {self.lane.size} connections for this type of request were busy"
-            error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy}")
+            busy_message = f"all {self.lane.size} connections for this type of request were busy"
+            error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy_message}")
             error.method, error.target, error.outcome_unknown = self.method, self.target, False
             raise error
         return left_s
@@ -175,8 +175,8 @@ def _warn(text: str, *values: object) -> None:
     LOG.warning(text, *values)
 
 
-def _reply_has_error_code(reply: Reply, code: ErrorCode) -> bool:
-    return find_code(reply.body.decode(errors="replace"), code) is not None
+def _reply_has_error_code(reply: Reply, error_code: ErrorCode) -> bool:
+    return find_code(reply.body.decode(errors="replace"), error_code) is not None
 
 
 def _is_denied(reply: Reply) -> bool:

@@ -70,8 +70,8 @@ class Lane:
 
     def wake(self) -> None:
         """Wake up the requests that may now use a connection."""
-        for turn in self.turns[: self.size]:
-            turn.set()
+        for ticket in self.turns[: self.size]:
+            ticket.set()
 
 
 class Lanes:
@@ -84,11 +84,11 @@ class Lanes:
         self.renewals, self.releases, self.checks = (Lane(RESERVED_CONNECTIONS, RESERVED_IDLE_S) for _ in range(3))
         self.warned_at: float | None = None
         """The time of the last warning that the `watches` lane is full."""
-        self._halved_at, self._halved_to = -math.inf, limits.watches
+        self._halved_at, self._halved_limit = -math.inf, limits.watches
 
     def watches_max(self, now: float) -> int:
         """Return the current limit on concurrent blocking queries."""
-        return self._halved_to if now < self._halved_at + REDUCED_LIMIT_TTL_S else self.watches.size
+        return self._halved_limit if now < self._halved_at + REDUCED_LIMIT_TTL_S else self.watches.size
 
     def halve_watches(self, now: float) -> bool:
         """Limit blocking queries to half their current number, because the agent is out of connections.
@@ -98,7 +98,7 @@ class Lanes:
         watch_count = min(len(self.watches.turns), self.watches_max(now))
         if watch_count <= WATCHES_MIN or now < self._halved_at + HALVING_INTERVAL_S:
             return False
-        self._halved_at, self._halved_to = now, max(watch_count // 2, WATCHES_MIN)
+        self._halved_at, self._halved_limit = now, max(watch_count // 2, WATCHES_MIN)
         return True
 
     def of(self, method: str, target: str) -> Lane:
