@@ -9,15 +9,15 @@ from pyconsul_agent.env.timeouts import sleep
 INTERVAL_S = 5.0
 
 
-async def reload_when_changed(look: Callable[[], Awaitable[object]], request: Callable[[], None]) -> None:
-    """Call `request` whenever the result of `look` has changed and is stable for two polls, until cancelled.
+async def reload_when_changed(read_state: Callable[[], Awaitable[object]], request: Callable[[], None]) -> None:
+    """Call `request` whenever the result of `read_state` has changed and is stable for two polls, until cancelled.
 
     The second poll leaves time to replace both a certificate and its key.
     """
-    loaded_state = last = await look()
+    loaded_state = current_state = await read_state()
     while True:
         await sleep(INTERVAL_S)
-        before, last = last, await look()
-        if last == before != loaded_state:
-            loaded_state = last
+        previous_state, current_state = current_state, await read_state()
+        if current_state == previous_state != loaded_state:
+            loaded_state = current_state
             request()

@@ -14,9 +14,9 @@ CONFIG_KEY = "config_entries.bootstrap"
 
 def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     """Return the validated entries of `config_entries`, with their defaults. Raises ConfigError."""
-    foreign = sorted(key for key in section if key != "bootstrap")
-    if foreign:
-        raise ConfigError(f"invalid config key config_entries.{foreign[0]}")
+    unknown_keys = sorted(key for key in section if key != "bootstrap")
+    if unknown_keys:
+        raise ConfigError(f"invalid config key config_entries.{unknown_keys[0]}")
     raw_entries = section.get("bootstrap", [])
     rows = raw_entries if isinstance(raw_entries, list | tuple) else [raw_entries]
     if not rows:
@@ -38,7 +38,7 @@ def _unwrap_block(value: Any) -> Any:
     A real list of one block is unwrapped too, but the decoder turns it back into a list.
     """
     if isinstance(value, Mapping):
-        return {key: _unwrap_block(inner) for key, inner in value.items()}
+        return {key: _unwrap_block(nested_value) for key, nested_value in value.items()}
     if isinstance(value, list | tuple):
         return (
             _unwrap_block(value[0])

@@ -45,12 +45,12 @@ class ConfigCheck:
         while True:
             await sleep(CHECK_INTERVAL_S)
             try:
-                on_disk = await worker(self._config_files), await worker(self._tls_files)
-                if on_disk != validated_files:
+                files_on_disk = await worker(self._config_files), await worker(self._tls_files)
+                if files_on_disk != validated_files:
                     new_options = await worker(self._reread)
                     with add_error_locations(new_options.origins):
                         self._load_tls(new_options)
-                    self._options, validated_files = new_options, on_disk
+                    self._options, validated_files = new_options, files_on_disk
             except (ConfigError, OSError, ValueError) as error:
                 self.error = str(error)
             else:
@@ -65,5 +65,5 @@ class ConfigCheck:
         return current_files(self._options.origins, self._env.files)
 
     def _tls_files(self) -> list[tuple[str, bytes]]:
-        rpc, https, _ = tls_settings(self._options)
-        return file_contents(self._env.files, rpc, https, grpc_tls_settings(self._options))
+        rpc_tls, https_tls, _ = tls_settings(self._options)
+        return file_contents(self._env.files, rpc_tls, https_tls, grpc_tls_settings(self._options))

@@ -79,13 +79,13 @@ def debug_config(options: Options, node_id: str) -> Mapping[str, Any]:
 
 def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
     """Yield the options that declare their own debug key. The functions below add computed and constant values."""
-    forms: dict[str, Any] = {"duration": _duration_text, "texts": list, "text_map": dict}
+    formatters: dict[str, Any] = {"duration": _duration_text, "texts": list, "text_map": dict}
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         if kind == "section":
             yield from _declared_fields(value)
         elif name := option.metadata.get("debug"):
-            yield name, forms[kind](value) if kind in forms else value
+            yield name, formatters[kind](value) if kind in formatters else value
 
 
 def _duration_text(seconds: float) -> str:
@@ -166,7 +166,7 @@ def _join_fields(options: Options) -> dict[str, Any]:
 
 def _security_fields(options: Options) -> dict[str, Any]:
     acl, tls, https = options.acl, options.tls.internal_rpc, options.tls.https
-    incoming = bool(options.tls.defaults.verify_incoming)
+    verify_incoming = bool(options.tls.defaults.verify_incoming)
     return {
         "ACLDatacenter": options.primary_datacenter or options.datacenter,
         "ACLDisabledTTL": "2m0s",
@@ -189,9 +189,9 @@ def _security_fields(options: Options) -> dict[str, Any]:
         "KeyFile": HIDDEN_PLACEHOLDER,
         "TLSCipherSuites": list(cipher_suite_names(tls)),
         "TLSMinVersion": tls.tls_min_version,
-        "VerifyIncoming": incoming,
-        "VerifyIncomingHTTPS": options.verify_incoming_https or bool(https.verify_incoming and not incoming),
-        "VerifyIncomingRPC": options.verify_incoming_rpc or bool(tls.verify_incoming and not incoming),
+        "VerifyIncoming": verify_incoming,
+        "VerifyIncomingHTTPS": options.verify_incoming_https or bool(https.verify_incoming and not verify_incoming),
+        "VerifyIncomingRPC": options.verify_incoming_rpc or bool(tls.verify_incoming and not verify_incoming),
         "VerifyOutgoing": bool(tls.verify_outgoing),
         "VerifyServerHostname": bool(tls.verify_server_hostname),
     }

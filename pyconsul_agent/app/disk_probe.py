@@ -20,7 +20,7 @@ PROBE_BYTES_MAX = 512
 WRITE_INTERVAL_S = 9.0
 """The minimum time between test writes. It is just under two diagnosis intervals, so every second check writes."""
 WAIT_TIMEOUT_S = 1.5
-NOT_THE_DISK = (errno.EMFILE, errno.ENFILE)
+NON_DISK_ERRNOS = (errno.EMFILE, errno.ENFILE)
 
 
 class Inspection(Record):
@@ -48,7 +48,7 @@ class DiskProbe:
         self._tasks = TaskOwner(log)
         self._inspect_stopwatch = Stopwatch()
         self._write_stopwatch = Stopwatch()
-        self._write_due = -math.inf
+        self._write_due_at = -math.inf
         self._write_error = ""
         self._inspect_error = "timed out waiting for the disk"
         self._inspection = Inspection()
@@ -58,10 +58,10 @@ class DiskProbe:
         if not self._tasks:
             inspection = self._tasks.start_task(self._inspect(), "disk inspection")
             await asyncio.wait([inspection], timeout=WAIT_TIMEOUT_S)
-            if inspection.done() and (self._write_stopwatch.was_slow or self._now() >= self._write_due):
+            if inspection.done() and (self._write_stopwatch.was_slow or self._now() >= self._write_due_at):
                 self._tasks.start(self._write(), "disk probe")
         now = self._now()
-        unseen = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
+        unobserved_items = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
         return replace(
             observations,
             disk=self._inspection.space,
@@ -72,7 +72,7 @@ class DiskProbe:
             set_aside=self._inspection.set_aside,
             damaged_logs=self._inspection.damaged_logs,
             diverged_logs=self._inspection.diverged_logs,
-            unseen=observations.unseen + unseen,
+            unseen=observations.unseen + unobserved_items,
         )
 
     async def close(self) -> None:
@@ -110,10 +110,10 @@ class DiskProbe:
         try:
             await self._worker(self._append_and_sync)
         except OSError as error:
-            if error.errno not in NOT_THE_DISK:
+            if error.errno not in NON_DISK_ERRNOS:
                 self._write_error = error.strerror or str(error)
         else:
-            self._write_error, self._write_due = "", self._now() + WRITE_INTERVAL_S
+            self._write_error, self._write_due_at = "", self._now() + WRITE_INTERVAL_S
         self._write_stopwatch.stop(self._now())
 
     def _append_and_sync(self) -> None:

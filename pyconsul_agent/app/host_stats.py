@@ -40,12 +40,12 @@ _GO_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
 def runtime_stats(tasks: int) -> Mapping[str, str]:
     """Return the `runtime` section. `goroutines` reports the closest equivalent: the event loop's tasks."""
     machine = platform.machine()
-    processors = str(os.cpu_count() or 1)
+    cpu_count = str(os.cpu_count() or 1)
     return {
         "arch": _GO_ARCH_BY_MACHINE.get(machine, machine),
-        "cpu_count": processors,
+        "cpu_count": cpu_count,
         "goroutines": str(tasks),
-        "max_procs": processors,
+        "max_procs": cpu_count,
         "os": sys.platform,
         "version": f"python{platform.python_version()}",
     }

@@ -13,19 +13,19 @@ from pyconsul_agent.version import CONSUL_REVISION
 
 def stats(
     state: LocalState,
-    of_node: Mapping[str, Mapping[str, str]],
+    node_stats: Mapping[str, Mapping[str, str]],
     *,
     version: str,
     join_error: str = "",
     name_taken_by: str | None = None,
 ) -> Mapping[str, Mapping[str, str]]:
-    """Return the sections of `consul info`, including the cluster's (`of_node`). Joins appear only if they failed."""
-    monitors = sum(entry.check.type not in ("ttl", "") for entry in state.checks.values())
-    ttls = sum(entry.check.type == "ttl" for entry in state.checks.values())
+    """Return the sections of `consul info`, including the cluster's (`node_stats`). Only failed joins appear."""
+    monitor_count = sum(entry.check.type not in ("ttl", "") for entry in state.checks.values())
+    ttl_count = sum(entry.check.type == "ttl" for entry in state.checks.values())
     return {
         "agent": {
-            "check_monitors": str(monitors),
-            "check_ttls": str(ttls),
+            "check_monitors": str(monitor_count),
+            "check_ttls": str(ttl_count),
             "checks": str(len(state.live_checks())),
             "services": str(len(state.live_services())),
             **({"join_error": join_error} if join_error else {}),
@@ -33,23 +33,23 @@ def stats(
         },
         "build": {"prerelease": "", "revision": CONSUL_REVISION, "version": version},
         "runtime": runtime_stats(len(asyncio.all_tasks())),
-        **of_node,
+        **node_stats,
     }
 
 
 async def log_lines(logs: LogStream, level: str, *, json_lines: bool) -> AsyncIterator[bytes]:
     """Stream log lines of `level`, which must be valid, and above until the reader disconnects."""
-    wake = asyncio.Event()
+    wake_event = asyncio.Event()
     number = parse_level(level)
     assert number is not None
-    subscription = logs.monitor(format="json" if json_lines else "modern", level=number, wake=wake.set)
+    subscription = logs.monitor(format="json" if json_lines else "modern", level=number, wake=wake_event.set)
     try:
         while True:
             lines = subscription.take()
             if lines:
                 yield "".join(f"{line}\n" for line in lines).encode("utf-8", "replace")
             else:
-                await wake.wait()
-                wake.clear()
+                await wake_event.wait()
+                wake_event.clear()
     finally:
         logs.unmonitor(subscription)

@@ -45,21 +45,21 @@ class Joins:
         self.lan = LastJoin(self._with_cloud_discovery(node.join_lan))
 
     def _with_cloud_discovery(self, join: Join) -> Join:
-        async def found_and_joined(addresses: Sequence[str]) -> int:
+        async def resolve_and_join(addresses: Sequence[str]) -> int:
             return await join(await self.find(addresses))
 
-        return found_and_joined
+        return resolve_and_join
 
-    async def start(self, tasks: TaskOwner, gave_up: Callable[[str], None]) -> None:
+    async def start(self, tasks: TaskOwner, on_give_up: Callable[[str], None]) -> None:
         """Join the configured addresses. Raises ConsulError if `start_join` or `start_join_wan` fails.
 
-        Retries continue in `tasks`. `gave_up` is called with the reason when they are exhausted.
+        Retries continue in `tasks`. `on_give_up` is called with the reason when they are exhausted.
         """
         options, delegate, log = self._options, self._node, self._log
         if options.retry_join:
-            tasks.start(self._retry_join(self.retry_lan, gave_up), "retry join lan")
+            tasks.start(self._retry_join(self.retry_lan, on_give_up), "retry join lan")
         if options.server and options.retry_join_wan:
-            tasks.start(self._retry_join(self.retry_wan, gave_up), "retry join wan")
+            tasks.start(self._retry_join(self.retry_wan, on_give_up), "retry join wan")
         if options.start_join and delegate.is_seeking_servers:
             # This is a restart, so the configured members may have moved. The search for known servers will find them.
             tasks.start(self._rejoin(options.start_join), "join")
@@ -78,12 +78,12 @@ class Joins:
                 "No member found at the configured join addresses, looking for known servers", error=str(error)
             )
 
-    async def _retry_join(self, retry: Callable[[], Awaitable[None]], gave_up: Callable[[str], None]) -> None:
+    async def _retry_join(self, retry: Callable[[], Awaitable[None]], on_give_up: Callable[[str], None]) -> None:
         try:
             await retry()
         except JoinFailed as error:
             self._log.error("Retry join failed", error=str(error))
-            gave_up(f"Retry join failed: {error}")
+            on_give_up(f"Retry join failed: {error}")
 
     async def retry_lan(self) -> None:
         """Join the LAN pool.
@@ -94,8 +94,8 @@ class Joins:
         rules = RetryRules(options.retry_interval, options.retry_max)
         await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
         # `ServerSearch` retries the static addresses.
-        if clouds := [text for text in options.retry_join if is_cloud_join(text)]:
-            await join_when_stranded(self.lan, clouds, self._is_stranded, rules, self._random, self._log)
+        if cloud_joins := [text for text in options.retry_join if is_cloud_join(text)]:
+            await join_when_stranded(self.lan, cloud_joins, self._is_stranded, rules, self._random, self._log)
 
     async def retry_wan(self) -> None:
         """Join the WAN pool, with retries. Raises JoinFailed."""
@@ -107,8 +107,8 @@ class Joins:
 
     def _is_stranded(self) -> bool:
         """Return whether this server knows no leader, or this client knows no server."""
-        facts = self._node.stats()["consul"]
-        return not facts["leader_addr"] if self._node.is_server else facts["known_servers"] == "0"
+        consul_stats = self._node.stats()["consul"]
+        return not consul_stats["leader_addr"] if self._node.is_server else consul_stats["known_servers"] == "0"
 
 
 def missing_servers_error(options: Options) -> str | None:
@@ -159,13 +159,13 @@ def cloud_resolver(options: Options, env: Env, log: Log) -> ResolveAddresses:
     from pyconsul_agent.agent.cloud.rest import RESTClient
 
     credentials = Credentials(env.files, env.blocking, env.process, env.environ)
-    without_proxy = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())
-    rest = RESTClient(make_http_client(env, AgentTLS()), without_proxy, env.random.random)
+    direct_client = Client(env.user_net, env.user_resolver, env.blocking, {}, AgentTLS())
+    rest_client = RESTClient(make_http_client(env, AgentTLS()), direct_client, env.random.random)
     providers: dict[str, Provider] = {
         "aws": functools.partial(aws_addresses, env.process, env.environ),
-        "azure": AzureProvider(env.environ, rest),
+        "azure": AzureProvider(env.environ, rest_client),
         "exec": functools.partial(addresses_from_command, env.process, env.environ),
-        "gce": GCEProvider(env, rest),
+        "gce": GCEProvider(env, rest_client),
         "k8s": KubernetesProvider(credentials.access, functools.partial(make_http_client, env)),
     }
     return Discovery(join_addresses, providers, log).addresses

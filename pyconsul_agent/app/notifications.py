@@ -25,7 +25,7 @@ from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.notifications import Receiver
 
 DELIVERY_TIMEOUT_S = 10.0
-RESPONSE_BYTES_READ = 1024
+RESPONSE_BYTES_MAX = 1024
 RETRY_AFTER_S_MAX = 3600.0
 USER_AGENT = ("User-Agent", "pyconsul")
 
@@ -98,7 +98,7 @@ class Notifications:
 
     async def _send(self, request: Request) -> None:
         try:
-            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_READ), timeout_s=DELIVERY_TIMEOUT_S)
+            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_MAX), timeout_s=DELIVERY_TIMEOUT_S)
         except NetTimeout:
             raise DeliveryError(f"no response within {DELIVERY_TIMEOUT_S:.0f} s") from None
         except NetError as error:

@@ -72,17 +72,17 @@ def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
             if address.startswith("unix://")
         ]
     for key, path in paths:
-        if (folder := posixpath.dirname(path)) and not files.is_dir(folder):
-            yield f"{key}: there is no directory {folder}: {CANNOT_START_SUFFIX}"
+        if (directory := posixpath.dirname(path)) and not files.is_dir(directory):
+            yield f"{key}: there is no directory {directory}: {CANNOT_START_SUFFIX}"
 
 
 def _certificate_warnings(options: Options, env: Env) -> list[str]:
-    rpc, https, _ = tls_settings(options)
-    grpc = grpc_tls_settings(options)
-    if problems := unreadable_files(env.files, rpc, https, grpc):
+    rpc_tls, https_tls, _ = tls_settings(options)
+    grpc_tls = grpc_tls_settings(options)
+    if problems := unreadable_files(env.files, rpc_tls, https_tls, grpc_tls):
         return [f"{problem}: {CANNOT_START_SUFFIX}" for problem in problems]
     is_issued = options.auto_encrypt.tls or options.enrolled is not None
-    contexts = load_contexts(env.files, rpc, https, is_issued=is_issued, grpc=grpc)
+    contexts = load_contexts(env.files, rpc_tls, https_tls, is_issued=is_issued, grpc=grpc_tls)
     if not contexts.certificates:
         return []
     tls = AgentTLS(contexts, domain=options.domain)

@@ -74,8 +74,8 @@ def log_stream(options: Options, env: Env) -> LogStream:
     )
 
 
-def storage_factory(env: Env, logs: LogStream, scratch: str) -> Callable[[Options], RaftStorage]:
-    """Return a factory for Raft's storage, in the data directory or, for `-dev`, in the directory `scratch`.
+def storage_factory(env: Env, logs: LogStream, scratch_dir: str) -> Callable[[Options], RaftStorage]:
+    """Return a factory for Raft's storage, in the data directory or, for `-dev`, in the directory `scratch_dir`.
 
     The log and the snapshots are written by separate threads, because a snapshot takes seconds.
     """
@@ -84,7 +84,7 @@ def storage_factory(env: Env, logs: LogStream, scratch: str) -> Callable[[Option
         from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 
         return SqliteRaftStorage(
-            f"{options.data_dir or scratch}/raft",
+            f"{options.data_dir or scratch_dir}/raft",
             blocking=env.blocking.worker("raft log"),
             snapshot_blocking=env.blocking.worker("raft snapshots"),
             wall_ns=env.clock.wall_ns,
@@ -96,14 +96,14 @@ def storage_factory(env: Env, logs: LogStream, scratch: str) -> Callable[[Option
 
 async def _main(options: Options, env: Env, reread: Reread | None) -> int:
     if options.data_dir:
-        while (code := await _run(options, env, "", reread)) == EXIT_RESTART:
+        while (exit_code := await _run(options, env, "", reread)) == EXIT_RESTART:
             try:
                 options = reread() if reread else options
             except ConfigError as error:
                 _warn(f"Restarting with the previous configuration, because the current one is invalid: {error}\n")
-        return code
-    with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch:
-        return await _run(options, env, scratch, reread)
+        return exit_code
+    with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch_dir:
+        return await _run(options, env, scratch_dir, reread)
 
 
 def _scratch_parent() -> str | None:
@@ -115,14 +115,14 @@ def _scratch_parent() -> str | None:
     return None
 
 
-async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) -> int:
+async def _run(options: Options, env: Env, scratch_dir: str, reread: Reread | None) -> int:
     logs = log_stream(options, env)
     log = logs.logger()
     signals: asyncio.Queue[str] = asyncio.Queue(16)
-    notices = SystemdNotifier(env.environ)
-    undo = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
+    systemd_notifier = SystemdNotifier(env.environ)
+    restore_handlers = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
     agent: Agent | None = None
-    code, stop_code = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
+    exit_code, stop_code = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
     stack = contextlib.ExitStack()
     try:
         stack.enter_context(log_sinks(options, logs, env.clock.wall_ns))
@@ -131,12 +131,12 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
         check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
-            code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stop_code
-            return code
+            exit_code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stop_code
+            return exit_code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stop_code
         with add_error_locations(options.origins):
-            agent = Agent(options, env, logs, storage_factory(env, logs, scratch), reread=reread)
+            agent = Agent(options, env, logs, storage_factory(env, logs, scratch_dir), reread=reread)
         if logs.format == "classic":
             _write(banner_header(options))
         else:
@@ -155,26 +155,26 @@ async def _run(options: Options, env: Env, scratch: str, reread: Reread | None) 
             log.event("agent_running")
             if address := ui_address(options):
                 log.event("web_interface", address=address)
-            notices.ready()
-            code = await _run_until_stopped(agent, signals, logs, notices, stop_code)
+            systemd_notifier.ready()
+            exit_code = await _run_until_stopped(agent, signals, logs, systemd_notifier, stop_code)
             if agent.failure and logs.format == "classic":
                 _warn(f"==> Error: {agent.failure}\n")
         else:
-            code = stop_code
+            exit_code = stop_code
     except Exception as error:  # top-level handler: report any error in one line and shut down cleanly
-        code = _report_failure(logs, error, started=agent is not None)
+        exit_code = _report_failure(logs, error, started=agent is not None)
     finally:
         if agent is not None:
             logs.release()
             await _stop(agent, logs)
-        if code != EXIT_RESTART:
+        if exit_code != EXIT_RESTART:
             await env.blocking.close()
-        undo()
+        restore_handlers()
         # Without an agent, no log has been shown, and the error on stderr is enough.
-        if agent is not None and code != EXIT_RESTART:
-            log.event("exit_code", code=code)
+        if agent is not None and exit_code != EXIT_RESTART:
+            log.event("exit_code", code=exit_code)
         stack.close()
-    return code
+    return exit_code
 
 
 async def _stop(agent: Agent, logs: LogStream) -> None:
@@ -270,7 +270,7 @@ async def _wait_for_termination(signals: asyncio.Queue[str]) -> str:
 
 
 async def _run_until_stopped(
-    agent: Agent, signals: asyncio.Queue[str], logs: LogStream, notices: SystemdNotifier, stopped: int = 1
+    agent: Agent, signals: asyncio.Queue[str], logs: LogStream, systemd_notifier: SystemdNotifier, stopped: int = 1
 ) -> int:
     """Wait until the agent finishes or a signal stops it, and return the exit code.
 
@@ -281,18 +281,18 @@ async def _run_until_stopped(
         word = await _race_with_signal(signals.get(), agent.finished.wait())
         if word is None:
             if agent.exit_code != EXIT_RESTART:
-                notices.stopping()
+                systemd_notifier.stopping()
             return agent.exit_code
         log.event("signal", name=word)
         if word == HANGUP:
             agent.request_reload()
             continue
-        notices.stopping()
+        systemd_notifier.stopping()
         options = agent.options
-        graceful = (word == INTERRUPT and not options.skip_leave_on_interrupt) or (
+        is_graceful = (word == INTERRUPT and not options.skip_leave_on_interrupt) or (
             word == TERMINATED and bool(options.leave_on_terminate)
         )
-        if not graceful:
+        if not is_graceful:
             log.event("graceful_disabled")
             return stopped
         return await _leave(agent, signals, logs)
@@ -318,9 +318,9 @@ async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
     return 0
 
 
-async def _race_with_signal(signal: Coroutine[Any, Any, str], other: Coroutine[Any, Any, Any]) -> str | None:
-    """Return the signal's name if it arrives first, or None if `other` finishes first. Errors of `other` propagate."""
-    a, b = asyncio.ensure_future(signal), asyncio.ensure_future(other)
+async def _race_with_signal(signal: Coroutine[Any, Any, str], operation: Coroutine[Any, Any, Any]) -> str | None:
+    """Return the signal's name if it arrives first, or None if `operation` finishes first. Its errors propagate."""
+    a, b = asyncio.ensure_future(signal), asyncio.ensure_future(operation)
     try:
         await asyncio.wait({a, b}, return_when=asyncio.FIRST_COMPLETED)
         if b.done():

@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 Reread = Callable[[], Options]
 
 
-def warn_of_restart(started_with: Options, new_options: Options, log: Log) -> None:
+def warn_of_restart(startup_options: Options, new_options: Options, log: Log) -> None:
     """Log the changed options that a reload cannot apply."""
     from pyconsul_agent.config.keys import keys_needing_restart
 
-    if keys := keys_needing_restart(started_with, new_options):
+    if keys := keys_needing_restart(startup_options, new_options):
         log.warn("These changes need a restart", keys=", ".join(keys))
 
 
@@ -58,15 +58,15 @@ class Reloader:
         blocking: Callable[[Reread], Awaitable[Options]],
         registry: Registry,
         log: Log,
-        take_over: Callable[[Options], None],
-        notices: SystemdNotifier,
+        apply_options: Callable[[Options], None],
+        systemd_notifier: SystemdNotifier,
     ) -> None:
         self._reread = reread
         self._blocking = blocking
         self._registry = registry
         self._log = log
-        self._apply_reloaded_options = take_over
-        self._systemd_notifier = notices
+        self._apply_reloaded_options = apply_options
+        self._systemd_notifier = systemd_notifier
         self._lock = asyncio.Lock()
         self._reload_requested = asyncio.Event()
         self.error = ""

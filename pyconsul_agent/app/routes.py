@@ -56,19 +56,19 @@ def routes(
     delegate: ServerNode | ClientNode,
     registry: Registry,
     cache: Cache,
-    leaves: LeafSource,
+    leaf_source: LeafSource,
     events: Events,
     metrics: Metrics,
-    own: AgentEndpoints,
-    uuid: Callable[[], str],
+    agent_endpoints: AgentEndpoints,
+    new_uuid: Callable[[], str],
     tokens: OwnTokens,
     token_file: TokenFile,
     findings: CurrentFindings,
     monotonic: Callable[[], float],
 ) -> list[Route]:
-    """Return all routes. `own` holds the endpoints about the agent itself, whose responses change on reload."""
+    """Return all routes. `agent_endpoints` holds the agent's own endpoints, whose responses change on reload."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
-    families: Sequence[RouteGroup] = (
+    route_groups: Sequence[RouteGroup] = (
         Status(delegate, defaults, findings),
         KV(delegate, defaults, value_bytes_max=options.limits.kv_max_value_size),
         Changes(delegate, defaults),
@@ -76,7 +76,7 @@ def routes(
         Catalog(delegate, defaults, cache),
         Health(delegate, defaults, cache),
         AgentServices(registry, defaults, delegate.tokens),
-        own,
+        agent_endpoints,
         Transactions(
             delegate,
             defaults,
@@ -84,7 +84,7 @@ def routes(
             body_bytes_max=options.limits.txn_max_req_len,
         ),
         Coordinates(delegate, defaults, enabled=not options.disable_coordinates),
-        EventEndpoints(delegate, events, uuid, defaults),
+        EventEndpoints(delegate, events, new_uuid, defaults),
         Operator(delegate, defaults),
         NodeOperationEndpoints(delegate, defaults),
         Notifications(delegate, defaults, tokens),
@@ -100,17 +100,17 @@ def routes(
         MetricsEndpoints(metrics, defaults),
         Snapshot(delegate, defaults),
         ConfigEntries(delegate, defaults),
-        CAEndpoints(delegate, defaults, cache, leaves),
+        CAEndpoints(delegate, defaults, cache, leaf_source),
         Authorization(defaults, cache),
         Connect(delegate, defaults),
         Intentions(delegate, defaults),
         VirtualIPs(delegate, defaults),
         *_acl_endpoints(options, delegate, defaults, token_file),
         *_enrollment_endpoints(options, delegate, defaults),
-        *(_enrolled_ui(delegate, defaults, findings, uuid, monotonic) if options.enrolled else ()),
+        *(_enrolled_ui(delegate, defaults, findings, new_uuid, monotonic) if options.enrolled else ()),
     )
     omitted_paths = () if defaults.presented.operator_usage else (USAGE_PATH,)
-    return [route for family in families for route in family.routes() if route.pattern not in omitted_paths]
+    return [route for family in route_groups for route in family.routes() if route.pattern not in omitted_paths]
 
 
 def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
@@ -118,8 +118,8 @@ def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache,
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
 
     def handlers(caller: Caller) -> dict[str, Handler]:
-        families = (KV(caller, defaults), Catalog(caller, defaults, cache), Health(caller, defaults, cache))
-        plain_routes = [route for family in families for route in family.routes() if route.plain_read]
+        route_groups = (KV(caller, defaults), Catalog(caller, defaults, cache), Health(caller, defaults, cache))
+        plain_routes = [route for family in route_groups for route in family.routes() if route.plain_read]
         return {route.pattern: dict(route.methods)["GET"] for route in plain_routes}
 
     writes = WritePath(delegate.writes, lambda caller: KV(caller, defaults).put)
@@ -130,7 +130,7 @@ def _enrolled_ui(
     delegate: ServerNode | ClientNode,
     defaults: Defaults,
     findings: CurrentFindings,
-    uuid: Callable[[], str],
+    new_uuid: Callable[[], str],
     monotonic: Callable[[], float],
 ) -> Sequence[RouteGroup]:
     from pyconsul_agent.interfaces.http.ui_enrolled import EnrolledUI
@@ -139,7 +139,7 @@ def _enrolled_ui(
         await findings(lambda node: False)  # this requests fresh reports from all members
         return delegate.reports.certificate_expiries()
 
-    return (EnrolledUI(delegate, defaults, uuid, monotonic, certificate_ends),)
+    return (EnrolledUI(delegate, defaults, new_uuid, monotonic, certificate_ends),)
 
 
 def _acl_endpoints(

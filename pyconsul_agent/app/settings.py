@@ -63,14 +63,14 @@ def swim_config(base: SwimConfig, gossip: Gossip) -> SwimConfig:
 
 def _serf_config(options: Options, pool: str) -> SerfConfig:
     gossip = options.gossip_lan if pool == "lan" else options.gossip_wan
-    reconnect = options.reconnect_timeout if pool == "lan" else options.reconnect_timeout_wan
+    reconnect_timeout = options.reconnect_timeout if pool == "lan" else options.reconnect_timeout_wan
     networks = options.serf_lan_allowed_cidrs if pool == "lan" else options.serf_wan_allowed_cidrs
     base = SerfConfig()
     return SerfConfig(
         pool=pool,
         gossip_interval_s=gossip.gossip_interval,
         retransmit_mult=gossip.retransmit_mult,
-        reconnect_timeout_s=reconnect or base.reconnect_timeout_s,
+        reconnect_timeout_s=reconnect_timeout or base.reconnect_timeout_s,
         rejoin_after_leave=options.rejoin_after_leave,
         allowed_networks=networks or None,
         answers_key_queries=options.enrolled is None,
@@ -194,7 +194,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
 def server_config(options: Options, node_id: str) -> ServerConfig:
     """Return the configuration of a server node."""
     addresses = options.resolved
-    pilot = options.autopilot
+    autopilot = options.autopilot
     return ServerConfig(
         **_member_options(options, node_id),
         presented=options.presented,
@@ -216,11 +216,11 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         snapshot_threshold=options.raft_snapshot_threshold,
         snapshot_interval_s=options.raft_snapshot_interval,
         autopilot=AutopilotConfig(
-            cleanup_dead_servers=pilot.cleanup_dead_servers,
-            last_contact_threshold=duration(pilot.last_contact_threshold),
-            max_trailing_logs=pilot.max_trailing_logs,
-            min_quorum=pilot.min_quorum,
-            server_stabilization_time=duration(pilot.server_stabilization_time),
+            cleanup_dead_servers=autopilot.cleanup_dead_servers,
+            last_contact_threshold=duration(autopilot.last_contact_threshold),
+            max_trailing_logs=autopilot.max_trailing_logs,
+            min_quorum=autopilot.min_quorum,
+            server_stabilization_time=duration(autopilot.server_stabilization_time),
         ),
         wan=swim_config(WAN, options.gossip_wan),
         wan_serf=_serf_config(options, "wan"),
@@ -296,15 +296,17 @@ def node_info(options: Options, node_id: str) -> NodeInfo:
     )
 
 
-def merge_reloadable(old: SectionT, new: SectionT) -> SectionT:
-    """Return `old` with the options marked `reloads` taken from `new`. Other changes need a restart."""
-    section: Any = old
+def merge_reloadable(old_section: SectionT, new_section: SectionT) -> SectionT:
+    """Return `old_section` with the options marked `reloads` taken from `new_section`. Other changes need a restart."""
+    section: Any = old_section
     changes = {}
     for option in fields(section):
         if option.metadata.get("reloads"):
-            changes[option.name] = getattr(new, option.name)
+            changes[option.name] = getattr(new_section, option.name)
         elif option.metadata["kind"] == "section":
-            changes[option.name] = merge_reloadable(getattr(old, option.name), getattr(new, option.name))
+            changes[option.name] = merge_reloadable(
+                getattr(old_section, option.name), getattr(new_section, option.name)
+            )
     return cast(SectionT, replace(section, **changes))
 
 

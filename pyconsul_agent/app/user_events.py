@@ -14,9 +14,9 @@ from pyconsul_agent.structs.member import UserEvent
 class UserEventHandler:
     """Stores each user event in `events`. `execute` starts a remote execution, and is None if that is disabled."""
 
-    def __init__(self, events: Events, execute: Callable[[Event], object] | None, log: Log) -> None:
+    def __init__(self, events: Events, start_remote_exec: Callable[[Event], object] | None, log: Log) -> None:
         self._events = events
-        self._remote_exec = execute
+        self._remote_exec = start_remote_exec
         self._log = log
 
     def handle(self, event: UserEvent) -> None:

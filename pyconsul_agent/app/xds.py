@@ -47,7 +47,7 @@ def make_grpc_port(
     env: Env,
     registry: Registry,
     cache: Cache,
-    leaves: LeafSource,
+    leaf_source: LeafSource,
     node: Delegate,
     log: Log,
     proxies: Proxies,
@@ -63,7 +63,7 @@ def make_grpc_port(
         policy = options.default_intention_policy or options.acl.default_policy
         sources = ProxySources(
             cache=cache,
-            leaves=leaves,
+            leaves=leaf_source,
             call_peering=node.call_peering,
             exposed_checks=registry.exposed.paths,
             datacenter=options.datacenter,
