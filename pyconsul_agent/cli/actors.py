@@ -26,8 +26,10 @@ class ActorNames:
 
         A check result is not attributed to a token: the agent reports it with a token whose owner did not cause it.
         """
-        is_result = change.kind == "check" and change.action == "update" and change.status != change.previous_status
-        return CHECK_RESULT if is_result and UUID.fullmatch(change.actor) else self.name_for(change.actor)
+        is_check_result = (
+            change.kind == "check" and change.action == "update" and change.status != change.previous_status
+        )
+        return CHECK_RESULT if is_check_result and UUID.fullmatch(change.actor) else self.name_for(change.actor)
 
     def name_for(self, actor: str) -> str:
         """Return an actor's display name.

@@ -98,18 +98,18 @@ def sign(
 
 
 def _subject_alt_names(
-    kind: str, name: str, own_names: Sequence[str], dns: Sequence[str], addresses: Sequence[str]
+    kind: str, name: str, own_names: Sequence[str], dns_names: Sequence[str], addresses: Sequence[str]
 ) -> list[Any]:
     """Return the certificate's subject alternative names. Raises Refused."""
     from cryptography import x509
 
     if kind == "cli":
         return [x509.DNSName(name), x509.DNSName("localhost")]
-    further = [text.strip() for text in dns if text]
+    extra_dns_names = [text.strip() for text in dns_names if text]
     try:
         ip_addresses = [ipaddress.ip_address(text.strip()) for text in addresses if text]
         return [
-            *(x509.DNSName(dns_name) for dns_name in [*further, *own_names, name, "localhost"]),
+            *(x509.DNSName(dns_name) for dns_name in [*extra_dns_names, *own_names, name, "localhost"]),
             *(x509.IPAddress(ip) for ip in [*ip_addresses, ipaddress.ip_address("127.0.0.1")]),
         ]
     except ValueError:

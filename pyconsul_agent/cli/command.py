@@ -110,10 +110,10 @@ class Context:
 
     def wants_json(self) -> bool:
         """Return whether -format asks for JSON. Raises Failure for an unknown format."""
-        form = self.values.get("format", "pretty")
-        if form not in ("pretty", "json"):
-            raise Failure(f"Invalid format {form!r}: must be pretty or json")
-        return form == "json"
+        output_format = self.values.get("format", "pretty")
+        if output_format not in ("pretty", "json"):
+            raise Failure(f"Invalid format {output_format!r}: must be pretty or json")
+        return output_format == "json"
 
     def print_json(self, document: object) -> None:
         """Print the result as one JSON document."""

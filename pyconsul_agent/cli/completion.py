@@ -15,7 +15,7 @@ PROGRAM_NAMES = ("consul", "pyconsul")
 POINT_VARIABLE = "COMP_POINT"
 LINE_CHARACTERS_MAX = 64 * 1024
 INSTALL_FLAG = "-autocomplete-install"
-ZSH_PREPARE = "autoload -U +X bashcompinit && bashcompinit"
+ZSH_SETUP_LINE = "autoload -U +X bashcompinit && bashcompinit"
 
 FlagLookup = Callable[[str], Sequence[str]]
 """A function that returns the flag names (without the leading dash) for a command name."""
@@ -23,18 +23,18 @@ FlagLookup = Callable[[str], Sequence[str]]
 
 def completions_for(line: str, commands: Sequence[str], flags_of: FlagLookup) -> list[str]:
     """Return the completions for the end of `line`. `commands` holds full names such as `kv get`, and group names."""
-    *done, partial_word = _split_words(line[:LINE_CHARACTERS_MAX])
+    *complete_words, partial_word = _split_words(line[:LINE_CHARACTERS_MAX])
     name = ""
-    for word in done[1:]:
-        longer = f"{name} {word}".strip()
-        if longer not in commands:
+    for word in complete_words[1:]:
+        longer_name = f"{name} {word}".strip()
+        if longer_name not in commands:
             break
-        name = longer
+        name = longer_name
     prefix = f"{name} " if name else ""
     if partial_word.startswith("-"):
         dashes = "--" if partial_word.startswith("--") else "-"
         return sorted(word for flag in flags_of(name) if (word := f"{dashes}{flag}").startswith(partial_word))
-    if len(done) > 1 + len(name.split()):
+    if len(complete_words) > 1 + len(name.split()):
         return []  # no subcommand can follow flags or arguments
     subcommands = (
         command.removeprefix(prefix) for command in commands if command.startswith(prefix) and command != name
@@ -59,7 +59,7 @@ def _startup_file_lines(program: str) -> dict[str, list[str]]:
     command = shlex.quote(program)
     return {
         ".bashrc": [f"complete -C {command} {name}" for name in PROGRAM_NAMES],
-        ".zshrc": [ZSH_PREPARE, *(f"complete -o nospace -C {command} {name}" for name in PROGRAM_NAMES)],
+        ".zshrc": [ZSH_SETUP_LINE, *(f"complete -o nospace -C {command} {name}" for name in PROGRAM_NAMES)],
     }
 
 
@@ -96,15 +96,15 @@ def update_shell_setup(
             "Error: shell completion requires an installed program, and does not work when running as a Python module\n"
         )
         return 1
-    install = arguments[0].lstrip("-") == INSTALL_FLAG.lstrip("-")
+    is_install = arguments[0].lstrip("-") == INSTALL_FLAG.lstrip("-")
     changes = _FileChanges()
     try:
-        (_install if install else _uninstall)(Path(home), environ, program, changes)
+        (_install if is_install else _uninstall)(Path(home), environ, program, changes)
     except OSError as error:
         changes.problems.append(f"{error.filename}: {(error.strerror or '').lower()}")
     for change in changes.changes:
         out.write(f"{change}\n")
-    if changes.changes and install:
+    if changes.changes and is_install:
         out.write("Tab completion for commands and flags will be available in new shells.\n")
     for problem in changes.problems:
         err.write(f"Error: {problem}\n")
@@ -114,8 +114,8 @@ def update_shell_setup(
 def _fish_files(home: Path, environ: Mapping[str, str]) -> list[tuple[str, Path]]:
     """Return each program name with its fish completion file, or nothing if fish is not set up."""
     base = Path(environ["XDG_CONFIG_HOME"]) if environ.get("XDG_CONFIG_HOME") else home / ".config"
-    folder = base / "fish"
-    return [(name, folder / "completions" / f"{name}.fish") for name in PROGRAM_NAMES] if folder.is_dir() else []
+    fish_dir = base / "fish"
+    return [(name, fish_dir / "completions" / f"{name}.fish") for name in PROGRAM_NAMES] if fish_dir.is_dir() else []
 
 
 def _read(path: Path) -> str:
@@ -133,13 +133,13 @@ def _install(home: Path, environ: Mapping[str, str], program: str, changes: _Fil
         if not path.exists():
             continue
         text = _read(path)
-        missing = [line for line in lines if line not in text.splitlines()]
-        if not [line for line in missing if line != ZSH_PREPARE]:
+        missing_lines = [line for line in lines if line not in text.splitlines()]
+        if not [line for line in missing_lines if line != ZSH_SETUP_LINE]:
             changes.problems.append(f"already installed in {path}")
             continue
-        before = "" if not text or text.endswith("\n") else "\n"
-        _write(path, text + before + "".join(f"{line}\n" for line in missing))
-        changes.changes.append(f"Added to {path}: {len(missing)} lines")
+        separator = "" if not text or text.endswith("\n") else "\n"
+        _write(path, text + separator + "".join(f"{line}\n" for line in missing_lines))
+        changes.changes.append(f"Added to {path}: {len(missing_lines)} lines")
     for name, path in _fish_files(home, environ):
         if path.exists() and _read(path) == _fish_script(program, name):
             changes.problems.append(f"already installed in {path}")
@@ -156,7 +156,7 @@ def _uninstall(home: Path, environ: Mapping[str, str], program: str, changes: _F
         path = home / file
         if not path.exists():
             continue
-        own_lines = {line for line in lines if line != ZSH_PREPARE}  # other completions may need the zsh setup line
+        own_lines = {line for line in lines if line != ZSH_SETUP_LINE}  # other completions may need the zsh setup line
         text = _read(path).splitlines(keepends=True)
         kept_lines = [line for line in text if line.rstrip("\r\n") not in own_lines]
         if len(kept_lines) != len(text):

@@ -34,22 +34,22 @@ def preview(value: bytes) -> str:
     return excerpt if len(text) <= PREVIEW_CHARACTERS else f"{excerpt}... ({len(value)} bytes)"
 
 
-def diff_lines(old: bytes, new: bytes) -> Iterator[str]:
+def diff_lines(old_value: bytes, new_value: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
-    if old == new:
+    if old_value == new_value:
         return
-    before, after = _text_or_none(old), _text_or_none(new)
-    if before is None or after is None or max(before.count("\n"), after.count("\n")) > DIFF_LINES_MAX:
-        yield f"The value differs: {len(old)} bytes before, {len(new)} after"
+    old_text, new_text = _text_or_none(old_value), _text_or_none(new_value)
+    if old_text is None or new_text is None or max(old_text.count("\n"), new_text.count("\n")) > DIFF_LINES_MAX:
+        yield f"The value differs: {len(old_value)} bytes before, {len(new_value)} after"
         return
-    lines = difflib.unified_diff(_split_lines(before), _split_lines(after), lineterm="\n")
-    marks_end = bool(old and new) and before.endswith("\n") != after.endswith("\n")
+    lines = difflib.unified_diff(_split_lines(old_text), _split_lines(new_text), lineterm="\n")
+    final_newline_differs = bool(old_value and new_value) and old_text.endswith("\n") != new_text.endswith("\n")
     for line in list(lines)[2:]:
         yield "\t".join(map(printable, line.removesuffix("\n").split("\t")))
-        if marks_end and not line.endswith("\n"):
+        if final_newline_differs and not line.endswith("\n"):
             yield "\\ No newline at end of value"
 
 
 def _split_lines(text: str) -> list[str]:
-    *full_lines, last = text.split("\n")
-    return [f"{line}\n" for line in full_lines] + ([last] if last else [])
+    *full_lines, last_line = text.split("\n")
+    return [f"{line}\n" for line in full_lines] + ([last_line] if last_line else [])

@@ -11,7 +11,7 @@ def probe_dns(host: str, port: int, name: str) -> str | None:
     """Query the addresses of `name` over UDP, and return the problem, or None on success."""
     try:
         question = DNSRecord.question(name)
-        answer = DNSRecord.parse(question.send(host, port, timeout=RESPONSE_TIMEOUT_S, ipv6=":" in host))
+        response = DNSRecord.parse(question.send(host, port, timeout=RESPONSE_TIMEOUT_S, ipv6=":" in host))
     except TimeoutError:
         return "no response"
     except DNSError as error:
@@ -20,8 +20,8 @@ def probe_dns(host: str, port: int, name: str) -> str | None:
         return "a name that is not valid in DNS"
     except OSError as error:
         return (error.strerror or str(error)).lower()
-    if answer.header.id != question.header.id:
+    if response.header.id != question.header.id:
         return "a response to a different query"
-    if answer.header.rcode:
-        return str(RCODE.get(answer.header.rcode))
-    return None if answer.rr else "no records"
+    if response.header.rcode:
+        return str(RCODE.get(response.header.rcode))
+    return None if response.rr else "no records"

@@ -109,7 +109,7 @@ class EnvoyConfig:
         """Return the IDs of the explicit upstreams, or the services that a gateway routes to."""
         ids: set[str] = set()
         for listener in self.listeners:
-            if _is_of_gateway(listener):
+            if _is_gateway_listener(listener):
                 ids.update(
                     _service_of(cluster) for path in self._traffic_paths([listener]) for cluster in path.clusters
                 )
@@ -124,7 +124,7 @@ class EnvoyConfig:
     def gateway_paths(self, service: str) -> list[TrafficPath]:
         """Return the gateway's traffic paths to a service, each reduced to that service's clusters."""
         paths = []
-        for path in self._traffic_paths([listener for listener in self.listeners if _is_of_gateway(listener)]):
+        for path in self._traffic_paths([listener for listener in self.listeners if _is_gateway_listener(listener)]):
             clusters = [cluster for cluster in path.clusters if f".{_service_of(cluster)}".endswith(f".{service}")]
             if clusters:
                 paths.append(replace(path, clusters=clusters))
@@ -175,7 +175,7 @@ def _forwarding_chains(listener: Json) -> list[Json]:
     return [chain for chain in listener.get("filter_chains", ()) if chain.get("filters")]
 
 
-def _is_of_gateway(listener: Json) -> bool:
+def _is_gateway_listener(listener: Json) -> bool:
     """Return whether this is a gateway listener shared by several services, and so not named after a service."""
     for chain in _forwarding_chains(listener):
         if chain["filters"][-1].get("typed_config", {}).get("stat_prefix", "").startswith(GATEWAY_STAT_PREFIXES):

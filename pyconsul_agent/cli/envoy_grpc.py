@@ -14,7 +14,7 @@ from pyconsul_agent.env.pem import read_file, read_pem
 from pyconsul_agent.record import Record
 from pyconsul_agent.xds.bootstrap import parse_address
 
-DEFAULT_GRPC = "localhost:8502"
+DEFAULT_GRPC_ADDRESS = "localhost:8502"
 PROBE_TIMEOUT_S = 3.0
 
 
@@ -47,9 +47,9 @@ def resolve_address(flag: str, text: str) -> dict[str, Any]:
         raise ValueError(f"Invalid -{flag}: {error}") from None
 
 
-def validation_context(file: str, folder: str) -> dict[str, Any] | None:
+def validation_context(file: str, directory: str) -> dict[str, Any] | None:
     """Return a validation context that inlines these CAs, or None if there are none. Raises ConfigError."""
-    text = "".join(map(ssl.DER_cert_to_PEM_cert, load_authorities(file, folder)))
+    text = "".join(map(ssl.DER_cert_to_PEM_cert, load_authorities(file, directory)))
     return {"trusted_ca": {"inline_string": text}} if text else None
 
 
@@ -59,8 +59,8 @@ def _flag_or_env(context: Context, flag: str, variable: str) -> str:
 
 def _fetch_grpc_ports(api: API) -> _Ports:
     agent = api.json(call(LocalAgent.info))
-    plain_addresses, secure = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
-    return _Ports(plain_addresses, secure, bool(secure) or "Ports" in (agent.get("xDS") or ()))
+    plain_addresses, tls_addresses = (agent["DebugConfig"].get(key) or [] for key in ("GRPCAddrs", "GRPCTLSAddrs"))
+    return _Ports(plain_addresses, tls_addresses, bool(tls_addresses) or "Ports" in (agent.get("xDS") or ()))
 
 
 def _speaks_tls(context: Context, api: API, url: str) -> bool:
@@ -86,16 +86,19 @@ def _discover_address(context: Context, api: API) -> tuple[str, bool]:
         ports = _fetch_grpc_ports(api)
     except APIError as error:
         context.print_error(
-            f"Assuming -grpc-addr={DEFAULT_GRPC}, because the agent's port cannot be read (needs agent:read): {error}"
+            f"Assuming -grpc-addr={DEFAULT_GRPC_ADDRESS}, "
+            f"because the agent's port cannot be read (needs agent:read): {error}"
         )
-        return DEFAULT_GRPC, is_https
+        return DEFAULT_GRPC_ADDRESS, is_https
     if ports.secure and (not ports.plain or is_https or any(_ca_paths(context))):
         url, with_tls = ports.secure[0], True
     elif ports.plain:
         url, with_tls = ports.plain[0], is_https and not ports.is_separate
     else:
-        context.print_error(f"Assuming -grpc-addr={DEFAULT_GRPC}, but the agent has no gRPC port: set ports.grpc")
-        return DEFAULT_GRPC, is_https
+        context.print_error(
+            f"Assuming -grpc-addr={DEFAULT_GRPC_ADDRESS}, but the agent has no gRPC port: set ports.grpc"
+        )
+        return DEFAULT_GRPC_ADDRESS, is_https
     parts = urlsplit(url)
     if parts.hostname in ("0.0.0.0", "::"):  # noqa: S104
         url = f"{urlsplit(f'//{api.host}').hostname or 'localhost'}:{parts.port}"
@@ -151,8 +154,8 @@ def _may_need_certificate(envoy_address: dict[str, Any]) -> bool:
         if plain_socket.connect_ex(address):
             return "pipe" not in envoy_address
         try:
-            with probe.wrap_socket(plain_socket) as secure:
-                return not secure.recv(1)  # an HTTP/2 server speaks first
+            with probe.wrap_socket(plain_socket) as tls_socket:
+                return not tls_socket.recv(1)  # an HTTP/2 server speaks first
         except TimeoutError:
             return False
         except OSError:

@@ -55,12 +55,12 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
     """Return the given flags by name, and the remaining arguments. Raises UsageError or HelpRequested."""
     flags_by_name = {flag.name: flag for flag in flags}
     values: dict[str, Value] = {}
-    rest = list(arguments)
-    while rest:
-        argument = rest[0]
+    remaining_args = list(arguments)
+    while remaining_args:
+        argument = remaining_args[0]
         if len(argument) < 2 or not argument.startswith("-"):
             break
-        rest.pop(0)
+        remaining_args.pop(0)
         if argument == "--":
             break
         name, equals, text = argument.removeprefix("-").removeprefix("-").partition("=")
@@ -75,12 +75,12 @@ def parse(flags: Sequence[Flag], arguments: Sequence[str]) -> tuple[dict[str, Va
             values[flag.store or name] = _parse_boolean(name, text) if equals else True
             continue
         if not equals:
-            if not rest:
+            if not remaining_args:
                 raise UsageError(f"flag needs an argument: -{name}", name)
-            text = rest.pop(0)
+            text = remaining_args.pop(0)
         store_key = flag.store or name
         values[store_key] = _parse_value(flag, text, values.get(store_key))
-    return values, rest
+    return values, remaining_args
 
 
 def with_defaults(flags: Sequence[Flag], given_flags: Mapping[str, Value]) -> dict[str, Value]:
@@ -94,8 +94,8 @@ def with_defaults(flags: Sequence[Flag], given_flags: Mapping[str, Value]) -> di
 
 def default_value(flag: Flag) -> Value:
     """Return a flag's value when it is not given."""
-    empty: dict[str, Value] = {"bool": False, "int": 0, "uint": 0, "strings": [], "pairs": {}}
-    return flag.default if flag.default != "" else empty.get(flag.kind, "")
+    zero_values: dict[str, Value] = {"bool": False, "int": 0, "uint": 0, "strings": [], "pairs": {}}
+    return flag.default if flag.default != "" else zero_values.get(flag.kind, "")
 
 
 def _parse_boolean(name: str, text: str) -> bool:
@@ -105,7 +105,7 @@ def _parse_boolean(name: str, text: str) -> bool:
         raise UsageError(f'invalid boolean value "{text}" for -{name}: parse error', name) from None
 
 
-def _parse_value(flag: Flag, text: str, before: Value | None) -> Value:
+def _parse_value(flag: Flag, text: str, previous_value: Value | None) -> Value:
     if flag.kind in ("int", "uint"):
         return _parse_number(flag, text)
     if flag.kind == "duration":
@@ -115,14 +115,14 @@ def _parse_value(flag: Flag, text: str, before: Value | None) -> Value:
             raise UsageError(f'invalid value "{text}" for flag -{flag.name}: {error}', flag.name) from None
         return text
     if flag.kind == "strings":
-        return [*(before if isinstance(before, list) else []), text]
+        return [*(previous_value if isinstance(previous_value, list) else []), text]
     if flag.kind == "pairs":
         key, separator, value = text.partition(":" if flag.colon_pairs else "=")
         if not separator and not flag.colon_pairs:
             raise UsageError(
                 f'invalid value "{text}" for flag -{flag.name}: missing "=" value in argument: "{text}"', flag.name
             )
-        return {**(before if isinstance(before, dict) else {}), key: value}
+        return {**(previous_value if isinstance(previous_value, dict) else {}), key: value}
     return text
 
 
@@ -169,8 +169,8 @@ def usage_hint(command: str, flags: Sequence[Flag], name: str) -> str:
 
     known_flag = next((flag for flag in flags if flag.name == name), None)
     usage_text = f"\n{_flag_text(known_flag)}\n" if known_flag else f"\n  {command} [options]\n"
-    similar = () if known_flag else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
-    hint = f" Did you mean {' or '.join(f'-{candidate}' for candidate in similar)}?" if similar else ""
+    suggestions = () if known_flag else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])
+    hint = f" Did you mean {' or '.join(f'-{candidate}' for candidate in suggestions)}?" if suggestions else ""
     explanation = f"The usage of -{name} is shown above." if known_flag else f"There is no flag -{name}.{hint}"
     return f"Usage:\n{usage_text}\n{explanation} All flags: {command} -help\n"
 
@@ -183,19 +183,19 @@ def _flag_text(flag: Flag) -> str:
     return f"  -{flag.name}{placeholder}\n{_indent(flag.help + default, 5)}"
 
 
-def _indent(text: str, blanks: int) -> str:
+def _indent(text: str, indent_width: int) -> str:
     """Indent and wrap paragraphs. Lines that are already indented are not wrapped."""
     lines: list[str] = []
     for paragraph in text.split("\n"):
         if paragraph.startswith(" ") or not paragraph:
-            lines.append(" " * blanks + paragraph if paragraph else "")
+            lines.append(" " * indent_width + paragraph if paragraph else "")
             continue
         line = ""
         for word in paragraph.split():
-            if line and blanks + len(line) + 1 + len(word) > WIDTH:
-                lines.append(" " * blanks + line)
+            if line and indent_width + len(line) + 1 + len(word) > WIDTH:
+                lines.append(" " * indent_width + line)
                 line = word
             else:
                 line = f"{line} {word}" if line else word
-        lines.append(" " * blanks + line)
+        lines.append(" " * indent_width + line)
     return "\n".join(lines)

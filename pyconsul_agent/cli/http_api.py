@@ -40,7 +40,7 @@ REDIRECT_ERROR = (
     'redirect not followed; an agent redirects any name that contains "//", or has "." or ".." between slashes'
 )
 TLS_VERIFY_ERROR = "tls: failed to verify certificate: "
-PATH_SAFE = "/:@!$&'()*+,;=~-._"
+PATH_SAFE_CHARACTERS = "/:@!$&'()*+,;=~-._"
 _TRUE_VALUE_BY_PARAMETER = {
     "keys": "",
     "recurse": "",
@@ -131,8 +131,8 @@ class API:
 
     def _fetch_reply(self, call: Call[Any], file: Readable | None) -> Reply:
         if self.timeout_s is None or call.method != "GET":
-            with self._exchange(call, file) as answer:
-                return build_reply(answer.status, answer.getheader, answer.read())
+            with self._exchange(call, file) as response:
+                return build_reply(response.status, response.getheader, response.read())
         self.contact.reset()
         transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
         try:
@@ -154,18 +154,18 @@ class API:
 
     def upload(self, call: Call[Any], file: Readable) -> Callable[[str], str | None]:
         """Send a body of any size, and return the response's headers by name. Raises APIError as `body` does."""
-        with self._exchange(call, file) as answer:
-            expect_ok(self._note_refusal(build_reply(answer.status, answer.getheader, answer.read())))
-            return answer.getheader
+        with self._exchange(call, file) as response:
+            expect_ok(self._note_refusal(build_reply(response.status, response.getheader, response.read())))
+            return response.getheader
 
     def json(self, call: Call[Any], *, absent: int = 0) -> Any:
         """Return the decoded JSON body, or None if the status is `absent`. Raises APIError like `body`."""
         reply = self.reply(call)
         return None if reply.status == absent else decode_body(expect_ok(reply).body)
 
-    def read(self, failed: str, call: Call[Any]) -> Any:
-        """Return the decoded JSON body. On error, raise Failure with `failed` as the message prefix."""
-        with fail_on_error(failed, APIError):
+    def read(self, error_prefix: str, call: Call[Any]) -> Any:
+        """Return the decoded JSON body. On error, raise Failure with `error_prefix` as the message prefix."""
+        with fail_on_error(error_prefix, APIError):
             return self.json(call)
 
     def perform(self, error_prefix: str, call: Call[Any]) -> bool:
@@ -178,30 +178,30 @@ class API:
 
     def lines(self, call: Call[Any]) -> Iterator[bytes]:
         """Yield the lines of a streaming response. Raises APIError."""
-        with self._open_response(call) as answer:
-            yield from answer
+        with self._open_response(call) as response:
+            yield from response
 
     def reply_with_progress(self, call: Call[Any], count: Callable[[int], None]) -> Reply:
         """Return a long response like `reply`, calling `count` with the size of each chunk as it arrives."""
-        with self._exchange(call) as answer:
-            if answer.status != 200:
-                body = answer.read(ERROR_BODY_BYTES_MAX)
-                reply = build_reply(answer.status, answer.getheader, body)
+        with self._exchange(call) as response:
+            if response.status != 200:
+                body = response.read(ERROR_BODY_BYTES_MAX)
+                reply = build_reply(response.status, response.getheader, body)
                 return self._require_agent_reply(call, self._note_refusal(reply))
             response_body = bytearray()
-            while chunk := answer.read(PIECE_BYTES):
+            while chunk := response.read(PIECE_BYTES):
                 count(len(chunk))
                 response_body += chunk
-            return build_reply(answer.status, answer.getheader, bytes(response_body))
+            return build_reply(response.status, response.getheader, bytes(response_body))
 
     @contextmanager
     def download(self, call: Call[Any]) -> Iterator[tuple[Callable[[str], str | None], Iterator[bytes]]]:
         """Provide a response's header lookup and its body chunks, which raise APIError if the body ends early."""
         with ExitStack() as stack:  # an OSError from the caller's block must not be reported as a connection error
-            answer = stack.enter_context(self._open_response(call))
-            done = stack.pop_all()
-        with closing(done):
-            yield answer.getheader, _read_chunks(answer)
+            response = stack.enter_context(self._open_response(call))
+            cleanup_stack = stack.pop_all()
+        with closing(cleanup_stack):
+            yield response.getheader, _read_chunks(response)
 
     def send(
         self, method: str, target: str, body: bytes = b"", *, timeout: Duration | None = None, token: str | None = None
@@ -230,7 +230,7 @@ class API:
             if value is not None and value is not False and (value != "" or name in _ALWAYS_SENT_PARAMETERS)
         }
         # Escape double slashes, or an ID would lose one of them.
-        path = quote(unquote(call.path), safe=PATH_SAFE).replace("//", "/%2F")
+        path = quote(unquote(call.path), safe=PATH_SAFE_CHARACTERS).replace("//", "/%2F")
         return f"{path}?{urlencode(query, doseq=True)}".removesuffix("?")
 
     @contextmanager
@@ -238,17 +238,17 @@ class API:
         target, transport = self.target(call), HTTPTransport(self.connection, idle_max=0)
         self.contact.reset()
         try:
-            with transport.exchange(call.method, target, file or call.body or None) as answer:
-                yield answer
+            with transport.exchange(call.method, target, file or call.body or None) as response:
+                yield response
         except TRANSPORT_ERRORS as error:
             raise APIError(self._describe_failure(call.method, target, error)) from None
 
     @contextmanager
     def _open_response(self, call: Call[Any]) -> Iterator[http.client.HTTPResponse]:
-        with self._exchange(call) as answer:
-            if answer.status != 200:
-                expect_ok(self._note_refusal(Reply(answer.status, 0, answer.read(ERROR_BODY_BYTES_MAX))))
-            yield answer
+        with self._exchange(call) as response:
+            if response.status != 200:
+                expect_ok(self._note_refusal(Reply(response.status, 0, response.read(ERROR_BODY_BYTES_MAX))))
+            yield response
 
     def _describe_failure(self, method: str, target: str, error: Exception) -> str:
         self.contact.has_failed = _is_dial_failure(error)
@@ -269,8 +269,8 @@ class API:
             text = os.strerror(error.errno).lower()
             if self.connection.unix_path:
                 return f"dial unix {self.host}: connect: {text}"
-            dialing = error.errno in _DIAL_ERRORS
-            return f"dial tcp {self._dial_address()}: connect: {text}" if dialing else f"read tcp: {text}"
+            is_dial_error = error.errno in _DIAL_ERRORS
+            return f"dial tcp {self._dial_address()}: connect: {text}" if is_dial_error else f"read tcp: {text}"
         return str(error)
 
     def _dial_address(self) -> str:
@@ -300,9 +300,9 @@ def decode_body(body: bytes) -> Any:
         raise APIError(f"invalid JSON in response: {error}") from None
 
 
-def _read_chunks(answer: http.client.HTTPResponse) -> Iterator[bytes]:
+def _read_chunks(response: http.client.HTTPResponse) -> Iterator[bytes]:
     try:
-        yield from iter(partial(answer.read, PIECE_BYTES), b"")
+        yield from iter(partial(response.read, PIECE_BYTES), b"")
     except TRANSPORT_ERRORS:
         raise APIError("unexpected EOF") from None
 
@@ -360,10 +360,10 @@ def build_api(
     scheme, separator, _ = settings.get("CONSUL_HTTP_ADDR", "").partition("://")
     if separator and scheme not in ("http", "https", "unix"):
         raise SetupError(f"Unknown protocol scheme: {scheme}")
-    is_half_a_pair = bool(settings.get("CONSUL_CLIENT_CERT")) != bool(settings.get("CONSUL_CLIENT_KEY"))
+    is_key_pair_incomplete = bool(settings.get("CONSUL_CLIENT_CERT")) != bool(settings.get("CONSUL_CLIENT_KEY"))
     with _translate_setup_errors():
-        connection = from_environment({**settings, "CONSUL_CLIENT_CERT": ""} if is_half_a_pair else settings)
-    if is_half_a_pair and connection.tls is not None:
+        connection = from_environment({**settings, "CONSUL_CLIENT_CERT": ""} if is_key_pair_incomplete else settings)
+    if is_key_pair_incomplete and connection.tls is not None:
         raise SetupError("both client cert and client key must be provided")
     return API(connection, _shared_query(values, environ), contact=contact or LastRequestState())
 
@@ -400,11 +400,11 @@ def _parse_env_bool(name: str, text: str, err: TextIO) -> bool:
         return False
 
 
-def load_authorities(file: str, folder: str) -> list[bytes]:
+def load_authorities(file: str, directory: str) -> list[bytes]:
     """Load CAs like `read_client_cas`, but raise SetupError."""
     from pyconsul_agent.env.pem import read_client_cas
 
     try:
-        return read_client_cas(file, folder)
+        return read_client_cas(file, directory)
     except ValueError as error:
         raise SetupError(f"Error loading CA File: {error}") from None

@@ -31,7 +31,7 @@ T = TypeVar("T")
 DIAL_TIMEOUT_S = 10.0
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
 """The maximum size of a response. It is large because an agent lists all members in one message."""
-ANSWER_VALUES_MAX = 4_000_000
+RESPONSE_VALUES_MAX = 4_000_000
 READ_BYTES = 64 * 1024
 
 
@@ -48,7 +48,7 @@ class IPCClient:
 
     def __init__(self, address: str) -> None:
         """Dial `host:port`, or a unix socket whose path begins with `/`. Raises DialFailed and IPCError."""
-        self._splitter = MessageSplitter(bytes_max=ANSWER_BYTES_MAX, values_max=ANSWER_VALUES_MAX)
+        self._splitter = MessageSplitter(bytes_max=ANSWER_BYTES_MAX, values_max=RESPONSE_VALUES_MAX)
         self._seq = 0
         self._socket = _dial(address)
         try:
@@ -77,12 +77,12 @@ class IPCClient:
         self._send(command, body)
         error = self._error_of_header()
         try:
-            answer = decode_body(form, self._read_value())
+            response = decode_body(form, self._read_value())
         except DecodeError as problem:
             raise IPCError(str(problem)) from None
         if error:
             raise IPCError(error)
-        return answer
+        return response
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the agent's statistics. Raises IPCError."""

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.ipc import ForceLeave, Join, Joined, KeyOperation, KeyringAnswer, MemberRow, Members
 
-NOTHING_TO_SHOW = 2
+EXIT_NOTHING_TO_SHOW = 2
 AGENT_TYPE_BY_ROLE = {"consul": "server", "node": "client"}
 
 
@@ -29,12 +29,12 @@ def _with_connection(
     """Wrap a command that takes a connection so that it takes an address. Errors become one line and exit code 1."""
 
     def decorate(
-        use: Callable[Concatenate[Context, IPCClient, More], int],
+        handler: Callable[Concatenate[Context, IPCClient, More], int],
     ) -> Callable[Concatenate[Context, str, More], int]:
         def run(context: Context, address: str, /, *args: More.args, **kwargs: More.kwargs) -> int:
             try:
                 with IPCClient(address) as client:
-                    return use(context, client, *args, **kwargs)
+                    return handler(context, client, *args, **kwargs)
             except DialFailed as error:
                 context.print_line(f"Error connecting to Consul agent: {error}")
             except IPCError as error:
@@ -47,13 +47,13 @@ def _with_connection(
 
 
 @_with_connection("Error retrieving members")
-def members(context: Context, client: IPCClient, wanted: Callable[[str], bool]) -> int:
+def members(context: Context, client: IPCClient, matches_status: Callable[[str], bool]) -> int:
     """Print the Consul 0.7 member table, sorted by name and without segments. Return 2 if no member matches."""
     command = "members-wan" if context.on("wan") else "members-lan"
     rows = client.ask(command, Members).members or ()
-    matching_rows = sorted((row for row in rows if wanted(row.status)), key=lambda row: row.name)
+    matching_rows = sorted((row for row in rows if matches_status(row.status)), key=lambda row: row.name)
     if not matching_rows:
-        return NOTHING_TO_SHOW
+        return EXIT_NOTHING_TO_SHOW
     context.print_line(
         columnize(_detailed_rows(matching_rows) if context.on("detailed") else _standard_rows(matching_rows))
     )
@@ -133,29 +133,29 @@ def info(context: Context, client: IPCClient) -> int:
 def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
     """List, install, use or remove a key. Errors are reported by pool and by node."""
     command = "list-keys" if action == "list" else f"{action}-key"
-    factor = context.number("relay-factor")
+    relay_factor = context.number("relay-factor")
     body: KeyOperation | None = (
-        KeyOperation(key=context.text(action), relay_factor=factor) if action != "list" else None
+        KeyOperation(key=context.text(action), relay_factor=relay_factor) if action != "list" else None
     )
-    if action == "list" and factor:
+    if action == "list" and relay_factor:
         # Only Consul 0.7 supports the relay factor, which it expects in a request body.
-        body = KeyOperation(relay_factor=factor)
+        body = KeyOperation(relay_factor=relay_factor)
     context.print_line(f"==> {text}")
-    answer = client.ask(command, KeyringAnswer, body)
-    pools = [(info.datacenter, info.pool) for info in answer.info or ()]
-    broken = [info for info in answer.info or () if info.error]
-    for info in broken:
+    response = client.ask(command, KeyringAnswer, body)
+    pools = [(info.datacenter, info.pool) for info in response.info or ()]
+    failed_pools = [info for info in response.info or () if info.error]
+    for info in failed_pools:
         context.print_line(f"\n{_pool_name(info.datacenter, info.pool)} error: {info.error}")
-        for message in answer.messages or ():
+        for message in response.messages or ():
             if (message.datacenter, message.pool) == (info.datacenter, info.pool):
                 context.print_line(f"  {message.node}: {message.message}")
-    if broken:
+    if failed_pools:
         return 1
     context.print_line("==> Done!")
-    nodes = {(info.datacenter, info.pool): info.num_nodes for info in answer.info or ()}
+    nodes = {(info.datacenter, info.pool): info.num_nodes for info in response.info or ()}
     for pool in pools if action == "list" else ():
         context.print_line(f"\n{_pool_name(*pool)}:")
-        for key in answer.keys or ():
+        for key in response.keys or ():
             if (key.datacenter, key.pool) == pool:
                 context.print_line(f"  {key.key} [{key.count}/{nodes[pool]}]")
     return 0

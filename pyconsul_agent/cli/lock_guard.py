@@ -19,12 +19,12 @@ DEADLINE_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 def main() -> None:
     """Wait for `done` on standard input. Kill the process group if a deadline passes or the input closes first."""
-    group, deadline, rest = 0, float("inf"), b""
+    group, deadline, partial_line = 0, float("inf"), b""
     while True:
         if select.select([0], [], [], POLL_INTERVAL_S)[0]:
             if not (chunk := os.read(0, 4096)):
                 break
-            *lines, rest = (rest + chunk).split(b"\n")
+            *lines, partial_line = (partial_line + chunk).split(b"\n")
             for line in lines:
                 if line == b"done":
                     return

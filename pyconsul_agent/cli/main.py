@@ -27,7 +27,7 @@ PROGRAM_NAMES = ("consul", "pyconsul")
 """The names under which the program is installed. If invoked by another name, it uses the first."""
 HELP_FLAGS = ("-h", "-help", "--help")
 DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-EXPLAIN_A_MISSING_AGENT = ("install", "upgrade", "troubleshoot")
+SELF_DIAGNOSING_COMMANDS = ("install", "upgrade", "troubleshoot")
 """The commands that give their own advice if they cannot reach the agent, or if it refuses a request."""
 EXPLAIN_A_MISSING_TOKEN = ("apply", "export", "ui")
 
@@ -348,19 +348,19 @@ def main(
         environ=os.environ if environ is None else environ,
         make_env=make_env or _real_env,
     )
-    words = list(sys.argv[1:] if arguments is None else arguments)
+    argv = list(sys.argv[1:] if arguments is None else arguments)
     try:
-        code = _dispatch(context, words, _program())
+        exit_code = _dispatch(context, argv, _program())
         sys.stdout.flush()
-        return code
+        return exit_code
     except BrokenPipeError:
         # The reader of the output has gone (`| head`), so print nothing more, not even at exit.
-        _give_up_output()
+        _discard_output()
         return 1
     except OSError as error:
         if error.filename is None and error.errno in DISK_FULL_ERRNOS:  # code that writes to its own file sets the name
             error.filename = "standard output"
-            _give_up_output()
+            _discard_output()
         return context.print_error(f"Error: {format_os_error(error)}")
     except ModuleNotFoundError as error:
         from pyconsul_agent.api.extras import missing_dependency_message
@@ -370,26 +370,26 @@ def main(
         return 130
 
 
-def _give_up_output() -> None:
+def _discard_output() -> None:
     """Discard buffered output, so that flushing it at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def _handle_completion(context: Context, words: list[str]) -> int | None:
+def _handle_completion(context: Context, argv: list[str]) -> int | None:
     """Handle a shell completion request and return the exit code, or None for an ordinary run."""
     line = context.environ.get("COMP_LINE")
-    install = bool(words) and words[0].lstrip("-") in ("autocomplete-install", "autocomplete-uninstall")
-    if line is None and not (install and words[0].startswith("-")):
+    is_setup_request = bool(argv) and argv[0].lstrip("-") in ("autocomplete-install", "autocomplete-uninstall")
+    if line is None and not (is_setup_request and argv[0].startswith("-")):
         return None
     from pyconsul_agent.cli import completion
 
     if line is None:
         return completion.update_shell_setup(
-            words, context.environ, os.path.abspath(sys.argv[0]), context.out, context.err
+            argv, context.environ, os.path.abspath(sys.argv[0]), context.out, context.err
         )
-    point = context.environ.get(completion.POINT_VARIABLE, "")
-    cut = line[: int(point)] if point.isdigit() else line
-    for word in completion.completions_for(cut, list(COMMANDS), _flags_of):
+    cursor_position = context.environ.get(completion.POINT_VARIABLE, "")
+    line_before_cursor = line[: int(cursor_position)] if cursor_position.isdigit() else line
+    for word in completion.completions_for(line_before_cursor, list(COMMANDS), _flags_of):
         context.print_line(word)
     return 0
 
@@ -408,36 +408,36 @@ def _program() -> str:
     return name if name in PROGRAM_NAMES else PROGRAM_NAMES[0]
 
 
-def _dispatch(context: Context, words: list[str], program: str) -> int:
-    completion_code = _handle_completion(context, words)
+def _dispatch(context: Context, argv: list[str], program: str) -> int:
+    completion_code = _handle_completion(context, argv)
     if completion_code is not None:
         return completion_code
-    if words and words[0] in ("-v", "-version", "--version"):
-        words = ["version", *words[1:]]
-    if words and words[0] in (*HELP_FLAGS, "help"):
-        topic, _ = _find_command(words[1:])
+    if argv and argv[0] in ("-v", "-version", "--version"):
+        argv = ["version", *argv[1:]]
+    if argv and argv[0] in (*HELP_FLAGS, "help"):
+        topic, _ = _find_command(argv[1:])
         if not topic:
             context.out.write(_top_usage(program))
             return 0
-        words = [*topic.split(), "-help"]
-    name, rest = _find_command(words)
+        argv = [*topic.split(), "-help"]
+    name, remaining_args = _find_command(argv)
     if not name:
-        context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", words))
+        context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", argv))
         return 127
     entry = COMMANDS[name]
-    if entry.old_form and rest and rest[0].replace("--", "-", 1).startswith(entry.old_form[1]):
+    if entry.old_form and remaining_args and remaining_args[0].replace("--", "-", 1).startswith(entry.old_form[1]):
         entry = Entry(entry.synopsis, entry.old_form[0])
     if not entry.target:
-        is_help_request = bool(rest) and rest[0] in HELP_FLAGS
+        is_help_request = bool(remaining_args) and remaining_args[0] in HELP_FLAGS
         text = _group_usage(program, name, entry)
         (context.out if is_help_request else context.err).write(
-            text if is_help_request else text + _unknown_command_message(program, name, rest)
+            text if is_help_request else text + _unknown_command_message(program, name, remaining_args)
         )
         return 0 if is_help_request else 1
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
-    return _run(context, command, rest, program, name)
+    return _run(context, command, remaining_args, program, name)
 
 
 def load(entry: Entry) -> Command:
@@ -454,13 +454,16 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
     context.flag_hint = lambda flag: command.usage_hint(f"{program} {name}", flag)
     flags = command.all_flags()
     try:
-        context.given, rest = parse(flags, arguments)
-        unparsed_words = [] if command.runs_program else _before_double_dash(arguments, rest)
+        context.given, remaining_args = parse(flags, arguments)
+        unparsed_words = [] if command.runs_program else _before_double_dash(arguments, remaining_args)
         if any(word in HELP_FLAGS for word in unparsed_words):
             raise HelpRequested
-        if command.flags_follow and rest:
-            end = next((index for index in range(1, len(rest)) if rest[index].startswith("-")), len(rest))
-            trailing_flags, rest[end:] = parse(flags, rest[end:])
+        if command.flags_follow and remaining_args:
+            end = next(
+                (index for index in range(1, len(remaining_args)) if remaining_args[index].startswith("-")),
+                len(remaining_args),
+            )
+            trailing_flags, remaining_args[end:] = parse(flags, remaining_args[end:])
             context.given = {**context.given, **trailing_flags}
     except HelpRequested:
         context.out.write(context.usage)
@@ -470,22 +473,22 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         return 1
     context.values = with_defaults(flags, context.given)
     try:
-        code = command.run(context, rest)
+        exit_code = command.run(context, remaining_args)
     except Failure as failure:
-        code = context.print_error(str(failure))
+        exit_code = context.print_error(str(failure))
     except SetupError as error:
         return context.print_error(f"Error connecting to Consul agent: {error}")
-    if code and name not in EXPLAIN_A_MISSING_AGENT:
+    if exit_code and name not in SELF_DIAGNOSING_COMMANDS:
         _print_advice(context, name)
     flag_names = {flag.name for flag in flags}
     misplaced_flags = [
         word for word in unparsed_words if word.startswith("-") and word.lstrip("-").partition("=")[0] in flag_names
     ]
-    if code and misplaced_flags and not command.flags_follow:
+    if exit_code and misplaced_flags and not command.flags_follow:
         context.print_error(
             f"Flags must come before arguments: move {misplaced_flags[0].partition('=')[0]} before the first argument."
         )
-    return code
+    return exit_code
 
 
 def _print_advice(context: Context, name: str) -> None:
@@ -501,22 +504,22 @@ def _print_advice(context: Context, name: str) -> None:
         context.print_error(ANONYMOUS_ADVICE)
 
 
-def _before_double_dash(arguments: Sequence[str], rest: Sequence[str]) -> Sequence[str]:
+def _before_double_dash(arguments: Sequence[str], remaining_args: Sequence[str]) -> Sequence[str]:
     """Return the unparsed arguments that come before any `--`."""
     if "--" in arguments:
-        return arguments[len(arguments) - len(rest) : arguments.index("--")]
-    return list(rest)
+        return arguments[len(arguments) - len(remaining_args) : arguments.index("--")]
+    return list(remaining_args)
 
 
-def _find_command(words: Sequence[str]) -> tuple[str, list[str]]:
+def _find_command(argv: Sequence[str]) -> tuple[str, list[str]]:
     """Return the longest command name that the words start with, and the remaining words."""
     name, word_count = "", 0
-    for count in range(1, len(words) + 1):
-        candidate = " ".join(words[:count])
+    for count in range(1, len(argv) + 1):
+        candidate = " ".join(argv[:count])
         if candidate not in COMMANDS:
             break
         name, word_count = candidate, count
-    return name, list(words[word_count:])
+    return name, list(argv[word_count:])
 
 
 def _format_command_list(names: Sequence[str], aligned_with: Sequence[str] = ()) -> str:
@@ -530,15 +533,15 @@ def _list_subcommands(group: str) -> list[str]:
     return sorted(name for name in COMMANDS if name.startswith(prefix) and " " not in name.removeprefix(prefix))
 
 
-def _unknown_command_message(program: str, group: str, words: Sequence[str]) -> str:
+def _unknown_command_message(program: str, group: str, argv: Sequence[str]) -> str:
     """Return the message about an unknown command, which is printed after the command list."""
-    if not words:
+    if not argv:
         return ""
     from difflib import get_close_matches
 
-    similar = get_close_matches(words[0], [name.split()[-1] for name in _list_subcommands(group)])
-    hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
-    command_text = without_join_tokens(" ".join([program, *group.split(), words[0]]))
+    suggestions = get_close_matches(argv[0], [name.split()[-1] for name in _list_subcommands(group)])
+    hint = f" Did you mean {' or '.join(suggestions)}?" if suggestions else ""
+    command_text = without_join_tokens(" ".join([program, *group.split(), argv[0]]))
     return f"\nThere is no command {quote(command_text)}.{hint}\n"
 
 

@@ -84,10 +84,10 @@ class ProcessGroup:
             return False
         return True
 
-    def wait(self, until: float) -> bool:
-        """Wait until `until` for the whole group to exit, and return True if it has."""
+    def wait(self, deadline: float) -> bool:
+        """Wait until `deadline` for the whole group to exit, and return True if it has."""
         while self.poll() is None or self.signal(0):
-            if boot_clock.now() >= until:
+            if boot_clock.now() >= deadline:
                 return False
             time.sleep(TICK_S)
         return True

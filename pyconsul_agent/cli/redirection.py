@@ -81,7 +81,7 @@ def _dns_rules(redirection: Redirection) -> Iterator[str]:
 def _outbound_rules(redirection: Redirection) -> Iterator[str]:
     yield f"-A OUTPUT -p tcp -j {OUTBOUND}"
     yield f"-A {OUTBOUND} {SKIP_OPEN_CONNECTIONS}"
-    yield from (f"-A {OUTBOUND} -m owner --uid-owner {user} -j RETURN" for user in redirection.excluded_users)
+    yield from (f"-A {OUTBOUND} -m owner --uid-owner {uid} -j RETURN" for uid in redirection.excluded_users)
     yield from (
         f"-A {OUTBOUND} -d {network} -j RETURN" for network in (f"{LOOPBACK}/32", *redirection.excluded_networks)
     )
@@ -107,11 +107,15 @@ class Firewall:
             raise Failure(f"-netns: {netns} does not exist or is not accessible. It is a path such as /run/netns/web")
         self._prefix = [self._find_program("nsenter", "util-linux"), f"--net={netns}", "--"] if netns else []
 
-    def apply(self, wanted: Redirection) -> bool:
+    def apply(self, redirection: Redirection) -> bool:
         """Install the redirection rules, and return whether they replaced existing rules."""
         current_rules = self._run("iptables", "--wait", str(LOCK_WAIT_S), "--table", "nat", "--list-rules")
         self._run(
-            "iptables-restore", "--wait", str(LOCK_WAIT_S), "--noflush", given=iptables_script(wanted, current_rules)
+            "iptables-restore",
+            "--wait",
+            str(LOCK_WAIT_S),
+            "--noflush",
+            given=iptables_script(redirection, current_rules),
         )
         return f"-N {OUTBOUND}" in current_rules.splitlines()
 
@@ -124,12 +128,14 @@ class Firewall:
     def _run(self, program: str, *arguments: str, given: str = "") -> str:
         command = [*self._prefix, self._find_program(program, "iptables"), *arguments]
         try:
-            done = subprocess.run(command, input=given, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)  # noqa: S603
+            result = subprocess.run(  # noqa: S603
+                command, input=given, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+            )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise Failure(f"Error running {program}: {error}") from error
-        if done.returncode == 0:
-            return done.stdout
-        reason = " ".join(done.stderr.split())
+        if result.returncode == 0:
+            return result.stdout
+        reason = " ".join(result.stderr.split())
         if "Permission denied" in reason or "not permitted" in reason:
             raise Failure(f"No rule was changed: this command needs root, or the capability CAP_NET_ADMIN ({reason})")
         raise Failure(f"No rule was changed: {program} failed: {reason}")

@@ -39,7 +39,7 @@ DISTRIBUTION_NAME = "pyconsul-agent"
 PACKAGING_TOOLS = ("pip", "setuptools", "wheel")
 EXTRA_PACKAGES = ("botocore", "pyyaml")
 """The packages installed by the agent's own extras. pip does not mark these as requested."""
-ERROR_LINES = 8
+ERROR_LINES_MAX = 8
 
 
 @contextmanager
@@ -47,7 +47,7 @@ def upgrade_lock() -> Iterator[None]:
     """Hold the lock that prevents concurrent upgrades. Raises Failure if another upgrade is running, or OSError."""
     RELEASES_DIR.mkdir(parents=True, exist_ok=True)
     for directory in (RELEASES_DIR.parent, RELEASES_DIR):
-        _let_all_read(directory)
+        _make_world_readable(directory)
     with open(os.open(RELEASES_DIR / "lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -66,8 +66,8 @@ def environment_directory(program: Sequence[str]) -> Path:
     return Path(program[0]).parent.parent
 
 
-def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str, str]) -> Path:
-    """Install into a new directory, with the packages that the operator has added to `active`. Raises Failure."""
+def build(requirements: Sequence[str], active_environment: Path | None, environ: Mapping[str, str]) -> Path:
+    """Install into a new directory, with the packages added to `active_environment`. Raises Failure."""
     release = RELEASES_DIR / str(max(map(_release_number, _release_directories()), default=0) + 1)
     python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
     pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
@@ -76,7 +76,7 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
         _run([*pip, *requirements], environ, "pip cannot install the new release")
         if DISTRIBUTION_NAME not in _read_installed_packages(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
-        if added_packages := _added_packages(active, release):
+        if added_packages := _added_packages(active_environment, release):
             _run(
                 [*pip, *added_packages],
                 environ,
@@ -89,13 +89,13 @@ def build(requirements: Sequence[str], active: Path | None, environ: Mapping[str
     return release
 
 
-def _run(command: Sequence[str], environ: Mapping[str, str], failed: str) -> None:
-    done = subprocess.run(  # noqa: S603 - Python and pip
+def _run(command: Sequence[str], environ: Mapping[str, str], error_prefix: str) -> None:
+    result = subprocess.run(  # noqa: S603 - Python and pip
         command, env=environ, umask=0o022, input="", stdout=subprocess.PIPE, stderr=subprocess.STDOUT, errors="replace"
     )
-    if done.returncode:
-        last_lines = done.stdout.strip().splitlines()[-ERROR_LINES:]
-        raise Failure("\n".join([f"Error: {failed}. Nothing was changed.", *last_lines]))
+    if result.returncode:
+        last_lines = result.stdout.strip().splitlines()[-ERROR_LINES_MAX:]
+        raise Failure("\n".join([f"Error: {error_prefix}. Nothing was changed.", *last_lines]))
 
 
 def _read_installed_packages(environment: Path) -> dict[str, metadata.Distribution]:
@@ -113,17 +113,17 @@ def _read_installed_packages(environment: Path) -> dict[str, metadata.Distributi
     }
 
 
-def _added_packages(active: Path | None, release: Path) -> list[str]:
+def _added_packages(active_environment: Path | None, release: Path) -> list[str]:
     """Return the packages that the operator added to the active release and that the new release lacks.
 
     An example is a dependency of Python checks.
     """
-    if active is None:
+    if active_environment is None:
         return []
     installed_names = {*PACKAGING_TOOLS, *_read_installed_packages(release)}
     return [
         f"{name}=={distribution.version}"
-        for name, distribution in sorted(_read_installed_packages(active).items())
+        for name, distribution in sorted(_read_installed_packages(active_environment).items())
         if name not in installed_names and (name in EXTRA_PACKAGES or distribution.read_text("REQUESTED") is not None)
     ]
 
@@ -135,9 +135,9 @@ def version_of(program: Sequence[str]) -> str:
     return f"pyconsul {distribution.version} in {environment}" if distribution else f"pyconsul in {environment}"
 
 
-def is_same(environment: Path, other: Path) -> bool:
+def is_same(environment: Path, other_environment: Path) -> bool:
     """Whether two environments have the same Python, the same versions of all packages, and the same pyconsul files."""
-    return _environment_contents(environment) == _environment_contents(other)
+    return _environment_contents(environment) == _environment_contents(other_environment)
 
 
 def _environment_contents(environment: Path) -> set[str]:
@@ -154,10 +154,10 @@ def _environment_contents(environment: Path) -> set[str]:
 
 def release_of(program: Sequence[str], environ: Mapping[str, str]) -> Release:
     """Ask an installed program for its release. Raises Failure and OSError."""
-    done = subprocess.run([*program, "version"], env=environ, capture_output=True, text=True)  # noqa: S603 - a release
-    release = parse_version(done.stdout.partition("pyconsul v")[2])
+    result = subprocess.run([*program, "version"], env=environ, capture_output=True, text=True)  # noqa: S603 - a release
+    release = parse_version(result.stdout.partition("pyconsul v")[2])
     if release is None:
-        reason = done.stderr.strip().rpartition("\n")[2] or "it reports no pyconsul version"
+        reason = result.stderr.strip().rpartition("\n")[2] or "it reports no pyconsul version"
         raise Failure(f"Error: nothing was changed, because {program[0]} does not work: {reason}")
     return release
 
@@ -186,10 +186,10 @@ def link_commands(environment: Path, previous_environment: Path | None) -> None:
         is_ours = link.is_symlink() and any(link.resolve().is_relative_to(directory) for directory in own_dirs)
         is_missing = link == COMMAND_PATH and not os.path.lexists(link)
         if (is_ours or is_missing) and target.exists():
-            temporary = link.with_name(f".{link.name}.new")
-            temporary.unlink(missing_ok=True)
-            temporary.symlink_to(target)
-            temporary.replace(link)
+            temp_path = link.with_name(f".{link.name}.new")
+            temp_path.unlink(missing_ok=True)
+            temp_path.symlink_to(target)
+            temp_path.replace(link)
 
 
 def discard(release: Path) -> None:
@@ -198,9 +198,9 @@ def discard(release: Path) -> None:
         shutil.rmtree(release)
 
 
-def prune(active: Path) -> None:
+def prune(active_environment: Path) -> None:
     """Delete all releases but the active one, the previous one, and any that a running process uses."""
-    kept_releases = {active, *([environment_directory(previous_program())] if previous_program() else [])}
+    kept_releases = {active_environment, *([environment_directory(previous_program())] if previous_program() else [])}
     command_lines = b""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):  # the process has exited
@@ -223,10 +223,10 @@ def make_readable(environment: Path) -> None:
     if environment.is_relative_to(INSTALL_DIR):
         parents = [parent for parent in environment.parents if parent.is_relative_to(INSTALL_DIR)]
         for path in (*parents, environment, *environment.rglob("*")):
-            _let_all_read(path)
+            _make_world_readable(path)
 
 
-def _let_all_read(path: Path) -> None:
+def _make_world_readable(path: Path) -> None:
     mode = path.lstat().st_mode
     new_mode = mode | (0o555 if mode & stat.S_IXUSR else 0o444)
     if new_mode != mode and not stat.S_ISLNK(mode):

@@ -12,13 +12,13 @@ PERMISSION_QUERIES_MAX = 64
 """The maximum number of permission queries in one request."""
 
 
-def check_permissions(api: API, questions: Sequence[tuple[str, str, str]]) -> list[bool]:
+def check_permissions(api: API, permissions: Sequence[tuple[str, str, str]]) -> list[bool]:
     """Return whether the token has each (resource, name, access) permission. Raises APIError."""
     decisions: list[bool] = []
-    for start in range(0, len(questions), PERMISSION_QUERIES_MAX):
-        replies = api.json(command_calls.authorize(questions[start : start + PERMISSION_QUERIES_MAX]), absent=401)
+    for start in range(0, len(permissions), PERMISSION_QUERIES_MAX):
+        replies = api.json(command_calls.authorize(permissions[start : start + PERMISSION_QUERIES_MAX]), absent=401)
         if replies is None:  # ACLs are disabled
-            return [True] * len(questions)
+            return [True] * len(permissions)
         decisions += (reply["Allow"] for reply in replies)
     return decisions
 

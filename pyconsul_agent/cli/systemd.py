@@ -112,17 +112,17 @@ def parse_unit(text: str) -> Unit:
     def value(prefix: str) -> str:
         return next((line.removeprefix(prefix) for line in text.splitlines() if line.startswith(prefix)), "")
 
-    words = _split_command(value("ExecStart="))
-    if "agent" not in words[1:]:
+    argv = _split_command(value("ExecStart="))
+    if "agent" not in argv[1:]:
         raise Failure(
             f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
         )
-    position, pinned_flags = words.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
-    flags = words[position + 1 :]
+    position, pinned_flags = argv.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
+    flags = argv[position + 1 :]
     if flags[len(flags) - len(pinned_flags) :] != pinned_flags:
         pinned_flags = []
     return Unit(
-        program=tuple(words[:position]),
+        program=tuple(argv[:position]),
         flags=tuple(flags[: len(flags) - len(pinned_flags)]),
         identity_file=value("AssertPathExists="),
         docker_group=value("SupplementaryGroups="),
@@ -164,36 +164,36 @@ def _quote_argument(word: str) -> str:
     if re.fullmatch(r"[\w/=:,.@+-]+", word, re.ASCII):
         return word
     escaped_word = re.sub(
-        rb'[^ -~]|["\\]', lambda found: b"\\x%02x" % found[0][0], word.encode("utf-8", "surrogateescape")
+        rb'[^ -~]|["\\]', lambda match: b"\\x%02x" % match[0][0], word.encode("utf-8", "surrogateescape")
     )
     return '"{}"'.format(escaped_word.decode().replace("\\x22", '\\"').replace("%", "%%"))
 
 
 def _split_command(line: str) -> list[str]:
     """Split a command line that was quoted by `_quote_command` back into words."""
-    words = []
+    argv = []
     for word in re.findall(r'"(?:[^"\\]|\\.)*"|\S+', line):
         if word.startswith('"'):
             escaped_word = word[1:-1].replace("%%", "%").replace('\\"', '"').encode()
-            raw = re.sub(rb"\\x([0-9a-f]{2})", lambda found: bytes([int(found[1], 16)]), escaped_word)
-            words.append(raw.decode("utf-8", "surrogateescape"))
+            raw = re.sub(rb"\\x([0-9a-f]{2})", lambda match: bytes([int(match[1], 16)]), escaped_word)
+            argv.append(raw.decode("utf-8", "surrogateescape"))
         else:
-            words.append(word)
-    return [*words[:1], *(word.replace("$$", "$") for word in words[1:])]
+            argv.append(word)
+    return [*argv[:1], *(word.replace("$$", "$") for word in argv[1:])]
 
 
 def run_program(*command: str) -> str:
     """Run a system program and return its output. Raises Failure with its error output."""
     try:
         # Use a separate session, so that a signal to our process group cannot interrupt a rollback.
-        done = subprocess.run(  # noqa: S603 - the arguments are built by this program
+        result = subprocess.run(  # noqa: S603 - the arguments are built by this program
             command, input="", capture_output=True, errors="replace", start_new_session=True
         )
     except FileNotFoundError:
         raise Failure(f"Error: {command[0]} is not in PATH: install it, or add its directory to PATH") from None
-    if done.returncode:
-        raise Failure(f"Error: `{' '.join(command)}` failed: {one_line(done.stderr.strip())}")
-    return done.stdout
+    if result.returncode:
+        raise Failure(f"Error: `{' '.join(command)}` failed: {one_line(result.stderr.strip())}")
+    return result.stdout
 
 
 @dataclass(frozen=True)
@@ -256,7 +256,7 @@ def last_error_line(invocation: str) -> str:
     lines = run_program(
         "journalctl", "--quiet", "--all", "--output=cat", f"--lines={LOG_LINES_MAX}", match
     ).splitlines()
-    for sign in ERROR_LINE_PATTERNS:
-        if matching_lines := [line for line in lines if re.search(sign, line)]:
+    for pattern in ERROR_LINE_PATTERNS:
+        if matching_lines := [line for line in lines if re.search(pattern, line)]:
             return matching_lines[-1].removeprefix("==> ")
     return ""

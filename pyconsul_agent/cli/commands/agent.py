@@ -221,10 +221,10 @@ def sources_from_flags(given_flags: Mapping[str, Value], environ: Mapping[str, s
             warnings.append(f"-{name} has no effect in this agent")
             continue
         target = list_flags if kind == "strings" else flags
-        *sections, last = key.split(".")
+        *sections, leaf_key = key.split(".")
         for section in sections:
             target = target.setdefault(section, {})
-        target[last] = given_flags[name]
+        target[leaf_key] = given_flags[name]
     paths, fragments = given_flags.get("paths", []), given_flags.get("hcl", [])
     return Sources(
         flags=flags,
@@ -267,11 +267,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     # The agent re-enables garbage collection.
     gc.disable()
     try:
-        code = importlib.import_module("pyconsul_agent.app").run(options, env, reread=read)
+        exit_code = importlib.import_module("pyconsul_agent.app").run(options, env, reread=read)
     finally:
         gc.enable()
-    assert isinstance(code, int)
-    return code
+    assert isinstance(exit_code, int)
+    return exit_code
 
 
 AGENT = Command(

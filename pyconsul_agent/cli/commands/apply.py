@@ -21,7 +21,7 @@ from pyconsul_agent.cli.settings.scope import MANIFEST, Scope
 from pyconsul_agent.cli.settings.steps import CREATE, DELETE, UPDATE, Change, Conflict, Plan, Step, format_names
 from pyconsul_agent.cli.terminal import Progress
 
-ERRORS_SHOWN = 50
+ERRORS_SHOWN_MAX = 50
 NO_TOKEN_ADVICE = "No token was given. Pass -token-file, or set CONSUL_HTTP_TOKEN_FILE."  # noqa: S105  (a message)
 OUT_OF_SCOPE_ERROR = f"this setting is outside the scope in {MANIFEST}. Add it to the manifest, or remove the file"
 OUT_OF_MEMORY = (
@@ -69,7 +69,7 @@ def _apply(context: Context, root: Path) -> int:
         errors = plan.errors + plan.denials
         lacks_token = plan.lacks_permission and not context.api().connection.token
         return report_errors(context, [NO_TOKEN_ADVICE, *errors] if lacks_token else errors)
-    context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN])
+    context.err.writelines(f"Warning: {printable(denial)}\n" for denial in plan.denials[:ERRORS_SHOWN_MAX])
     changes = [change for step in plan.steps for change in step.changes]
     if not context.on("dry-run"):
         return _apply_plan(context, plan, scope, changes)
@@ -82,10 +82,10 @@ def _apply(context: Context, root: Path) -> int:
 
 def report_errors(context: Context, errors: Sequence[str]) -> int:
     """Print errors that were found before the first write, and return the exit code."""
-    for error in errors[:ERRORS_SHOWN]:
+    for error in errors[:ERRORS_SHOWN_MAX]:
         context.print_error(printable(error))
-    if len(errors) > ERRORS_SHOWN:
-        context.print_error(f"... and {len(errors) - ERRORS_SHOWN} more errors")
+    if len(errors) > ERRORS_SHOWN_MAX:
+        context.print_error(f"... and {len(errors) - ERRORS_SHOWN_MAX} more errors")
     return context.print_error("Error! Nothing was written.")
 
 
@@ -104,8 +104,8 @@ def reading_cluster(api: API) -> Iterator[None]:
 def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
     """Compare the directory with the cluster, and return the plan with its scope. Raises Failure."""
     plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
-    is_stated = directory.manifest is not None
-    if not (plan.errors or is_stated or any((directory.root / section).is_dir() for section in SECTIONS)):
+    has_manifest = directory.manifest is not None
+    if not (plan.errors or has_manifest or any((directory.root / section).is_dir() for section in SECTIONS)):
         raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
     if prune and directory.is_incomplete:
         plan.errors.append(
@@ -113,15 +113,15 @@ def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
         )
     contents = Contents.from_directory(directory, plan.errors)
     scope = directory.manifest or contents.inferred_scope()
-    if is_stated and not plan.errors:
+    if has_manifest and not plan.errors:
         plan.errors += (f"{file.display_path}: {OUT_OF_SCOPE_ERROR}" for file in contents.files_out_of_scope(scope))
         plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan, scope
     api, force = context.api(), context.on("force")
     with reading_cluster(api):
-        access.plan_access(api, contents.access, scope, plan, prune=prune, force=force, is_stated=is_stated)
-        entries.plan_entries(api, contents.entries, scope, plan, prune=prune, is_stated=is_stated)
+        access.plan_access(api, contents.access, scope, plan, prune=prune, force=force, is_stated=has_manifest)
+        entries.plan_entries(api, contents.entries, scope, plan, prune=prune, is_stated=has_manifest)
         access_deletions, plan.deletions = plan.deletions, []
         keys.plan_keys(api, directory, scope, plan, prune=prune)
     plan.deletions += access_deletions
@@ -154,8 +154,8 @@ def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Ch
     index_before = history.current_index(context.api()) if changes else None
     applied_count, failure = 0, None
     # On a terminal, the list of changes already shows the progress.
-    is_listed = context.out.isatty() and not context.wants_json()
-    with Progress(context.err, "Applying", len(changes), unit="changes", visible=not is_listed) as progress:
+    prints_each_change = context.out.isatty() and not context.wants_json()
+    with Progress(context.err, "Applying", len(changes), unit="changes", visible=not prints_each_change) as progress:
         for step in plan.steps:
             try:
                 _run(step)
@@ -196,7 +196,7 @@ def _show_undo(context: Context, scope: Scope, changes: Sequence[Change], index:
     commands, missed_changes = history.undo_commands(context.api(), scope, changes, index)
     flags = [f"-{name}={context.text(name)}" for name in UNDO_FLAGS if name in context.given]
     lines = ["To undo this run:"] if commands else []
-    lines += (f"  {printable(shlex.join(['pyconsul', *words[:2], *flags, *words[2:]]))}" for words in commands)
+    lines += (f"  {printable(shlex.join(['pyconsul', *argv[:2], *flags, *argv[2:]]))}" for argv in commands)
     if missed_changes:
         lines.append(
             f"To undo these changes, revert the files and apply again: {format_names([*map(str, missed_changes)])}"

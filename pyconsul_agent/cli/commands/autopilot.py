@@ -96,11 +96,11 @@ def run_set(context: Context, arguments: Sequence[str]) -> int:
 
 def run_state(context: Context, arguments: Sequence[str]) -> int:
     """Print how autopilot sees the servers."""
-    form = context.text("format")
-    if form not in ("pretty", "json"):
-        return context.print_error(f"Invalid format: {form}")
+    output_format = context.text("format")
+    if output_format not in ("pretty", "json"):
+        return context.print_error(f"Invalid format: {output_format}")
     state = context.api().read("Error querying Autopilot state", call(Operator.state))
-    if form == "json":
+    if output_format == "json":
         context.print_line(json.dumps(state, indent=4, ensure_ascii=False))
         return 0
     context.print_line(_format_state(state))

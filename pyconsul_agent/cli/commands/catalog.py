@@ -35,18 +35,18 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     check_max_arguments(arguments, 0)
     near, meta, expression = context.text("near"), _node_meta(context), context.text("filter")
     if service := context.text("service"):
-        listing = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
+        list_call = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
     else:
-        listing = call(Catalog.nodes, near=near, node_meta=meta, filter=expression)
-    nodes = read_listing(context, "Error listing nodes", listing)
+        list_call = call(Catalog.nodes, near=near, node_meta=meta, filter=expression)
+    nodes = read_listing(context, "Error listing nodes", list_call)
     if context.wants_json():
         context.print_json(nodes or [])
         return 0
     if not nodes:
         context.print_error("No nodes match the given query - try expanding your search.")
         return 0
-    unique = {node["Node"]: node for node in nodes}
-    rows = [_node_row(node, context.on("detailed")) for node in unique.values()]
+    nodes_by_name = {node["Node"]: node for node in nodes}
+    rows = [_node_row(node, context.on("detailed")) for node in nodes_by_name.values()]
     header = ["Node", "ID", "Address", "DC", *(["TaggedAddresses", "Meta"] if context.on("detailed") else [])]
     context.print_line(columnize([header, *rows]))
     return 0
@@ -95,8 +95,8 @@ def _fetch_service_tags(context: Context) -> dict[str, set[str]]:
     node, error_prefix = context.text("node"), "Error listing services"
     tags_by_service: dict[str, set[str]] = {}
     if node:
-        answer = read_listing(context, error_prefix, call(command_calls.node_with_services, node)) or {}
-        for service in (answer.get("Services") or {}).values():
+        response = read_listing(context, error_prefix, call(command_calls.node_with_services, node)) or {}
+        for service in (response.get("Services") or {}).values():
             tags_by_service.setdefault(service["Service"], set()).update(service.get("Tags") or [])
         return tags_by_service
     services = read_listing(context, error_prefix, call(Catalog.services, node_meta=_node_meta(context))) or {}

@@ -32,7 +32,7 @@ SLOW_NOTICE_AFTER_S = 15.0
 REMOVAL_REPEATS_MAX = 6
 ADMIN_POLLS_MAX = 40
 OLDER_RELEASE_ERROR = "this agent or a server runs release 0.3.0, which does not support this command: upgrade it"
-START_S_MAX = 15.0
+START_TIMEOUT_S = 15.0
 REFUSED_POLLS_MAX = 16
 NEWER_ROUTES = ("removal-plan", "retirement")
 STAGE_LABELS = {
@@ -59,24 +59,24 @@ def enrollment_request(context: Context, method: str, name: str, body: Mapping[s
     problems: list[str] = []
     for api in candidate_clients(context, problems, ADMIN_FILE):
         with _notice_if_slow(context, changes=method != "GET" and name != "removal-plan"):
-            answer = api.reply(command_calls.enrollment(method, name, body))
-        if answer.status != 403:
+            response = api.reply(command_calls.enrollment(method, name, body))
+        if response.status != 403:
             break
-    if answer.status == 200:
-        return decode_body(answer.body)
-    cause = answer.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
-    if answer.status == 403:
+    if response.status == 200:
+        return decode_body(response.body)
+    cause = response.body.decode(errors="replace").replace("rpc error making call: ", "").strip()
+    if response.status == 403:
         cause = "; ".join([cause, *problems, "run this on a server with -data-dir, or provide a token with acl:write"])
-    elif answer.status == 404 and name in NEWER_ROUTES:
+    elif response.status == 404 and name in NEWER_ROUTES:
         cause = f"either {OLDER_RELEASE_ERROR}, or the cluster was not created with `agent -init`"
-    elif answer.status == 404:
+    elif response.status == 404:
         cause = "this agent is not enrolled: its cluster was not created with `agent -init`"
     elif find_code(cause, ErrorCode.NO_LEADER):
         cause += "; run `troubleshoot` to see why, and try again when there is a leader"
     elif find_code(cause, ErrorCode.LEADERSHIP_LOST):
         cause += "; the change may still take effect. Run the command again to be sure"
     context.contact.reset()  # the advice above replaces the general one
-    raise APIError(cause, answer.status, answer.error_code)
+    raise APIError(cause, response.status, response.error_code)
 
 
 @contextmanager
@@ -100,8 +100,8 @@ def _notice_if_slow(context: Context, *, changes: bool) -> Iterator[None]:
 def run_token(context: Context, arguments: Sequence[str]) -> int:
     """Create, list or revoke join tokens."""
     check_max_arguments(arguments, 0)
-    making = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
-    if bool(making) + context.on("list") + ("revoke" in context.given) > 1:
+    creation_flags = context.given.keys() & {"ephemeral", "retire-after", "server", "ttl", "uses"}
+    if bool(creation_flags) + context.on("list") + ("revoke" in context.given) > 1:
         raise Failure("-list, -revoke and the flags for creating a token are mutually exclusive")
     as_json = wants_json_list(context)
     with fail_on_error("Error", APIError):
@@ -171,7 +171,7 @@ def _new_token(context: Context, body: Mapping[str, object]) -> Any:
 
     If the first server has just started, wait for it to open its port, elect itself and write admin.token.
     """
-    deadline, refusals = time.monotonic() + START_S_MAX, 0
+    deadline, refusals = time.monotonic() + START_TIMEOUT_S, 0
     while True:
         try:
             return enrollment_request(context, "POST", "tokens", body)
@@ -393,15 +393,15 @@ def _follow_rotation(context: Context, progress: Any) -> None:
 def _follow_stage(context: Context, progress: Any) -> Any:
     """Report progress until the current stage ends, and return the first progress report after it."""
     context.print_line(f"==> {STAGE_LABELS.get(progress['Stage'], progress['Stage'])}")
-    generation, printed_names, polls = progress["Generation"], set[str](), 0
+    generation, printed_names, poll_count = progress["Generation"], set[str](), 0
     while progress["Stage"] and progress["Generation"] == generation:
         agents = [machine for machine in progress["Machines"] if not machine.get("Ends")]
         for name in (agent["Name"] for agent in agents if agent["Current"] and agent["Name"] not in printed_names):
             printed_names.add(name)
             context.print_line(f"    {name}")
-        polls += 1
+        poll_count += 1
         pending_names = [agent["Name"] for agent in agents if agent["Alive"] and not agent["Current"]]
-        if pending_names and polls == QUIET_POLLS:
+        if pending_names and poll_count == QUIET_POLLS:
             context.print_line(f"    (waiting for {', '.join(pending_names)})")
         progress = _next_progress(context, generation)
     return progress

@@ -39,24 +39,29 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         return 0
     if len(arguments) != 1 or not context.text("out"):
         return context.usage_error("Specify exactly one name and -out")
-    name, role, folder = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
+    name, role, directory = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
-    body = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, folder)}
+    body = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, directory)}
     with fail_on_error("Error", APIError):
         credentials = enrollment_request(context, "POST", "credentials", body)
-    install_dir = Path(context.text("installed") or folder).absolute()
+    install_dir = Path(context.text("installed") or directory).absolute()
     files = {AUTHORITY: credentials["Authority"], CERTIFICATE: credentials["Certificate"]}
     if role == CONSUL:
         files[CONFIGURATION] = _client_agent_config(name, credentials, install_dir)
-        use = f"Start the agent with -config-dir {shlex.quote(str(install_dir))} and a data directory."
-        cut = "`cluster rotate` or the removal of any agent"
+        usage_hint = f"Start the agent with -config-dir {shlex.quote(str(install_dir))} and a data directory."
+        revoking_events = "`cluster rotate` or the removal of any agent"
     else:
         files[VARIABLES] = _shell_exports(credentials, install_dir)
-        use = f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
-        cut = "`cluster rotate ca` or the removal of a server"
+        usage_hint = (
+            f"Load {VARIABLES}, and set CONSUL_HTTP_ADDR to a server's HTTPS port and CONSUL_HTTP_TOKEN to a token."
+        )
+        revoking_events = "`cluster rotate ca` or the removal of a server"
     for file, text in files.items():
-        save_new(context, str(folder / file), text.encode(), 0o600)
-    context.print_line(f"{use}\nThe credentials expire at {format_utc(credentials['Ends'])}, or earlier after {cut}.")
+        save_new(context, str(directory / file), text.encode(), 0o600)
+    context.print_line(
+        f"{usage_hint}\nThe credentials expire at {format_utc(credentials['Ends'])}, "
+        f"or earlier after {revoking_events}."
+    )
     context.print_line(
         f"They are not renewed automatically: run this command again with -renew. `cluster remove {name}` revokes them."
     )
@@ -82,11 +87,11 @@ def _list_holders(context: Context, *, as_json: bool) -> None:
         context.print_line(columnize([["Name", "Role", "State"], *rows]))
 
 
-def _certificate_request(context: Context, folder: Path) -> str:
+def _certificate_request(context: Context, directory: Path) -> str:
     """Return the certificate request. The key is saved first, so that an interrupted attempt can be repeated."""
     from pyconsul_agent.env import issuing
 
-    key_path, renew_dir = folder / KEY, context.text("renew")
+    key_path, renew_dir = directory / KEY, context.text("renew")
     source = Path(renew_dir, KEY) if renew_dir else key_path
     with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
         key = (
@@ -95,10 +100,10 @@ def _certificate_request(context: Context, folder: Path) -> str:
             else issuing.make_key()
         )
         pem = issuing.key_pem(key).encode()
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if any(path != key_path or path.read_bytes() != pem for path in folder.iterdir()):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if any(path != key_path or path.read_bytes() != pem for path in directory.iterdir()):
             raise Failure(
-                f"{folder} is not empty, and this command never overwrites files: pass a new directory to -out"
+                f"{directory} is not empty, and this command never overwrites files: pass a new directory to -out"
             )
     if not key_path.exists():
         save_new(context, str(key_path), pem, 0o600)

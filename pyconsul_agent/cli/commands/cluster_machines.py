@@ -21,7 +21,7 @@ from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.structs.enrollment import HTTPS
 
 RETRY_S = 0.5
-UNDECIDED_S_MAX = 60.0
+FAILURE_DETECTION_WAIT_S = 60.0
 """How long `retire` waits for gossip to notice that a machine has crashed."""
 
 
@@ -71,31 +71,31 @@ def run_retire(context: Context, arguments: Sequence[str]) -> int:
     """Retire each named machine, continuing with the rest if one cannot be retired."""
     if not arguments:
         return context.usage_error("Specify at least one machine name")
-    code = 0
+    exit_code = 0
     for name in dict.fromkeys(arguments):
         try:
             machine = _retire(context, name)
         except APIError as error:
-            code = context.print_error(f"Error: cannot retire {name}: {error}")
+            exit_code = context.print_error(f"Error: cannot retire {name}: {error}")
         else:
             context.print_line(f"Retired {machine['Name']}" if machine["Role"] else f"{name} is already retired")
             if machine["Role"] == "server":
                 note_lost_journal(context, machine["Name"])
-    return code
+    return exit_code
 
 
 def _retire(context: Context, name: str) -> Any:
     """Ask the leader to retire a machine, retrying until it knows whether the machine is down. Raises APIError."""
-    deadline, has_said = time.monotonic() + UNDECIDED_S_MAX, False
+    deadline, has_printed_notice = time.monotonic() + FAILURE_DETECTION_WAIT_S, False
     while True:
         try:
             return enrollment_request(context, "POST", "retirement", {"Subject": name})
         except APIError as error:
             if not has_code(error, ErrorCode.LIVENESS_UNKNOWN) or time.monotonic() > deadline:
                 raise
-        if not has_said:
+        if not has_printed_notice:
             context.err.write(f"{name} is not responding. Waiting until gossip reports it as failed.\n")
-            has_said = True
+            has_printed_notice = True
         time.sleep(RETRY_S)
 
 

@@ -38,47 +38,48 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure("-ttl must be between 1s and 87600h")
     if not (DATACENTER.fullmatch(datacenter) and DOMAIN.fullmatch(domain)):
         raise Failure("-datacenter may contain only letters, digits, - and _; -domain may also contain dots")
-    folder = Path(context.text("out"))
+    directory = Path(context.text("out"))
     with fail_on_os_error("Error preparing the cluster: "):
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if is_new := not any(os.path.lexists(folder / name) for name in (SECRET_FILE, *TOKEN_FILES)):
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        if is_new := not any(os.path.lexists(directory / name) for name in (SECRET_FILE, *TOKEN_FILES)):
             new_secret = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
-            _create_private_file(folder / SECRET_FILE, gojson.encode(new_secret, pretty=True))
-        init_secret = _complete_directory(folder, datacenter, domain)
+            _create_private_file(directory / SECRET_FILE, gojson.encode(new_secret, pretty=True))
+        init_secret = _complete_directory(directory, datacenter, domain)
     expiry_text = format_utc(init_secret.ends)
     if not is_new:
         context.print_line(
-            f"{folder} is already prepared. Its files {'expire' if now < init_secret.ends else 'expired'} {expiry_text}"
+            f"{directory} is already prepared. "
+            f"Its files {'expire' if now < init_secret.ends else 'expired'} {expiry_text}"
         )
         return 0
     names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
     extra_flags = "".join(name for name in names if name not in (" -datacenter dc1", " -domain consul"))
     context.print_line(f"""\
 Prepared a cluster. Until {expiry_text}, start each agent with -retry-join for every server, and:
-  the first server:  -init -init-file {folder / SECRET_FILE}{extra_flags}
-  other servers:     -join-token-file {folder / TOKEN_FILES[0]}{extra_flags}
-  clients:           -join-token-file {folder / TOKEN_FILES[1]}{extra_flags}""")
+  the first server:  -init -init-file {directory / SECRET_FILE}{extra_flags}
+  other servers:     -join-token-file {directory / TOKEN_FILES[0]}{extra_flags}
+  clients:           -join-token-file {directory / TOKEN_FILES[1]}{extra_flags}""")
     return 0
 
 
-def _complete_directory(folder: Path, datacenter: str, domain: str) -> InitSecret:
+def _complete_directory(directory: Path, datacenter: str, domain: str) -> InitSecret:
     """Read the directory's prepared secret, and write any missing token files. Raises Failure, OSError."""
-    cure = "this command never overwrites files, so choose another directory"
-    if not (folder / SECRET_FILE).exists():
-        raise Failure(f"{folder} contains a join token but no {SECRET_FILE}: {cure}")
+    advice = "this command never overwrites files, so choose another directory"
+    if not (directory / SECRET_FILE).exists():
+        raise Failure(f"{directory} contains a join token but no {SECRET_FILE}: {advice}")
     try:
-        init_secret = parse_init_secret((folder / SECRET_FILE).read_bytes())
+        init_secret = parse_init_secret((directory / SECRET_FILE).read_bytes())
     except DecodeError as error:
-        raise Failure(f"{folder / SECRET_FILE} {error.reason}: {cure}") from None
+        raise Failure(f"{directory / SECRET_FILE} {error.reason}: {advice}") from None
     if (init_secret.datacenter, init_secret.domain) != (datacenter, domain):
         raise Failure(
-            f"{folder} was prepared for -datacenter {init_secret.datacenter} -domain {init_secret.domain}: {cure}"
+            f"{directory} was prepared for -datacenter {init_secret.datacenter} -domain {init_secret.domain}: {advice}"
         )
     for name, token in zip(TOKEN_FILES, init_secret.tokens, strict=True):
-        if not os.path.lexists(folder / name):
-            _create_private_file(folder / name, f"{token}\n".encode())
-        elif normalize_text((folder / name).read_bytes()).strip() != token:
-            raise Failure(f"{folder / name} does not belong to {SECRET_FILE}: {cure}")
+        if not os.path.lexists(directory / name):
+            _create_private_file(directory / name, f"{token}\n".encode())
+        elif normalize_text((directory / name).read_bytes()).strip() != token:
+            raise Failure(f"{directory / name} does not belong to {SECRET_FILE}: {advice}")
     return init_secret
 
 

@@ -99,8 +99,8 @@ async def _recover(context: Context, env: Env, data_dir: str) -> None:
     await operation.confirm(plan)
     context.print_line(f"{plan.server.name} is the leader, and has committed a write. Waiting for the other machines.")
     context.out.flush()
-    absent = await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait"))))
-    _show_absent(context, plan, absent)
+    absent_machines = await operation.wait_for_machines(plan, seconds(parse_duration(context.text("wait"))))
+    _show_absent(context, plan, absent_machines)
 
 
 def _show_servers(context: Context, plan: Plan) -> None:
@@ -136,12 +136,12 @@ def _describe_state(report: ServerReport) -> str:
     return f"stopped, {log}" if report.is_stopped else log
 
 
-def _describe_extent(copy: DataCopy) -> str:
-    if not copy.index:
+def _describe_extent(data_copy: DataCopy) -> str:
+    if not data_copy.index:
         return "-"
-    if not copy.written_s:
-        return f"index {copy.index}"
-    return f"index {copy.index} ({datetime.fromtimestamp(copy.written_s, UTC):%Y-%m-%d %H:%M:%S} UTC)"
+    if not data_copy.written_s:
+        return f"index {data_copy.index}"
+    return f"index {data_copy.index} ({datetime.fromtimestamp(data_copy.written_s, UTC):%Y-%m-%d %H:%M:%S} UTC)"
 
 
 def _show_plan(context: Context, plan: Plan) -> None:
@@ -179,20 +179,20 @@ def _describe_loss(plan: Plan) -> str:
     return f"Lost: all later writes, at least {plan.lost_entries} log {entries}."
 
 
-def _show_absent(context: Context, plan: Plan, absent: Sequence[MachineProgress] | None) -> None:
-    if absent is None:
+def _show_absent(context: Context, plan: Plan, absent_machines: Sequence[MachineProgress] | None) -> None:
+    if absent_machines is None:
         context.print_line("The leader did not list the machines. Run `cluster machines` to see which have returned.")
         return
-    if clients := [machine.name for machine in absent if machine.role == CLIENT]:
+    if clients := [machine.name for machine in absent_machines if machine.role == CLIENT]:
         context.print_line(
             f"Clients that have not returned yet: {', '.join(clients)}. `troubleshoot` shows what to do."
         )
-    if servers := [machine.name for machine in absent if machine.role != CLIENT]:
+    if servers := [machine.name for machine in absent_machines if machine.role != CLIENT]:
         context.print_line(
             f"Servers that have not returned: {', '.join(servers)}. Run `cluster retire` for those whose disks are "
             "gone and `cluster remove` for the others, then add new servers."
         )
-    if not absent:
+    if not absent_machines:
         context.print_line("All machines have returned.")
     if plan.may_lose_writes:
         context.print_line("Machines whose enrollment is among the lost writes are not counted: check them yourself.")

@@ -92,8 +92,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         else:
             context.print_line(explanation)
         return 0
-    similar = similar_keys(name)
-    hint = f" Did you mean {' or '.join(similar)}?" if similar else ""
+    suggestions = similar_keys(name)
+    hint = f" Did you mean {' or '.join(suggestions)}?" if suggestions else ""
     return context.print_error(f"There is no configuration key {quote(arguments[0])}.{hint}")
 
 

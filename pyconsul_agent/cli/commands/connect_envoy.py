@@ -78,7 +78,7 @@ def _proxy(api: API, proxy_id: str) -> dict[str, Any]:
 
 
 def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> dict[str, Any]:
-    admin = resolve_address("admin-bind", context.text("admin-bind"))
+    admin_address = resolve_address("admin-bind", context.text("admin-bind"))
     proxy = service.get("Proxy") or {}
     agent, tls = agent_grpc_target(context, api)
     inputs = BootstrapInputs(
@@ -88,7 +88,7 @@ def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> di
         token=api.connection.token,
         agent=agent,
         tls=tls,
-        admin=admin,
+        admin=admin_address,
         admin_log=context.text("admin-access-log-path"),
         envoy_version=context.text("envoy-version"),
         deprecated_tags=not context.on("omit-deprecated-tags"),

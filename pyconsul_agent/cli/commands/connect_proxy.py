@@ -37,8 +37,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if arguments:
         return context.print_error("==> Should have no non-flag arguments.")
     if (level := parse_level(context.text("log-level"))) is None:
-        valid = "Valid log levels are: [TRACE DEBUG INFO WARN ERR]"
-        return context.print_error(f"==> Invalid log level: {context.text('log-level')}. {valid}")
+        valid_levels_hint = "Valid log levels are: [TRACE DEBUG INFO WARN ERR]"
+        return context.print_error(f"==> Invalid log level: {context.text('log-level')}. {valid_levels_hint}")
     api = context.api()
     banner("==> Consul Connect proxy starting...")
     with fail_on_error("==> Error preparing configuration", ConfigError):
@@ -56,12 +56,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return 0
 
 
-def _options(context: Context, api: API, banner: Callable[[str], None]) -> Options:
+def _options(context: Context, api: API, print_banner: Callable[[str], None]) -> Options:
     from pyconsul_agent.proxy.config import from_flags
     from pyconsul_agent.proxy.process import Options
 
     def line(name: str, value: str) -> None:
-        banner(f"{name:>22}: {value}")
+        print_banner(f"{name:>22}: {value}")
 
     proxy_id, sidecar_for, service = context.text("proxy-id"), context.text("sidecar-for"), context.text("service")
     if not (proxy_id or sidecar_for or service):
@@ -78,15 +78,15 @@ def _options(context: Context, api: API, banner: Callable[[str], None]) -> Optio
             proxy_id = find_sidecar_id(api, sidecar_for)
         line("Proxy ID", proxy_id)
         return Options(proxy_id=proxy_id, datacenter=context.text("datacenter"))
-    listen, local = context.text("listen"), context.text("service-addr")
-    if context.on("register") and not (service and listen):
+    listen_address, local = context.text("listen"), context.text("service-addr")
+    if context.on("register") and not (service and listen_address):
         raise ConfigError("-register may only be specified with -service and -listen")
-    config = from_flags(service, listen, local, context.flag_values("upstream"), context.text("datacenter"))
+    config = from_flags(service, listen_address, local, context.flag_values("upstream"), context.text("datacenter"))
     line("Configuration mode", "Flags")
     line("Service", service)
     for upstream in context.flag_values("upstream"):
         line("Upstream", upstream.replace(":", " => ", 1))
-    line("Public listener", f"{listen} => {local}" if listen else "Disabled")
+    line("Public listener", f"{listen_address} => {local}" if listen_address else "Disabled")
     own_id = "-".join(filter(None, (service, "proxy", context.text("register-id"))))
     return Options(config, own_id if context.on("register") else "")
 

@@ -32,47 +32,50 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _build_redirection(context: Context) -> Redirection:
     proxy_id = context.text("proxy-id")
-    inbound, outbound = context.number("proxy-inbound-port"), context.number("proxy-outbound-port") or OUTBOUND_PORT
+    inbound_port, outbound_port = (
+        context.number("proxy-inbound-port"),
+        context.number("proxy-outbound-port") or OUTBOUND_PORT,
+    )
     if not context.text("proxy-uid"):
         raise Failure("-proxy-uid is required")
-    if not proxy_id and not inbound:
+    if not proxy_id and not inbound_port:
         raise Failure("either -proxy-id or -proxy-inbound-port are required")
-    if proxy_id and (inbound or outbound != OUTBOUND_PORT):
+    if proxy_id and (inbound_port or outbound_port != OUTBOUND_PORT):
         raise Failure(
             "-proxy-inbound-port and -proxy-outbound-port cannot be used with -proxy-id, which reads both ports from "
             "the proxy's registration"
         )
     if context.text("node-name") and not proxy_id:
         raise Failure("-node-name needs -proxy-id")
-    users = [_resolve_uid("-proxy-uid", context.text("proxy-uid"))]
-    users += [_resolve_uid("-exclude-uid", uid) for uid in context.flag_values("exclude-uid")]
-    open_ports = [
+    uids = [_resolve_uid("-proxy-uid", context.text("proxy-uid"))]
+    uids += [_resolve_uid("-exclude-uid", uid) for uid in context.flag_values("exclude-uid")]
+    excluded_inbound_ports = [
         _parse_port_range("-exclude-inbound-port", port) for port in context.flag_values("exclude-inbound-port")
     ]
-    direct_ports = [
+    excluded_outbound_ports = [
         _parse_port_range("-exclude-outbound-port", port) for port in context.flag_values("exclude-outbound-port")
     ]
     networks = [_parse_cidr(cidr) for cidr in context.flag_values("exclude-outbound-cidr")]
     dns_ip, dns_port = _dns_server(context)
     if proxy_id:
-        inbound, outbound, exposed_ports = _ports_of_proxy(context, proxy_id)
-        open_ports += exposed_ports
+        inbound_port, outbound_port, exposed_ports = _ports_of_proxy(context, proxy_id)
+        excluded_inbound_ports += exposed_ports
     return Redirection(
-        inbound_port=_port("the proxy's inbound port", inbound),
-        outbound_port=_port("the proxy's outbound port", outbound),
-        excluded_users=users,
-        excluded_inbound_ports=open_ports,
-        excluded_outbound_ports=direct_ports,
+        inbound_port=_port("the proxy's inbound port", inbound_port),
+        outbound_port=_port("the proxy's outbound port", outbound_port),
+        excluded_users=uids,
+        excluded_inbound_ports=excluded_inbound_ports,
+        excluded_outbound_ports=excluded_outbound_ports,
         excluded_networks=networks,
         dns_ip=dns_ip,
         dns_port=dns_port,
     )
 
 
-def _port(what: str, value: object) -> int:
+def _port(label: str, value: object) -> int:
     text = str(value)
     if not (text.isascii() and text.isdecimal() and 0 < int(text) <= PORT_MAX):
-        raise Failure(f"{what} must be a port from 1 to {PORT_MAX}, not {text!r}")
+        raise Failure(f"{label} must be a port from 1 to {PORT_MAX}, not {text!r}")
     return int(text)
 
 
@@ -121,14 +124,14 @@ def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str
     if proxy.get("Mode") != TRANSPARENT:
         context.print_error(f'Warning: the mode of {proxy_id} is not "transparent", so outbound connections will fail')
     bind_port = folded_keys(proxy.get("Config")).get("bindport")
-    outbound = (proxy.get("TransparentProxy") or {}).get("OutboundListenerPort") or OUTBOUND_PORT
-    return bind_port or service.get("Port", 0), outbound, exposed_ports
+    outbound_port = (proxy.get("TransparentProxy") or {}).get("OutboundListenerPort") or OUTBOUND_PORT
+    return bind_port or service.get("Port", 0), outbound_port, exposed_ports
 
 
 def _proxy_registration(api: API, proxy_id: str, node: str) -> Any:
     if node:
-        listing = call(Catalog.node, node)
-        reply = api.json(listing.with_query({"merge-central-config": True})) or {}
+        node_call = call(Catalog.node, node)
+        reply = api.json(node_call.with_query({"merge-central-config": True})) or {}
         service = next((service for service in reply.get("Services") or () if service["ID"] == proxy_id), None)
     else:
         service = api.json(call(LocalAgent.service, proxy_id), absent=404)

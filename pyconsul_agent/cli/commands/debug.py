@@ -61,8 +61,8 @@ class _Capture:
     def __init__(self, context: Context, api: API) -> None:
         self._context = context
         self._api = api
-        self._interval = int(parse_duration(context.text("interval")))
-        self._duration = int(parse_duration(context.text("duration")))
+        self._interval_ns = int(parse_duration(context.text("interval")))
+        self._duration_ns = int(parse_duration(context.text("duration")))
         targets = context.values["capture"]
         self._targets = list(targets) if isinstance(targets, list) and targets else list(CAPTURE_TARGETS)
         self._directory = Path(context.text("output") or f"consul-debug-{int(time.time())}")
@@ -74,15 +74,15 @@ class _Capture:
 
         Raises _CannotCapture.
         """
-        if self._duration < DURATION_NS_MIN:
+        if self._duration_ns < DURATION_NS_MIN:
             raise _CannotCapture(f"duration must be longer than {format_duration(DURATION_NS_MIN)}")
-        if self._interval < INTERVAL_NS_MIN:
+        if self._interval_ns < INTERVAL_NS_MIN:
             # compat: Consul 1.10.11 reports the minimum duration here, instead of the minimum interval.
             raise _CannotCapture(f"interval must be longer than {format_duration(DURATION_NS_MIN)}")
-        if self._duration < self._interval:
+        if self._duration_ns < self._interval_ns:
             raise _CannotCapture(
-                f"duration ({format_duration(self._duration)}) must be longer than interval "
-                f"({format_duration(self._interval)})"
+                f"duration ({format_duration(self._duration_ns)}) must be longer than interval "
+                f"({format_duration(self._interval_ns)})"
             )
         try:
             document = self._api.json(call(LocalAgent.info))
@@ -93,8 +93,8 @@ class _Capture:
         version = str((document.get("Config") or {}).get("Version", ""))
         if not version:
             raise _CannotCapture("agent response did not contain version key")
-        debugging = (document.get("DebugConfig") or {}).get("EnableDebug") is True
-        if "pprof" in self._targets and not debugging:
+        is_debug_enabled = (document.get("DebugConfig") or {}).get("EnableDebug") is True
+        if "pprof" in self._targets and not is_debug_enabled:
             self._targets.remove("pprof")
             self._warn("[WARN] Unable to capture pprof. Set enable_debug to true on target agent to enable profiling.")
         for target in self._targets:
@@ -118,8 +118,8 @@ class _Capture:
         context.print_line("==> Starting debugger and capturing static information...")
         for name, value in (
             ("Agent Version", self._agent_version),
-            ("Interval", format_duration(self._interval)),
-            ("Duration", format_duration(self._duration)),
+            ("Interval", format_duration(self._interval_ns)),
+            ("Duration", format_duration(self._duration_ns)),
             ("Output", output),
             ("Capture", ", ".join(self._targets)),
         ):
@@ -136,8 +136,8 @@ class _Capture:
             {
                 "Version": INDEX_VERSION,
                 "AgentVersion": self._agent_version,
-                "Interval": format_duration(self._interval),
-                "Duration": format_duration(self._duration + GRACE_NS),
+                "Interval": format_duration(self._interval_ns),
+                "Duration": format_duration(self._duration_ns + GRACE_NS),
                 "Targets": self._targets,
             },
         )
@@ -168,44 +168,45 @@ class _Capture:
     # --- over time -------------------------------------------------------------------------------------------------
 
     def _capture_intervals(self) -> None:
-        moving = [target for target in ("metrics", "logs", "pprof") if target in self._targets]
-        if not moving:
+        dynamic_targets = [target for target in ("metrics", "logs", "pprof") if target in self._targets]
+        if not dynamic_targets:
             return
 
         def stop(number: int, frame: object) -> None:
             raise _Stopped
 
         children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
-        end = time.monotonic() + (self._duration + GRACE_NS) / 1e9
+        end = time.monotonic() + (self._duration_ns + GRACE_NS) / 1e9
         count = 0
         while (remaining_s := end - time.monotonic()) > 0:
             self._context.print_line(f"==> Beginning capture interval {_now()} ({count})")
             self._context.out.flush()
-            self._capture_interval(min(remaining_s, self._interval / 1e9), moving)
+            self._capture_interval(min(remaining_s, self._interval_ns / 1e9), dynamic_targets)
             count += 1
 
-    def _capture_interval(self, length_s: float, moving: Sequence[str]) -> None:
-        folder = str(int(time.time()))
+    def _capture_interval(self, length_s: float, dynamic_targets: Sequence[str]) -> None:
+        directory = str(int(time.time()))
         capture_by_name: dict[str, Callable[[str, float], None]] = {
             "metrics": self._capture_metrics,
             "logs": self._capture_logs,
             "pprof": self._capture_profiles,
         }
         threads = [
-            threading.Thread(target=capture_by_name[name], args=(folder, length_s), daemon=True) for name in moving
+            threading.Thread(target=capture_by_name[name], args=(directory, length_s), daemon=True)
+            for name in dynamic_targets
         ]
         for thread in threads:
             thread.start()
         time.sleep(length_s)
 
-    def _capture_metrics(self, folder: str, length_s: float) -> None:
+    def _capture_metrics(self, directory: str, length_s: float) -> None:
         try:
-            self._write(f"{folder}/metrics.json", self._api.json(call(LocalAgent.metrics)))
+            self._write(f"{directory}/metrics.json", self._api.json(call(LocalAgent.metrics)))
         except APIError as error:
             self._warn(f"failed to collect metrics: {error}")
 
-    def _capture_logs(self, folder: str, length_s: float) -> None:
-        path, end, written_bytes = self._directory / folder / "consul.log", time.monotonic() + length_s, 0
+    def _capture_logs(self, directory: str, length_s: float) -> None:
+        path, end, written_bytes = self._directory / directory / "consul.log", time.monotonic() + length_s, 0
         try:
             with _create_private_file(path) as file:
                 for line in self._api.lines(command_calls.monitor("DEBUG")):
@@ -216,14 +217,14 @@ class _Capture:
         except APIError as error:
             self._warn(f"failed to collect logs: {error}")
 
-    def _capture_profiles(self, folder: str, length_s: float) -> None:
+    def _capture_profiles(self, directory: str, length_s: float) -> None:
         for name, path in (("heap.prof", "heap"), ("goroutine.prof", "goroutine")):
             try:
                 data = self._api.body(command_calls.profile(path))
             except APIError as error:
                 self._warn(f"failed to collect {path} profile: {error}")
                 continue
-            with _create_private_file(self._directory / folder / name) as file:
+            with _create_private_file(self._directory / directory / name) as file:
                 file.write(data)
 
     def _create_archive(self, output: Path) -> None:

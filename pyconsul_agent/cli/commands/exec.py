@@ -41,23 +41,23 @@ SCRIPT_BYTES_MAX = 384 * 1024
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Validate the arguments, then run the job."""
-    command, script, words = " ".join(arguments), b"", list(arguments)
+    command, script, argv = " ".join(arguments), b"", list(arguments)
     if command == "-":
         if not context.on("shell"):
             return context.print_error("Cannot configure -shell=false when reading from stdin")
-        command, words, script = "", [], context.stdin.read(SCRIPT_BYTES_MAX)
+        command, argv, script = "", [], context.stdin.read(SCRIPT_BYTES_MAX)
     elif not context.on("shell"):
         command = ""
     else:
-        words = []
-    if not command and not script and not words:
+        argv = []
+    if not command and not script and not argv:
         return context.usage_error("Must specify a command to execute")
     recipient_filters(context)
     api = context.api()
     config = api.read("Error querying Consul agent", call(LocalAgent.info))["Config"]
     spec = {
         "Command": command,
-        "Args": words or None,
+        "Args": argv or None,
         "Script": base64.b64encode(script).decode() if script else None,
         "Wait": parse_duration(context.text("wait")),
     }
@@ -122,10 +122,10 @@ class _Job:
             self._send_cleanup(call(Sessions.destroy, self._session))
             self._send_cleanup(call(delete_tree, self._job_prefix, {}))
 
-    def _send_cleanup(self, removal: Call[Any]) -> None:
+    def _send_cleanup(self, cleanup_call: Call[Any]) -> None:
         """Send a cleanup request and ignore errors, since the session's expiry also cleans up."""
         try:
-            self._api.reply(removal)
+            self._api.reply(cleanup_call)
         except APIError:
             return
 
@@ -173,8 +173,8 @@ class _Job:
 
     def _fire_event(self) -> str:
         payload = json.dumps({"Prefix": self._prefix, "Session": self._session}, separators=(",", ":")).encode()
-        firing = call(Events.fire, EVENT_NAME, payload).with_query(recipient_filters(self._context))
-        return str(self._api.json(firing)["ID"])
+        fire_call = call(Events.fire, EVENT_NAME, payload).with_query(recipient_filters(self._context))
+        return str(self._api.json(fire_call)["ID"])
 
     # --- what the nodes say ----------------------------------------------------------------------------------------
 
@@ -184,9 +184,9 @@ class _Job:
         try:
             while not self._finished.is_set():
                 wait_query = {"wait": self._context.text("wait"), "index": str(index or "")}
-                answer = self._api.reply(call(read_names, self._job_prefix, "", {}).with_query(wait_query))
-                keys = [] if answer.status == 404 else decode_body(expect_ok(answer).body)
-                index = answer.index
+                response = self._api.reply(call(read_names, self._job_prefix, "", {}).with_query(wait_query))
+                keys = [] if response.status == 404 else decode_body(expect_ok(response).body)
+                index = response.index
                 for key in keys:
                     if key not in seen_keys:
                         seen_keys.add(key)
@@ -205,13 +205,13 @@ class _Job:
         if not out_separator and not name.endswith("/exit"):
             self._context.print_error(f"Unknown key '{name}', ignoring.")
             return
-        answer = self._api.reply(call(read_key, key, {}))
+        response = self._api.reply(call(read_key, key, {}))
         try:
-            expect_ok(answer)
+            expect_ok(response)
         except APIError as error:
             self._context.print_error(f"Failed to read key '{key}': {error}")
             return
-        value = base64.b64decode(decode_body(answer.body)[0].get("Value") or "")
+        value = base64.b64decode(decode_body(response.body)[0].get("Value") or "")
         if out_separator:
             text = value.decode("utf-8", "surrogateescape")
             self._messages.put(_Message("out" if value else "heart", node, text))
@@ -225,7 +225,7 @@ class _Job:
     def _print_results(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
         print_line, started_at = self._context.print_line, time.monotonic()
-        ack_count = exit_count = bad = 0
+        ack_count = exit_count = failure_count = 0
         while True:
             try:
                 message = self._messages.get(timeout=self._wait_s * (2 if ack_count > exit_count else 1))
@@ -243,12 +243,12 @@ class _Job:
                     print_line(f"    {message.node}: {line}" if line else f"    {message.node}:")
             else:
                 exit_count += 1
-                bad += message.code != 0
+                failure_count += message.code != 0
                 print_line(f"==> {message.node}: finished with exit code {message.code}")
             self._context.out.flush()
         print_line(f"{exit_count} / {ack_count} node(s) completed / acknowledged")
         self._print_verbose(f"Completed in {time.monotonic() - started_at:.2f} seconds")
-        return EXIT_JOB_FAILED if bad or exit_count < ack_count else 0
+        return EXIT_JOB_FAILED if failure_count or exit_count < ack_count else 0
 
 
 EXEC = Command(

@@ -65,10 +65,10 @@ class Export:
         for name, problem in sorted(problems.items()):
             self.skip(f"{kind} {name}", f"it cannot be used as a file name, because {problem}")
 
-    def skip(self, what: str, reason: str) -> None:
+    def skip(self, label: str, reason: str) -> None:
         """Record that a setting was not exported, and why."""
         self.skipped += 1
-        self.notes.append(f"Skipped {what}: {reason}")
+        self.notes.append(f"Skipped {label}: {reason}")
 
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
@@ -95,17 +95,19 @@ def _export(context: Context, root: Path) -> int:
     export.skipped_paths |= contents.paths_outside(scope)
     with reading_cluster(api):
         hidden_parts = _unreadable_parts(api, scope)
-        gaps = [f"The token may not read all {part}" for part in hidden_parts]
+        permission_warnings = [f"The token may not read all {part}" for part in hidden_parts]
         if hidden_parts and not context.on("partial"):
-            narrow = f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
-            advice = f"Use another token, {narrow}, or pass -partial to export what this token can read"
-            return report_errors(context, [*gaps, advice if api.connection.token else NO_TOKEN_ADVICE])
+            scope_advice = (
+                f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
+            )
+            advice = f"Use another token, {scope_advice}, or pass -partial to export what this token can read"
+            return report_errors(context, [*permission_warnings, advice if api.connection.token else NO_TOKEN_ADVICE])
         _add_keys(api, directory, manifest, export)
         if scope.kinds:
             _add_entries(api, contents.entries, scope, export)
         if (scope.policies or scope.roles) and "policies and roles" not in hidden_parts:
             _add_policies_and_roles(api, contents.access, scope, export)
-    context.err.writelines(f"{printable(note)}\n" for note in export.notes + gaps)
+    context.err.writelines(f"{printable(note)}\n" for note in export.notes + permission_warnings)
     outdated_files = _outdated_files(context, contents, export, is_partial=bool(hidden_parts))
     try:
         _write(context, directory, export, manifest, outdated_files, is_partial=bool(hidden_parts))
@@ -145,21 +147,21 @@ def _unreadable_parts(api: API, scope: Scope) -> list[str]:
 
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
     scope, values = manifest or FULL_SCOPE, {}
-    stored_keys, expiring = read_with_expiries(api, scope.roots, scope)
-    programs = ProgramStateFilter(api, stored_keys, directory, manifest)
+    stored_keys, keys_with_expiry = read_with_expiries(api, scope.roots, scope)
+    state_filter = ProgramStateFilter(api, stored_keys, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
-    export.skipped_paths.update(f"{KV}/{key}" for key in owned_files if programs.is_excluded(key))
+    export.skipped_paths.update(f"{KV}/{key}" for key in owned_files if state_filter.is_excluded(key))
     for key, pair in stored_keys.items():
-        if programs.is_excluded(key):
+        if state_filter.is_excluded(key):
             export.skipped += 1
-        elif reason := cluster.runtime_state_reason(pair, expiring):
+        elif reason := cluster.runtime_state_reason(pair, keys_with_expiry):
             export.skip(f"key {key}", reason)
             export.skipped_paths.add(f"{KV}/{key}")
         else:
             values[key] = value_of(pair)
             if pair["Flags"]:
                 export.notes.append(f"The flags of key {key} ({pair['Flags']}) are not exported")
-    export.notes += programs.notes
+    export.notes += state_filter.notes
     export.add(KV, "key", values)
 
 
@@ -233,8 +235,12 @@ def _outdated_files(context: Context, contents: Contents, export: Export, *, is_
         return outdated_paths
     # Files that match settings of this cluster are evidence that their neighbors belong to it too. That does not hold
     # for policies and roles without a manifest, because names such as "admin" are used everywhere.
-    matching = {name.partition("/")[0] for name in existing_paths if name in export.files or name in export.superseded}
-    trusted_sections = set(SECTIONS) if contents.directory.manifest and matching else matching & {KV, CONFIG}
+    matching_sections = {
+        name.partition("/")[0] for name in existing_paths if name in export.files or name in export.superseded
+    }
+    trusted_sections = (
+        set(SECTIONS) if contents.directory.manifest and matching_sections else matching_sections & {KV, CONFIG}
+    )
     for name in outdated_paths:
         if name.partition("/")[0] in trusted_sections or name in export.superseded:
             continue

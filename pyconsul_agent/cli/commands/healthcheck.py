@@ -27,7 +27,7 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
     Raises OSError, ValueError.
     """
     socket_address: Any
-    is_secure = address.startswith("https://")
+    is_https = address.startswith("https://")
     if address.startswith("unix://"):
         family, socket_address = socket.AF_UNIX, address.removeprefix("unix://")
     else:
@@ -37,7 +37,7 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
     with socket.socket(family, socket.SOCK_STREAM) as stream:
         stream.settimeout(timeout_s)
         stream.connect(socket_address)
-        if is_secure:
+        if is_https:
             return _tls_version(stream)
         stream.sendall(PROBE_REQUEST)
         start = stream.recv(1024)
@@ -59,8 +59,8 @@ def _tls_version(stream: socket.socket) -> str:
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    with context.wrap_socket(stream) as secure:
-        return secure.version() or ""
+    with context.wrap_socket(stream) as tls_socket:
+        return tls_socket.version() or ""
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:

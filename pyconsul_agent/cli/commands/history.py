@@ -38,8 +38,8 @@ from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 CATALOG_KINDS = ("node", "service", "check")
 ALL_KINDS = ("kv", *CATALOG_KINDS, "config", "acl")
 TABLE_HEADER = ("Index", "Time", "Kind", "Node", "Name", "Change")
-NAMES_SHOWN = 20
-TEXT_CHARACTERS = 100
+NAMES_SHOWN_MAX = 20
+TEXT_CHARACTERS_MAX = 100
 UNATTRIBUTED_NOTICE = (
     "The list is incomplete, because some changes have no known actor. Use -actor=unknown to show them\n"
 )
@@ -56,10 +56,10 @@ _OPERATION_LABELS = {
 Run = Callable[[Context, Sequence[str]], int]
 
 
-def _client_command(work: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
+def _client_command(handler: Callable[[Context, Sequence[str], BlockingClient], int], *names: str) -> Run:
     """Build a command that takes the named arguments and uses the typed client."""
     return _api_command(
-        lambda context, arguments, api: work(context, arguments, BlockingClient(BlockingCaller(api))), *names
+        lambda context, arguments, api: handler(context, arguments, BlockingClient(BlockingCaller(api))), *names
     )
 
 
@@ -85,8 +85,8 @@ def _api_command(work: Callable[[Context, Sequence[str], http_api.API], int], *n
     return run
 
 
-def _time_text(moment: datetime | None) -> str:
-    return "-" if moment is None else moment.astimezone().isoformat(timespec="seconds")
+def _time_text(timestamp: datetime | None) -> str:
+    return "-" if timestamp is None else timestamp.astimezone().isoformat(timespec="seconds")
 
 
 def _to_json(row: Change | Version | ConfigVersion) -> str:
@@ -147,14 +147,20 @@ def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOpt
 def _selectors(context: Context) -> ChangeOptions:
     """Return the change selectors from the flags. Raises ValueError."""
     texts = {name: context.text(name) for name in ("service", "node", "prefix", "type", "name", "op", "actor")}
-    times = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
-    if context.on("follow") and "until" in times:
+    time_bounds = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
+    if context.on("follow") and "until" in time_bounds:
         raise ValueError("-follow and -until are mutually exclusive")
     default_kinds: Sequence[str] = (
-        ALL_KINDS if times or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
+        ALL_KINDS if time_bounds or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
     )
     kinds = context.flag_values("kind") or (() if texts["prefix"] else default_kinds)
-    options = {**texts, **times, "kind": kinds, "node_checks": bool(texts["service"]), "stale": context.on("stale")}
+    options = {
+        **texts,
+        **time_bounds,
+        "kind": kinds,
+        "node_checks": bool(texts["service"]),
+        "stale": context.on("stale"),
+    }
     return cast("ChangeOptions", options)
 
 
@@ -212,17 +218,17 @@ def _fields(change: Change, actors: ActorNames | None) -> tuple[str, ...]:
 
 def _truncate(text: str) -> str:
     line = " ".join(text.split())
-    return line if len(line) <= TEXT_CHARACTERS else f"{line[:TEXT_CHARACTERS]}..."
+    return line if len(line) <= TEXT_CHARACTERS_MAX else f"{line[:TEXT_CHARACTERS_MAX]}..."
 
 
 def _format_changed_field(field: ChangedField) -> str:
     if not field.has_values:
         return field.name
-    old, new = (
+    old_text, new_text = (
         "-" if value is None else _truncate(value if isinstance(value, str) else json.dumps(value))
         for value in (field.old, field.new)
     )
-    return f"{field.name} {old} -> {new}"
+    return f"{field.name} {old_text} -> {new_text}"
 
 
 def _describe_change(change: Change) -> str:
@@ -308,13 +314,15 @@ def _format_value(version: Version) -> str:
 
 
 def _show_differences(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
-    before = b""
+    previous_value = b""
     for version in versions:
         note = f"  {_format_value(version)}" if version.value is None else ""
         actor = f"  {printable(names.name_for(version.actor))}" if _is_known_actor(version.actor) else ""
         context.print_line(f"=== {version.index}  {_time_text(version.time)}{actor}  flags {version.flags}{note}")
-        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, version.value or b"")))
-        before = version.value or b""
+        context.out.writelines(
+            f"{line}\n" for line in (() if note else diff_lines(previous_value, version.value or b""))
+        )
+        previous_value = version.value or b""
 
 
 def _parse_index(text: str, command: str) -> int:
@@ -339,12 +347,12 @@ def roll_back(context: Context, arguments: Sequence[str], api: http_api.API) -> 
 
 def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: int, cas: int | None) -> int:
     """Restore an earlier version of one key, and warn if that removes its expiry."""
-    had_expiry, doubt = False, None
+    had_expiry, expiry_check_error = False, None
     try:
         had_expiry = is_url_safe_key(key) and consul.kv.expiry(key) is not None
     except RequestFailed as error:
         is_unsupported = isinstance(error, APIError) and error.status in (404, 501)
-        doubt = None if is_unsupported else error
+        expiry_check_error = None if is_unsupported else error
     if not consul.kv.rollback(key, index, cas=cas):
         return context.print_error(f"Error! Did not roll back {key}: it was modified concurrently")
     context.print_line(f"Success! Rolled back {key} to version {index}")
@@ -353,9 +361,9 @@ def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: in
         if had_expiry and consul.kv.expiry(key) is None and consul.kv.entry(key) is not None:
             context.err.write(f"Warning: the rollback removed the expiry of {printable(key)}. It is now permanent.\n")
     except RequestFailed as error:
-        doubt = error
-    if doubt is not None:
-        context.err.write(f"Warning: cannot tell whether the rollback removed an expiry: {doubt}\n")
+        expiry_check_error = error
+    if expiry_check_error is not None:
+        context.err.write(f"Warning: cannot tell whether the rollback removed an expiry: {expiry_check_error}\n")
     return 0
 
 
@@ -391,8 +399,8 @@ def _warn_of_expiries(context: Context, plan: Rollback, expiring: set[str]) -> N
 
 def _show_plan(context: Context, prefix: str, plan: Rollback) -> int:
     if not plan:
-        names = [f"\n  {printable(key)}" for key in plan.missing[:NAMES_SHOWN]]
-        names += [f"\n  and {len(plan.missing) - NAMES_SHOWN} more"] * (len(plan.missing) > NAMES_SHOWN)
+        names = [f"\n  {printable(key)}" for key in plan.missing[:NAMES_SHOWN_MAX]]
+        names += [f"\n  and {len(plan.missing) - NAMES_SHOWN_MAX} more"] * (len(plan.missing) > NAMES_SHOWN_MAX)
         return context.print_error(f"Error! Nothing was written: {plan.reason}{''.join(names)}")
     rows: list[tuple[str, ...]] = [
         (step.action, printable(step.key), "" if step.value is None else preview(step.value)) for step in plan.steps
@@ -447,7 +455,7 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
     versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
         return context.print_error(f"Error! The journal has no version of {kind}/{name}")
-    before, names = b"", ActorNames(consul)
+    previous_value, names = b"", ActorNames(consul)
     for version in versions:
         if _is_json(context):
             context.print_line(_to_json(version))
@@ -458,8 +466,8 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
         )
         entry_fields = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
         text = f"{json.dumps(entry_fields, indent=2)}\n".encode() if entry_fields else b""
-        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(before, text)))
-        before = text
+        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(previous_value, text)))
+        previous_value = text
     return 0
 
 

@@ -42,8 +42,8 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
     with fail_on_error("Error: nothing was changed", ConfigError):
         in_use = enrollment_features_in_use(context.make_env().files, options.data_dir)
     in_use |= _state_features_in_use(context, options, missing_features)
-    if harms := [harm for capability, harm in RISK_BY_CAPABILITY.items() if capability in missing_features & in_use]:
-        raise Failure(_refusal_message(f"a {version} server would {', and '.join(harms)}"))
+    if risks := [risk for capability, risk in RISK_BY_CAPABILITY.items() if capability in missing_features & in_use]:
+        raise Failure(_refusal_message(f"a {version} server would {', and '.join(risks)}"))
 
 
 def _refusal_message(reason: str) -> str:

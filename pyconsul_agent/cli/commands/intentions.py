@@ -140,32 +140,32 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _detail_rows(row: Row) -> list[tuple[str, str]]:
-    facts = [("Source:", _qualified_name(row, "Source")), ("Destination:", _qualified_name(row, "Destination"))]
-    facts += [(f"{name}:", str(row[name])) for name in ("Action", "ID", "Description") if row.get(name)]
-    facts += [(f"Meta[{key}]:", str(value)) for key, value in sorted((row.get("Meta") or {}).items())]
-    return [*facts, ("Created At:", _local_time(str(row.get("CreatedAt", ""))))]
+    details = [("Source:", _qualified_name(row, "Source")), ("Destination:", _qualified_name(row, "Destination"))]
+    details += [(f"{name}:", str(row[name])) for name in ("Action", "ID", "Description") if row.get(name)]
+    details += [(f"Meta[{key}]:", str(value)) for key, value in sorted((row.get("Meta") or {}).items())]
+    return [*details, ("Created At:", _local_time(str(row.get("CreatedAt", ""))))]
 
 
 def _local_time(text: str) -> str:
     """Convert an RFC 3339 time to RFC 850 in the local time zone. Other text is returned unchanged."""
     try:
-        moment = datetime.fromisoformat(text)
+        timestamp = datetime.fromisoformat(text)
     except ValueError:
         return text
-    moment = moment.astimezone() if moment.year > 1 else moment.astimezone(UTC)
-    return moment.strftime("%A, %d-%b-%y %H:%M:%S %Z")
+    timestamp = timestamp.astimezone() if timestamp.year > 1 else timestamp.astimezone(UTC)
+    return timestamp.strftime("%A, %d-%b-%y %H:%M:%S %Z")
 
 
 def _find_intention(api: API, *names: str) -> Row | None:
     """Return the intention with this ID or this source and destination, or None. Raises APIError."""
     read = call(Intentions.get, *names) if len(names) == 2 else call(command_calls.intention_by_id, "GET", names[0])
-    answer = api.reply(read)
-    if answer.status == 404:
+    response = api.reply(read)
+    if response.status == 404:
         return None
-    if answer.status != 200:
-        text = answer.body.decode("utf-8", "replace")
-        raise APIError(f"Unexpected response {answer.status}: {text}", answer.status)
-    return _require_object(decode_body(answer.body))
+    if response.status != 200:
+        text = response.body.decode("utf-8", "replace")
+        raise APIError(f"Unexpected response {response.status}: {text}", response.status)
+    return _require_object(decode_body(response.body))
 
 
 def _require_object(value: Any) -> Row:
@@ -198,9 +198,9 @@ def run_match(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Error: command requires exactly one argument: src or dst")
     if context.on("source") and context.on("destination"):
         return context.print_error("Error: only one of -source or -destination may be specified")
-    matching = call(Intentions.matching, arguments[0], by="source" if context.on("source") else "destination")
+    match_call = call(Intentions.matching, arguments[0], by="source" if context.on("source") else "destination")
     with fail_on_error("Error matching the connection", APIError):
-        matches = _require_object(context.api().json(matching))
+        matches = _require_object(context.api().json(match_call))
         rows = [_require_object(row) for row in matches.get(arguments[0]) or ()]
     if context.wants_json():
         context.print_json(rows)
@@ -235,9 +235,9 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete an intention by ID, or by source and destination. In the latter case, it need not exist."""
     if len(arguments) not in (1, 2):
         return context.print_error("command requires exactly 1 or 2 arguments")
-    by_id = call(command_calls.intention_by_id, "DELETE", arguments[0])
-    removal = call(Intentions.delete, *arguments) if len(arguments) == 2 else by_id
-    context.api().perform("Error deleting the intention", removal)
+    delete_by_id_call = call(command_calls.intention_by_id, "DELETE", arguments[0])
+    delete_call = call(Intentions.delete, *arguments) if len(arguments) == 2 else delete_by_id_call
+    context.api().perform("Error deleting the intention", delete_call)
     context.print_line("Intention deleted.")
     return 0
 

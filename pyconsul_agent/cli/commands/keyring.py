@@ -69,16 +69,16 @@ def _list(context: Context, action: str, query: Query) -> int:
         context.print_json(context.api().json(call(Operator.keyrings).with_query(query)))
         return 0
     context.print_line(f"==> {text}")
-    for answer in context.api().json(call(Operator.keyrings).with_query(query)):
-        context.print_line(_pool(answer, answer.get(field) or {}))
+    for response in context.api().json(call(Operator.keyrings).with_query(query)):
+        context.print_line(_pool(response, response.get(field) or {}))
     return 0
 
 
-def _pool(answer: dict[str, Any], keys: dict[str, int]) -> str:
-    name = "WAN" if answer["WAN"] else f"{answer['Datacenter']} (LAN)"
+def _pool(response: dict[str, Any], keys: dict[str, int]) -> str:
+    name = "WAN" if response["WAN"] else f"{response['Datacenter']} (LAN)"
     lines = [f"\n{name}:"]
-    lines += [f"  ===> {node}: {message}" for node, message in sorted((answer.get("Messages") or {}).items())]
-    lines += [f"  {key} [{count}/{answer['NumNodes']}]" for key, count in sorted(keys.items())]
+    lines += [f"  ===> {node}: {message}" for node, message in sorted((response.get("Messages") or {}).items())]
+    lines += [f"  {key} [{count}/{response['NumNodes']}]" for key, count in sorted(keys.items())]
     return "\n".join(lines)
 
 

@@ -146,10 +146,10 @@ def _print_tree(context: Context, pairs: Sequence[Pair]) -> None:
 
 
 def _format_value(context: Context, pair: Pair) -> str:
-    encoded = pair.get("Value") or ""
+    encoded_value = pair.get("Value") or ""
     if context.on("base64"):
-        return str(encoded)
-    return base64.b64decode(encoded).decode("utf-8", "surrogateescape")
+        return str(encoded_value)
+    return base64.b64decode(encoded_value).decode("utf-8", "surrogateescape")
 
 
 def _format_details(context: Context, pair: Pair) -> str:
@@ -208,13 +208,13 @@ def run_put(context: Context, arguments: Sequence[str]) -> int:
 
 def _perform_write(context: Context, write: Call[bool]) -> bool:
     """Send a write with the expiry from -expire-after, and return whether it was applied. Raises Failure."""
-    after = context.text("expire-after") if "expire-after" in context.given else None
+    expire_after = context.text("expire-after") if "expire-after" in context.given else None
     try:
-        return context.api().body(with_expiry(write, after)).strip() == b"true"
+        return context.api().body(with_expiry(write, expire_after)).strip() == b"true"
     except ValueError as error:
         raise Failure(f"Error! Invalid -expire-after: {error}") from None
     except APIError as error:
-        reason = NO_EXPIRY if after and error.status == 404 else error
+        reason = NO_EXPIRY if expire_after and error.status == 404 else error
         raise Failure(f"Error! Failed writing data: {reason}") from None
 
 
@@ -247,8 +247,8 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     if context.on("cas") and context.on("recurse"):
         return context.print_error("Cannot specify both -cas and -recurse!")
     noun = "prefix" if context.on("recurse") else "key"
-    removal = call(delete_tree, key, {}) if context.on("recurse") else call(delete_key, key, index or None, {})
-    if not context.api().perform(f"Error! Did not delete {noun} {key}", removal) and context.on("cas"):
+    delete_call = call(delete_tree, key, {}) if context.on("recurse") else call(delete_key, key, index or None, {})
+    if not context.api().perform(f"Error! Did not delete {noun} {key}", delete_call) and context.on("cas"):
         return context.print_error(f"Error! Did not delete key {key}: CAS failed")
     context.print_line(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
     return 0
@@ -263,9 +263,9 @@ def run_export(context: Context, arguments: Sequence[str]) -> int:
     key = arguments[0].removeprefix("/") if arguments else ""
     context.wants_json()  # both formats are JSON
     if "backup" in context.given:
-        backup_pairs, expiring = _keys_in_backup(context, key)
+        backup_pairs, keys_with_expiry = _keys_in_backup(context, key)
         _print_export(context, backup_pairs)
-        _warn_of_omitted_expiries(context, expiring)
+        _warn_of_omitted_expiries(context, keys_with_expiry)
         return 0
     if "backup-key-file" in context.given:
         return context.print_error("Error! -backup-key-file needs -backup")
@@ -288,18 +288,19 @@ def _warn_of_lost_expiries(context: Context, api: API, prefix: str, pairs: Seque
     from pyconsul_agent.cli.expiries import expiring_keys
 
     try:
-        expiring = expiring_keys(api, [prefix]).intersection(pair["Key"] for pair in pairs)
+        keys_with_expiry = expiring_keys(api, [prefix]).intersection(pair["Key"] for pair in pairs)
     except APIError as error:
         context.err.write(f"Warning: cannot tell whether exported keys expire: {error}\n")
         return
-    _warn_of_omitted_expiries(context, expiring)
+    _warn_of_omitted_expiries(context, keys_with_expiry)
 
 
-def _warn_of_omitted_expiries(context: Context, expiring: set[str]) -> None:
+def _warn_of_omitted_expiries(context: Context, keys_with_expiry: set[str]) -> None:
     """Warn if exported keys expire, because Consul's export format has no field for that."""
-    if expiring:
+    if keys_with_expiry:
         context.err.write(
-            f"Warning: the export omits the expiry of {len(expiring)} of its keys, such as {quote(min(expiring))}. "
+            f"Warning: the export omits the expiry of {len(keys_with_expiry)} of its keys, "
+            f"such as {quote(min(keys_with_expiry))}. "
             "An import makes them permanent.\n"
         )
 
@@ -327,7 +328,7 @@ def _keys_in_backup(context: Context, prefix: str) -> tuple[list[Pair], set[str]
 
 
 def _print_export(context: Context, pairs: Sequence[Pair]) -> None:
-    rows = [{"key": p["Key"], "flags": p["Flags"], "value": p.get("Value") or ""} for p in pairs]
+    rows = [{"key": pair["Key"], "flags": pair["Flags"], "value": pair.get("Value") or ""} for pair in pairs]
     text = json.dumps(rows, indent="\t", ensure_ascii=False)
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")

@@ -29,7 +29,7 @@ from pyconsul_agent.wire.go.gojson_reader import decode, type_mismatch_error
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 from pyconsul_agent.wire.runtime_keys import ProgramFinder
 
-VALUE_BYTES_USUAL = 512 * 1024
+DEFAULT_VALUE_BYTES_MAX = 512 * 1024
 
 KeySizes = Sequence[tuple[str, int]]
 """Pairs of a key and a size in bytes."""
@@ -63,7 +63,7 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
     _warn_of_program_state(context, dict(keyed_entries))
     if context.on("dry-run"):
         return _print_diff(context, api, dict(keyed_entries)) or _report_failing_keys(context, api, keyed_entries)
-    doubt = _warn_of_removed_expiries(context, api, list(dict(keyed_entries)))
+    expiry_warning = _warn_of_removed_expiries(context, api, list(dict(keyed_entries)))
     # At a terminal, the output lines already show the progress.
     progress = Progress(context.err, "Importing", len(entries), unit="keys", visible=not context.out.isatty())
     with progress:
@@ -72,13 +72,13 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
                 # compat: if a key cannot be expressed as a URL path, Consul writes a different key or none.
                 api.body(_write(key, entry))
             except APIError as error:
-                rest = (
+                partial_import_note = (
                     f"\n{_describe_partial_import(written_count, len(keyed_entries), error)}" if written_count else ""
                 )
-                raise Failure(f"Error! Failed writing data for key {key}: {error}{rest}") from None
+                raise Failure(f"Error! Failed writing data for key {key}: {error}{partial_import_note}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
-    context.err.write(doubt)
+    context.err.write(expiry_warning)
     return 0
 
 
@@ -88,12 +88,13 @@ def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -
     If the agent cannot tell, return a warning to print after the import, which usually fails for the same reason.
     """
     try:
-        expiring = _expiring_among(api, keys)
+        keys_with_expiry = _expiring_among(api, keys)
     except APIError as error:
         return f"Warning: cannot tell whether the import removed an expiry: {error}\n"
-    if expiring:
+    if keys_with_expiry:
         context.err.write(
-            f"Warning: this import removes the expiry of {len(expiring)} of its keys, such as {quote(min(expiring))}. "
+            f"Warning: this import removes the expiry of {len(keys_with_expiry)} of its keys, "
+            f"such as {quote(min(keys_with_expiry))}. "
             "They become permanent.\n"
         )
     return ""
@@ -132,11 +133,11 @@ def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int
     for key, entry in entries.items():
         with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
             value, current_entry = from_base64(entry.value), _current_entry(api, key)
-        old, flags = (
+        old_value, flags = (
             (base64.b64decode(current_entry["Value"] or ""), current_entry["Flags"]) if current_entry else (b"", 0)
         )
         loses_expiry = key in keys_with_expiry
-        if current_entry and (old, flags) == (value, entry.flags) and not loses_expiry:
+        if current_entry and (old_value, flags) == (value, entry.flags) and not loses_expiry:
             continue
         added_count, changed_count = added_count + (not current_entry), changed_count + bool(current_entry)
         context.print_line(f"--- {printable(key) if current_entry else '/dev/null'}\n+++ {printable(key)}")
@@ -144,7 +145,7 @@ def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int
             context.print_line(f"Flags: {flags} -> {entry.flags}")
         if loses_expiry:
             context.print_line("Expiry: removed")
-        context.out.writelines(f"{line}\n" for line in diff_lines(old, value))
+        context.out.writelines(f"{line}\n" for line in diff_lines(old_value, value))
     unchanged_count = len(entries) - added_count - changed_count
     context.print_line(
         f"Dry run: {added_count} to add, {changed_count} to change, {unchanged_count} unchanged. Nothing was written."
@@ -166,10 +167,10 @@ def _report_failing_keys(context: Context, api: API, keyed_entries: Sequence[tup
     values = [(key, len(from_base64(entry.value))) for key, entry in keyed_entries]
     requests = [(key, len(_write(key, entry).body)) for key, entry in keyed_entries if not is_url_safe_key(key)]
     with fail_on_error("Error! Cannot tell whether the import would succeed", APIError):
-        stops = [*oversized_keys(api, values, requests), *_forbidden_keys(api, list(dict(keyed_entries)))]
-    for key, reason in stops:
+        blockers = [*oversized_keys(api, values, requests), *_forbidden_keys(api, list(dict(keyed_entries)))]
+    for key, reason in blockers:
         context.print_error(f"Error! The import would stop at key {printable(key)}: {reason}")
-    return 1 if stops else 0
+    return 1 if blockers else 0
 
 
 def _current_entry(api: API, key: str) -> Pair | None:
@@ -177,10 +178,10 @@ def _current_entry(api: API, key: str) -> Pair | None:
     read = call(read_any_key, key, {})
     if is_url_safe_key(key):
         return next(iter(api.json(read, absent=404) or ()), None)
-    answer = api.reply(read)
-    if answer.status == 409 and find_code(answer.body.decode(errors="replace"), ErrorCode.KEY_MISSING):
+    response = api.reply(read)
+    if response.status == 409 and find_code(response.body.decode(errors="replace"), ErrorCode.KEY_MISSING):
         return None
-    results = decode_body(expect_ok(answer).body)["Results"]
+    results = decode_body(expect_ok(response).body)["Results"]
     if not results:
         raise APIError("Permission denied")
     pair: Pair = results[0]["KV"]
@@ -203,8 +204,8 @@ def _parse_entry(item: object, number: int) -> Entry:
     try:
         entry = decode(Entry, item, lenient=True)
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
-        if "value" not in names and (unknown := names - EXPORTED_FIELDS):  # compat: Consul writes an empty value
-            raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown)}"')
+        if "value" not in names and (unknown_fields := names - EXPORTED_FIELDS):  # compat: Consul writes an empty value
+            raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown_fields)}"')
         for name, field_value in item.items() if isinstance(item, dict) else ():
             if name.lower() in ("namespace", "partition") and field_value not in (None, "", "default"):
                 raise ValueError(f"the {name.lower()} {json.dumps(field_value)} is a feature of Consul Enterprise")
@@ -228,9 +229,9 @@ def _key_problem(key: str, entry: Entry) -> str | None:
 
 def oversized_keys(api: API, values: KeySizes, transactions: KeySizes) -> Iterator[tuple[str, str]]:
     """Yield the keys that exceed a size limit, with the reason. Raises APIError."""
-    answer = api.reply(call(LocalAgent.info))
-    debug_config = (decode_body(answer.body).get("DebugConfig") or {}) if answer.status == 200 else {}
-    max_bytes = debug_config.get("KVMaxValueSize") or VALUE_BYTES_USUAL
+    response = api.reply(call(LocalAgent.info))
+    debug_config = (decode_body(response.body).get("DebugConfig") or {}) if response.status == 200 else {}
+    max_bytes = debug_config.get("KVMaxValueSize") or DEFAULT_VALUE_BYTES_MAX
     caveat = "" if debug_config else " by default (reading the agent's setting needs agent:read)"
     for key, size in values:
         if size > max_bytes:

@@ -44,8 +44,12 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             submit_node_operation(context, error_prefix, command_calls.node_operation("maintenance", query))
             target_suffix += f" on {node}"
         else:
-            switch = call(LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason"))
-            context.api().perform(error_prefix, switch if enable else switch.with_query({"reason": None}))
+            maintenance_call = call(
+                LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason")
+            )
+            context.api().perform(
+                error_prefix, maintenance_call if enable else maintenance_call.with_query({"reason": None})
+            )
     except Failure as failure:
         if candidates := _instance_ids(context, node, service):
             raise Failure(f"{failure}\n-service takes an ID. The instances of that service are: {candidates}") from None

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
 from pyconsul_agent.hostport import endpoint
 
-NOTHING_TO_SHOW = 2
+EXIT_NOTHING_TO_SHOW = 2
 COLOR_BY_STATUS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
 STATUS_COLUMN = re.compile(rf"^(.* {{2,}}\S+:\d+ {{2,}})({'|'.join(COLOR_BY_STATUS)})\b", re.MULTILINE)
 
@@ -34,19 +34,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli import legacy
 
         return legacy.members(context, address, matches_status)
-    listing = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
+    list_call = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
     extra_query = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
-    members = read_listing(context, "Error retrieving members", listing.with_query(extra_query))
+    members = read_listing(context, "Error retrieving members", list_call.with_query(extra_query))
     if isinstance(members, dict):  # Nomad has the same route
         return context.print_error(f"Error retrieving members: {NOT_AN_AGENT}")
     matching_members = [m for m in map(_with_segment, members or []) if matches_status(_status_name(m))]
     matching_members.sort(key=lambda m: (m["Tags"]["segment"], m["Name"]))
     if context.wants_json():
         context.print_json([{**member, "Status": _status_name(member)} for member in matching_members])
-        return 0 if matching_members else NOTHING_TO_SHOW
+        return 0 if matching_members else EXIT_NOTHING_TO_SHOW
     if not matching_members:
-        return NOTHING_TO_SHOW
+        return EXIT_NOTHING_TO_SHOW
     table = columnize(_detailed_rows(matching_members) if context.on("detailed") else _standard_rows(matching_members))
     context.print_line(_colorize(table) if supports_color(context.out, context.environ) else table)
     return 0
@@ -54,7 +54,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _colorize(table: str) -> str:
     """Return the table with each member's status colored."""
-    return STATUS_COLUMN.sub(lambda found: found[1] + colorize(found[2], COLOR_BY_STATUS[found[2]]), table)
+    return STATUS_COLUMN.sub(lambda match: match[1] + colorize(match[2], COLOR_BY_STATUS[match[2]]), table)
 
 
 def _status_matcher(pattern: str) -> Callable[[str], bool]:

@@ -60,8 +60,8 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
         if context.on("wan"):
             return context.print_error("-wan requires the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
-    removal = call(LocalAgent.force_leave, nodes[0], prune=context.on("prune"))
-    context.api().perform("Error force leaving", removal.with_query({"wan": context.on("wan")}))
+    force_leave_call = call(LocalAgent.force_leave, nodes[0], prune=context.on("prune"))
+    context.api().perform("Error force leaving", force_leave_call.with_query({"wan": context.on("wan")}))
     return 0
 
 

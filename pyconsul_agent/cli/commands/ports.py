@@ -30,8 +30,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             return context.print_error(f"Invalid port {text!r} in -ports: must be a number from 1 to {PORT_MAX}")
         ports.append(int(text))
     as_json = context.wants_json()
-    with ThreadPoolExecutor(DIALS_MAX) as threads:
-        results = zip(ports, threads.map(partial(dial_member, host), ports), strict=True)
+    with ThreadPoolExecutor(DIALS_MAX) as executor:
+        results = zip(ports, executor.map(partial(dial_member, host), ports), strict=True)
         if as_json:
             context.print_json([{"Host": host, "Port": port, "Open": not problem} for port, problem in results])
             return 0

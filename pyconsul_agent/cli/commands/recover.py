@@ -53,17 +53,17 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     except (ConsulError, OSError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         return context.print_error(f"Error reading a data directory: {reason}. Pass the directories of stopped servers")
-    best = max(survivors, key=lambda survivor: survivor.progress)
-    _show_survivors(context, survivors, best, compared_all=not other_peers)
-    if refusal := _refusal_reason(survivors, best, other_peers):
+    best_survivor = max(survivors, key=lambda survivor: survivor.progress)
+    _show_survivors(context, survivors, best_survivor, compared_all=not other_peers)
+    if refusal := _refusal_reason(survivors, best_survivor, other_peers):
         return context.print_error(refusal)
     lost_servers = [
         f"{address} ({name})"
-        for name, address in best.voters.items()
+        for name, address in best_survivor.voters.items()
         if name not in other_peers and all(name != candidate.node_id for candidate in survivors)
     ]
     context.print_line(f"\nLost servers: {', '.join(lost_servers) or 'none'}. Data stored only on them is lost.")
-    if best.is_enrolled:
+    if best_survivor.is_enrolled:
         context.print_line(UNDONE_REMOVALS_NOTICE)
         context.print_line("If they come back, start them one at a time: together they could form a second cluster.")
     else:
@@ -82,7 +82,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         except OSError as error:
             return context.print_error(f"Error writing to {candidate.data_dir}: {error.strerror}")
     context.print_line(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
-    if best.is_enrolled:
+    if best_survivor.is_enrolled:
         context.print_line(
             "When the servers have a leader, run `cluster takeover`. Then run `cluster retire` for each lost server, "
             "or `cluster remove` if its disk may still exist."
@@ -112,11 +112,15 @@ def _examine_data_dir(context: Context, env: Env, path: str) -> Survivor:
         return asyncio.run(look())
 
 
-def _show_survivors(context: Context, survivors: Sequence[Survivor], best: Survivor, *, compared_all: bool) -> None:
+def _show_survivors(
+    context: Context, survivors: Sequence[Survivor], best_survivor: Survivor, *, compared_all: bool
+) -> None:
     rows = [["Data directory", "ID", "Address", "Term", "Index", ""]]
-    first = "not compared with -peer" if not compared_all else "most data" if len(survivors) > 1 else "not compared"
+    best_label = (
+        "not compared with -peer" if not compared_all else "most data" if len(survivors) > 1 else "not compared"
+    )
     for candidate in survivors:
-        word = "behind" if candidate.progress < best.progress else first
+        word = "behind" if candidate.progress < best_survivor.progress else best_label
         rows.append(
             [
                 candidate.data_dir,
@@ -136,13 +140,15 @@ def _show_survivors(context: Context, survivors: Sequence[Survivor], best: Survi
             )
 
 
-def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, other_servers: Mapping[str, str]) -> str | None:
+def _refusal_reason(
+    survivors: Sequence[Survivor], best_survivor: Survivor, other_servers: Mapping[str, str]
+) -> str | None:
     """Return why the recovery must not proceed, or None if it is safe."""
     names = [candidate.node_id for candidate in survivors]
     if len(set(names)) < len(names):
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
-    if empty := [candidate.data_dir for candidate in survivors if candidate.reached and not candidate.last_index]:
-        return f"No part of the log is readable in {', '.join(empty)}. Use another server, or restore a backup"
+    if empty_dirs := [candidate.data_dir for candidate in survivors if candidate.reached and not candidate.last_index]:
+        return f"No part of the log is readable in {', '.join(empty_dirs)}. Use another server, or restore a backup"
     if non_voter_dirs := [candidate.data_dir for candidate in survivors if not candidate.address]:
         return (
             f"These servers were never voters, or have been removed: {', '.join(non_voter_dirs)}. Omit them; "
@@ -150,13 +156,19 @@ def _refusal_reason(survivors: Sequence[Survivor], best: Survivor, other_servers
         )
     for name, address in other_servers.items():
         if all(name not in candidate.voters for candidate in survivors):
-            return f"-peer {name} is not a voter according to these directories. Known voters: {', '.join(best.voters)}"
+            return (
+                f"-peer {name} is not a voter according to these directories. "
+                f"Known voters: {', '.join(best_survivor.voters)}"
+            )
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
-    surviving_voters = {*names, *other_servers} & best.voters.keys()
-    if have_quorum(best.voters, survivors, other_servers) and not any(candidate.recovering for candidate in survivors):
+    surviving_voters = {*names, *other_servers} & best_survivor.voters.keys()
+    if have_quorum(best_survivor.voters, survivors, other_servers) and not any(
+        candidate.recovering for candidate in survivors
+    ):
         return (
-            f"{len(surviving_voters)} of {len(best.voters)} voters are left, which is a quorum: just start them, "
+            f"{len(surviving_voters)} of {len(best_survivor.voters)} voters are left, "
+            "which is a quorum: just start them, "
             "and nothing is lost"
         )
     return None

@@ -51,24 +51,26 @@ def _fetch_local_node_name(api: API, wan: bool) -> str:
 def _lan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]:
     """Return the nodes' coordinates in a segment that both belong to."""
     rows = api.json(call(Operator.coordinates)) or []
-    sets = [{row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names]
-    shared_segments = sorted(set(sets[0]) & set(sets[1]))
+    coordinate_sets = [
+        {row["Segment"]: row["Coord"] for row in rows if row["Node"].lower() == name.lower()} for name in names
+    ]
+    shared_segments = sorted(set(coordinate_sets[0]) & set(coordinate_sets[1]))
     if shared_segments:
-        return [coordinates[shared_segments[0]] for coordinates in sets]
+        return [coordinates[shared_segments[0]] for coordinates in coordinate_sets]
     # Consul blames the first node here, even if only the second is unknown, unless only the first has a coordinate.
-    return [next(iter(sets[0].values()), None), None]
+    return [next(iter(coordinate_sets[0].values()), None), None]
 
 
 def _wan_coordinates(api: API, names: Sequence[str]) -> list[OptionalCoordinate]:
     """Return the servers' coordinates in an area that both belong to."""
-    maps = api.json(call(Operator.wan_coordinates)) or []
+    datacenter_maps = api.json(call(Operator.wan_coordinates)) or []
     areas: list[dict[str, OptionalCoordinate]] = []
     for name in names:
         node, _, datacenter = name.partition(".")
         areas.append(
             {
                 entry["AreaID"]: row["Coord"]
-                for entry in maps
+                for entry in datacenter_maps
                 if entry["Datacenter"] == datacenter
                 for row in entry["Coordinates"] or []
                 if row["Node"].partition(".")[0].lower() == node.lower()

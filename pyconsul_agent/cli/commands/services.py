@@ -94,7 +94,7 @@ def to_request_body(definition: ServiceDefinition) -> Body:
 def _non_default_fields(value: Any) -> Body:
     """Return the fields of a struct that differ from their defaults."""
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
-    return {name: item for name, item, unset in rows if item != unset}
+    return {name: item for name, item, default in rows if item != default}
 
 
 def _to_request_body(value: Any) -> Any:

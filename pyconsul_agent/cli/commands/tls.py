@@ -34,7 +34,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("-additional-name-constraint requires -name-constraint")
     permitted_domains = [*constraints, domain, "localhost"] if context.on("name-constraint") else []
     try:
-        pem, key_pem = make_authority(
+        cert_pem, key_pem = make_authority(
             days=context.number("days"),
             domain=domain,
             common_name=context.text("common-name"),
@@ -43,7 +43,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
-    save_new(context, certificate, pem, 0o644)
+    save_new(context, certificate, cert_pem, 0o644)
     save_new(context, key, key_pem, 0o600)
     return 0
 
@@ -75,7 +75,7 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         context.print_line(SERVER_WARNING)
     context.print_line(f"==> Using {ca_name} and {ca_key_name}")
     try:
-        pem, key_pem = sign(
+        cert_pem, key_pem = sign(
             kind,
             ca,
             ca_key,
@@ -88,7 +88,7 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
-    save_new(context, certificate, pem, 0o644)
+    save_new(context, certificate, cert_pem, 0o644)
     save_new(context, key, key_pem, 0o600)
     return 0
 

@@ -45,40 +45,42 @@ export CONSUL_CLIENT_KEY={key}
 
 def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     """Create the directory, or renew the certificates in it."""
-    folder = Path(context.text("out")).absolute()
+    directory = Path(context.text("out")).absolute()
     renew = context.on("renew")
-    if folder.exists() and not renew:
-        return context.print_error(f"{folder} already exists; use -renew to create new certificates in it")
+    if directory.exists() and not renew:
+        return context.print_error(f"{directory} already exists; use -renew to create new certificates in it")
     try:
         authority = (
-            _load_existing_ca(folder) if renew else make_authority(days=CA_VALIDITY_DAYS, domain=context.text("domain"))
+            _load_existing_ca(directory)
+            if renew
+            else make_authority(days=CA_VALIDITY_DAYS, domain=context.text("domain"))
         )
-        names = _certificate_names(context, folder / "server" / CERTIFICATE)
+        names = _certificate_names(context, directory / "server" / CERTIFICATE)
         pairs_by_kind = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in MACHINE_KINDS}
-        expires_at, authority_ends = _expiry_of(pairs_by_kind["server"][0]), _expiry_of(authority[0])
+        expires_at, ca_expires_at = _expiry_of(pairs_by_kind["server"][0]), _expiry_of(authority[0])
         if not renew:
-            _write_authority(folder / "ca", authority)
+            _write_authority(directory / "ca", authority)
         for kind, pair in pairs_by_kind.items():
-            _write_machine_files(context, folder / kind, kind, authority[0], pair)
+            _write_machine_files(context, directory / kind, kind, authority[0], pair)
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
     except OSError as error:
         return context.print_error(f"open {error.filename}: {(error.strerror or '').lower()}")
     install_dir = Path(context.text("installed")) if context.text("installed") else None
     context.print_line(
-        _renewal_summary(folder, expires_at.date())
+        _renewal_summary(directory, expires_at.date())
         if renew and not install_dir
-        else _summary(folder, install_dir, expires_at.date())
+        else _summary(directory, install_dir, expires_at.date())
     )
-    if expires_at == authority_ends:
+    if expires_at == ca_expires_at:
         context.print_line(
             "Their CA expires on the same date: replace it before then (docs/guides/tls.md#replacing-the-authority)."
         )
     return 0
 
 
-def _load_existing_ca(folder: Path) -> CertificateAndKey:
-    certificate, key = (folder / "ca" / AUTHORITY).read_bytes(), (folder / "ca" / KEY).read_bytes()
+def _load_existing_ca(directory: Path) -> CertificateAndKey:
+    certificate, key = (directory / "ca" / AUTHORITY).read_bytes(), (directory / "ca" / KEY).read_bytes()
     if (expires_at := _expiry_of(certificate)) <= datetime.datetime.now(datetime.UTC):
         raise Refused(f"the CA expired on {expires_at.date()}: create a new directory, without -renew")
     return certificate, key
@@ -117,35 +119,35 @@ def _certificate_names(context: Context, previous_path: Path) -> dict[str, Any]:
     return names
 
 
-def _write_authority(folder: Path, authority: CertificateAndKey) -> None:
-    folder.parent.mkdir(parents=True)
-    folder.mkdir(mode=0o700)
-    _write(folder / KEY, authority[1], 0o600)
-    _write(folder / AUTHORITY, authority[0], 0o644)
+def _write_authority(directory: Path, authority: CertificateAndKey) -> None:
+    directory.parent.mkdir(parents=True)
+    directory.mkdir(mode=0o700)
+    _write(directory / KEY, authority[1], 0o600)
+    _write(directory / AUTHORITY, authority[0], 0o644)
 
 
-def _write_machine_files(context: Context, folder: Path, kind: str, ca: bytes, pair: CertificateAndKey) -> None:
+def _write_machine_files(context: Context, directory: Path, kind: str, ca: bytes, pair: CertificateAndKey) -> None:
     """Write the files for one kind of machine, with settings that refer to their installed paths."""
-    folder.mkdir(exist_ok=True, mode=0o755)
-    _write(folder / KEY, pair[1], 0o600)
-    _write(folder / CERTIFICATE, pair[0], 0o644)
-    _write(folder / AUTHORITY, ca, 0o644)
-    install_dir = folder if kind == "cli" or not context.text("installed") else Path(context.text("installed"))
-    places = {
+    directory.mkdir(exist_ok=True, mode=0o755)
+    _write(directory / KEY, pair[1], 0o600)
+    _write(directory / CERTIFICATE, pair[0], 0o644)
+    _write(directory / AUTHORITY, ca, 0o644)
+    install_dir = directory if kind == "cli" or not context.text("installed") else Path(context.text("installed"))
+    paths_by_name = {
         "ca": str(install_dir / AUTHORITY),
         "certificate": str(install_dir / CERTIFICATE),
         "key": str(install_dir / KEY),
     }
     if kind == "cli":
-        quoted_paths = {name: shlex.quote(path) for name, path in places.items()}
+        quoted_paths = {name: shlex.quote(path) for name, path in paths_by_name.items()}
         _write(
-            folder / "env",
-            ENV_FILE_TEMPLATE.format(here=shlex.quote(str(folder / "env")), **quoted_paths).encode(),
+            directory / "env",
+            ENV_FILE_TEMPLATE.format(here=shlex.quote(str(directory / "env")), **quoted_paths).encode(),
             0o644,
         )
-    elif context.text("installed") or not (folder / "tls.hcl").exists():  # a renewal leaves the settings alone
-        quoted_paths = {name: _quote_hcl_path(path) for name, path in places.items()}
-        _write(folder / "tls.hcl", CONFIG_TEMPLATE.format(**quoted_paths).encode(), 0o644)
+    elif context.text("installed") or not (directory / "tls.hcl").exists():  # a renewal leaves the settings alone
+        quoted_paths = {name: _quote_hcl_path(path) for name, path in paths_by_name.items()}
+        _write(directory / "tls.hcl", CONFIG_TEMPLATE.format(**quoted_paths).encode(), 0o644)
 
 
 def _quote_hcl_path(path: str) -> str:
@@ -155,36 +157,36 @@ def _quote_hcl_path(path: str) -> str:
 
 def _write(path: Path, data: bytes, mode: int) -> None:
     """Write a file atomically. A key is never readable by others, even briefly."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent)  # its mode is 0600
+    descriptor, temp_path = tempfile.mkstemp(dir=path.parent)  # its mode is 0600
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
-        os.chmod(temporary, mode)
-        os.replace(temporary, path)
+        os.chmod(temp_path, mode)
+        os.replace(temp_path, path)
     except BaseException:
-        os.unlink(temporary)
+        os.unlink(temp_path)
         raise
 
 
-def _renewal_summary(folder: Path, expires_on: datetime.date) -> str:
+def _renewal_summary(directory: Path, expires_on: datetime.date) -> str:
     return (
-        f"New certificates are in {folder}/server, client and cli; the agents' settings are unchanged.\nCopy them "
+        f"New certificates are in {directory}/server, client and cli; the agents' settings are unchanged.\nCopy them "
         f"over the old ones, and running agents reload them. They expire on {expires_on}."
     )
 
 
-def _summary(folder: Path, install_dir: Path | None, expires_on: datetime.date) -> str:
+def _summary(directory: Path, install_dir: Path | None, expires_on: datetime.date) -> str:
     destination_note = f", to {install_dir}" if install_dir else ", to the same place"
     return f"""\
-==> {folder}/server  copy it to each server{destination_note}
-==> {folder}/client  copy it to each other agent{destination_note}
-==> {folder}/cli     for users of the command line
-==> {folder}/ca      signs more certificates: keep it safe, and do not copy it
+==> {directory}/server  copy it to each server{destination_note}
+==> {directory}/client  copy it to each other agent{destination_note}
+==> {directory}/cli     for users of the command line
+==> {directory}/ca      signs more certificates: keep it safe, and do not copy it
 
 Start each agent with one more option:
-    -config-file={install_dir or folder / "server"}/tls.hcl{"" if install_dir else "     (others: client/tls.hcl)"}
+    -config-file={install_dir or directory / "server"}/tls.hcl{"" if install_dir else "     (others: client/tls.hcl)"}
 Then, for the command line:
-    . {folder}/cli/env
+    . {directory}/cli/env
 
 The certificates expire on {expires_on}. Agents warn weeks in advance. `tls quickstart -renew` creates new ones.
 Copy them over the old ones, and running agents reload them."""

@@ -124,14 +124,14 @@ def find_faults(observations: AgentObservations) -> list[str]:
         faults += _isolation_reasons(observations)
     if not observations.leader:
         faults += _duplicate_nodes(observations, is_alone=not alive_peers)
-        unknown = (
+        fallback_reason = (
             "the servers report no reason" if observations.is_server else "run this command on a server to see why"
         )
         if not any(
             finding["Severity"] == CRITICAL and finding["Node"] in ("", observations.name)
             for finding in observations.findings or ()
         ):
-            faults.append(f"there is no leader: {ERROR_CLASS_PATTERN.sub('', observations.reason) or unknown}")
+            faults.append(f"there is no leader: {ERROR_CLASS_PATTERN.sub('', observations.reason) or fallback_reason}")
         return faults
     if observations.catalog_error:
         return [
@@ -159,8 +159,8 @@ def find_faults(observations: AgentObservations) -> list[str]:
         faults.append(
             "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
         )
-    if missing := [name for name in alive_peers if name not in observations.catalog]:
-        faults.append(f"these members are not in the catalog yet: {', '.join(missing)}")
+    if missing_names := [name for name in alive_peers if name not in observations.catalog]:
+        faults.append(f"these members are not in the catalog yet: {', '.join(missing_names)}")
     if observations.is_follower and not alive_peers and len(observations.catalog) > 1:
         faults.append("the agent follows the leader, but gossip shows no other members yet: is port 8301 open?")
     return faults
@@ -184,16 +184,18 @@ def _isolation_reasons(observations: AgentObservations) -> list[str]:
         if dial_error
     ]
     if len(faults) < len(observations.dialled):
-        answering = ", ".join(address for address, dial_error in observations.dialled.items() if not dial_error)
+        reachable_addresses = ", ".join(
+            address for address, dial_error in observations.dialled.items() if not dial_error
+        )
         reason = (
             _flatten_multi_error(observations.join_error)
             or "check that it uses the same gossip key and datacenter, and that the address is not this agent's own"
         )
-        faults.append(f"{answering} responds, but does not accept this agent as a member: {reason}")
+        faults.append(f"{reachable_addresses} responds, but does not accept this agent as a member: {reason}")
     faults += [
-        f"{address} uses the usual port for {use}, but members join on port 8301 (ports.serf_lan)"
+        f"{address} uses the usual port for {protocol}, but members join on port 8301 (ports.serf_lan)"
         for address in observations.dialled
-        if (use := NON_GOSSIP_PORTS.get(address.rpartition(":")[2]))
+        if (protocol := NON_GOSSIP_PORTS.get(address.rpartition(":")[2]))
     ]
     return faults
 
@@ -224,7 +226,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     agent_info = api.json(call(LocalAgent.info))
     if not isinstance(agent_info, dict) or "Config" not in agent_info:  # Nomad has the same route
         raise APIError(NOT_AN_AGENT)
-    config, debug = agent_info["Config"], agent_info.get("DebugConfig") or {}
+    config, debug_config = agent_info["Config"], agent_info.get("DebugConfig") or {}
     name = config["NodeName"]
     member_rows = api.json(call(LocalAgent.members).with_query({"release": "1"}))
     members = {member["Name"]: member["Status"] for member in member_rows}
@@ -233,13 +235,15 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     is_cut_off = any(
         finding["Kind"] in RPC_BLOCKING_KINDS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
     )
-    leader, rate_limited = ("", "") if is_cut_off else _leader(api)
-    rows, unread = _fetch_nodes(api) if leader else ([], None)
-    is_refused = unread is not None and unread.status == 403
-    checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not unread else []
-    is_alone = not any(state == ALIVE for other, state in members.items() if other != name)
-    join = [*(debug.get("RetryJoinLAN") or []), *(debug.get("StartJoinAddrsLAN") or [])] if is_alone else []
-    own_member, port = agent_info.get("Member") or {}, int(debug.get("SerfPortLAN") or 8301)
+    leader, rate_limit_error = ("", "") if is_cut_off else _leader(api)
+    rows, catalog_error = _fetch_nodes(api) if leader else ([], None)
+    is_refused = catalog_error is not None and catalog_error.status == 403
+    checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not catalog_error else []
+    is_alone = not any(state == ALIVE for member_name, state in members.items() if member_name != name)
+    join = (
+        [*(debug_config.get("RetryJoinLAN") or []), *(debug_config.get("StartJoinAddrsLAN") or [])] if is_alone else []
+    )
+    own_member, port = agent_info.get("Member") or {}, int(debug_config.get("SerfPortLAN") or 8301)
     join = [
         address for address in join if split(address, port) != (own_member.get("Addr"), str(own_member.get("Port")))
     ]
@@ -255,12 +259,14 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         join_error=agent_info["Stats"]["agent"].get("join_error", ""),
         name_taken_by=agent_info["Stats"]["agent"].get("name_taken_by", ""),
         dialled={address: dial(address, port) or "" for address in join},
-        dns=next((url[len(UDP_SCHEME) :] for url in debug.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""),
-        domain=(debug.get("DNSDomain") or "consul").strip("."),
-        has_acls=debug.get("ACLsEnabled") is True,
+        dns=next(
+            (url[len(UDP_SCHEME) :] for url in debug_config.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""
+        ),
+        domain=(debug_config.get("DNSDomain") or "consul").strip("."),
+        has_acls=debug_config.get("ACLsEnabled") is True,
         is_refused=is_refused,
-        catalog_error="" if unread is None or is_refused else str(unread),
-        rate_limited=rate_limited,
+        catalog_error="" if catalog_error is None or is_refused else str(catalog_error),
+        rate_limited=rate_limit_error,
         is_follower=agent_info["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
@@ -380,10 +386,10 @@ def _findings_of(observations: AgentObservations) -> Sequence[Mapping[str, str]]
     if observations.findings is not None:
         return observations.findings
     summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
-    unknown = _make_finding(
+    unknown_finding = _make_finding(
         "agent-unobserved", UNKNOWN, observations.name, summary, "Check the agent's log, or upgrade it to this release."
     )
-    return [unknown, *(_make_finding("divergence", WARNING, "", line) for line in observations.divergence)]
+    return [unknown_finding, *(_make_finding("divergence", WARNING, "", line) for line in observations.divergence)]
 
 
 def _make_finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
@@ -395,8 +401,8 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     """Print an outcome as text, and return the exit code."""
     observations = outcome.seen
     if observations is not None and not outcome.faults and observations.leader:
-        alive = sum(state == ALIVE for state in observations.members.values())
-        context.print_line(f"{observations.name} is in a cluster of {alive}, its leader is {observations.leader}")
+        alive_count = sum(state == ALIVE for state in observations.members.values())
+        context.print_line(f"{observations.name} is in a cluster of {alive_count}, its leader is {observations.leader}")
     releases = observations.releases if observations else {}
     for release in sorted(set(releases.values())):
         context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
@@ -443,7 +449,7 @@ def _settling_time_s(outcome: Outcome) -> float:
     return SETTLE_WAIT_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
 
 
-def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
+def _wait_until_healthy(make_clients: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     """Poll until there are no critical problems.
 
     Then wait briefly for the findings that appear only because an agent has just started.
@@ -451,7 +457,7 @@ def _wait_until_healthy(apis: Callable[[], Iterable[API]], wait_s: float) -> Out
     deadline, working_since = time.monotonic() + wait_s, math.inf
     stop_at = deadline
     while True:
-        outcome = diagnose_agent(apis(), dial_member)
+        outcome = diagnose_agent(make_clients(), dial_member)
         if not outcome.is_broken:
             working_since = min(working_since, time.monotonic())
             stop_at = min(deadline, working_since + _settling_time_s(outcome))
@@ -464,8 +470,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Examine the agent, and return exit code 1 if something is broken, or 0 otherwise."""
     if arguments:
         return context.print_error("Too many arguments (expected 0)")
-    if (form := context.text("format")) not in ("pretty", "json"):
-        return context.print_error(f"Invalid format {form!r}: must be pretty or json")
+    if (output_format := context.text("format")) not in ("pretty", "json"):
+        return context.print_error(f"Invalid format {output_format!r}: must be pretty or json")
     problems: list[str] = []
     outcome = _wait_until_healthy(
         lambda: (
@@ -486,7 +492,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         outcome = replace(
             outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, observations.name, summary)]
         )
-    return (_print_json if form == "json" else print_outcome)(context, outcome)
+    return (_print_json if output_format == "json" else print_outcome)(context, outcome)
 
 
 def _no_agent_message(error: APIError) -> str:

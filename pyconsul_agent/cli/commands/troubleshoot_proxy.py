@@ -64,8 +64,12 @@ def _active_serial_numbers(config: EnvoyConfig) -> set[int]:
 
 def _is_draining_certificate(context: Json, serials: set[int]) -> bool:
     """Return whether only a draining listener has this certificate. Envoy lists it for up to ten more minutes."""
-    inline = [certificate for certificate in context.get("cert_chain", ()) if certificate.get("path") == "<inline>"]
-    return bool(serials) and any(int(certificate["serial_number"], 16) not in serials for certificate in inline)
+    inline_certificates = [
+        certificate for certificate in context.get("cert_chain", ()) if certificate.get("path") == "<inline>"
+    ]
+    return bool(serials) and any(
+        int(certificate["serial_number"], 16) not in serials for certificate in inline_certificates
+    )
 
 
 def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
@@ -93,38 +97,38 @@ def check_statistics(stats: Json, config: EnvoyConfig) -> Iterator[Result]:
 
 def check_upstream(name: str, paths: Sequence[TrafficPath], config: EnvoyConfig, statuses: Json) -> Iterator[Result]:
     """Check the listener, routes, clusters and endpoints of an upstream. `statuses` is the response of `/clusters`."""
-    of_upstream = f'for upstream "{name}"'
+    upstream_label = f'for upstream "{name}"'
     if not paths:
         action = (
             "`troubleshoot upstreams` lists the upstreams. A transparent proxy only has the upstreams that intentions "
             "allow. For an API gateway, read the `Status` of the route"
         )
-        yield Result(f"No listener {of_upstream}", action)
+        yield Result(f"No listener {upstream_label}", action)
         return
-    results = [Result(f"Listener {of_upstream} found")]
+    results = [Result(f"Listener {upstream_label} found")]
     if any(path.missing_routes for path in paths):
-        results.append(Result(f"No route {of_upstream}", CHECK_AGENT_ADVICE))
+        results.append(Result(f"No route {upstream_label}", CHECK_AGENT_ADVICE))
     elif any(path.is_http for path in paths):
-        results.append(Result(f"Route {of_upstream} found"))
+        results.append(Result(f"Route {upstream_label} found"))
     clusters = sorted({cluster for path in paths for cluster in path.clusters})
     if not clusters:
         results.append(Result("No clusters found on route or listener", CHECK_AGENT_ADVICE))
     hosts = {status["name"]: status.get("host_statuses", ()) for status in statuses.get("cluster_statuses", ())}
     for cluster in clusters:
-        results += _check_cluster(cluster, of_upstream, config, hosts)
+        results += _check_cluster(cluster, upstream_label, config, hosts)
     yield from results
     if not any(result.action for result in results):
         yield Result("Upstream resources are valid")
 
 
 def _check_cluster(
-    name: str, of_upstream: str, config: EnvoyConfig, hosts: Mapping[str, Sequence[Json]]
+    name: str, upstream_label: str, config: EnvoyConfig, hosts: Mapping[str, Sequence[Json]]
 ) -> Iterator[Result]:
     cluster = config.clusters.get(name)
     if cluster is None:
-        yield Result(f'No cluster "{name}" {of_upstream}', CHECK_AGENT_ADVICE)
+        yield Result(f'No cluster "{name}" {upstream_label}', CHECK_AGENT_ADVICE)
         return
-    yield Result(f'Cluster "{name}" {of_upstream} found')
+    yield Result(f'Cluster "{name}" {upstream_label} found')
     if cluster.get("type") == "ORIGINAL_DST":
         yield Result(f'Cluster "{name}" passes connections through, so it has no endpoints to check')
         return
@@ -132,16 +136,16 @@ def _check_cluster(
     label = f'aggregate cluster "{name}"' if members else f'cluster "{name}"'
     endpoints = [host for member in members or [name] for host in hosts.get(member, ())]
     if any(map(_is_healthy, endpoints)):
-        yield Result(f"Healthy endpoints for {label} {of_upstream} found")
+        yield Result(f"Healthy endpoints for {label} {upstream_label} found")
     elif endpoints:
         action = (
             "Either the endpoints' health checks are failing (see `status`), or Envoy has ejected them after repeated "
             "errors"
         )
-        yield Result(f"No healthy endpoints for {label} {of_upstream}", action)
+        yield Result(f"No healthy endpoints for {label} {upstream_label}", action)
     else:
         action = "Check that the service is registered with a sidecar, and that Envoy's token may read it and its nodes"
-        yield Result(f"No healthy endpoints for {label} {of_upstream}", action)
+        yield Result(f"No healthy endpoints for {label} {upstream_label}", action)
 
 
 def _is_healthy(host: Json) -> bool:

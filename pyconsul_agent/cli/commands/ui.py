@@ -34,14 +34,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure("Error: a browser cannot open a Unix socket: pass -http-addr with a host and a port")
         path = f"/{ui_config.get('ContentPath', 'ui').strip('/')}/".replace("//", "/")
         address = api.url(Call("GET", quote(path), bytes, {}))
-        answer = api.reply(command_calls.login_code(_user_name(context)))
-        if answer.status == 404:
+        response = api.reply(command_calls.login_code(_user_name(context)))
+        if response.status == 404:
             context.print_line(address)
             context.err.write("This URL does not log you in: only enrolled agents create login codes.\n")
             return 0
-        if answer.status == 403:
+        if response.status == 403:
             raise Failure(f"Error: the token is not permitted to create a login code: {PERMISSION_HINT}")
-        login = decode_body(expect_ok(answer).body)
+        login = decode_body(expect_ok(response).body)
     context.print_line(f"{address}#login={login['Code']}")
     context.err.write(
         f"This URL logs in one browser as an administrator, and is valid for {login['TTL'] // 60} minutes.\n"
@@ -69,9 +69,9 @@ def _first_accepted_client(context: Context) -> tuple[API, Any]:
     """
     problems: list[str] = []
     for api in candidate_clients(context, problems, ADMIN_FILE):
-        if (answer := api.reply(call(LocalAgent.info))).status != 403:
-            return api, decode_body(expect_ok(answer).body)
-    raise Failure(f"Error: {'; '.join([answer.body.decode(errors='replace').strip(), *problems, PERMISSION_HINT])}")
+        if (response := api.reply(call(LocalAgent.info))).status != 403:
+            return api, decode_body(expect_ok(response).body)
+    raise Failure(f"Error: {'; '.join([response.body.decode(errors='replace').strip(), *problems, PERMISSION_HINT])}")
 
 
 UI = Command(

@@ -62,11 +62,11 @@ def _clean_environ(context: Context) -> Mapping[str, str]:
 
 
 def _upgrade(context: Context, requirements: Sequence[str]) -> int:
-    active = _active_environment()
+    active_environment = _active_environment()
     context.err.write(f"Installing {requirements[0]}\n")
-    release = releases.build(requirements, active, _clean_environ(context))
+    release = releases.build(requirements, active_environment, _clean_environ(context))
     try:
-        return _activate_release(context, release, active)
+        return _activate_release(context, release, active_environment)
     finally:
         if _active_environment() == release:
             releases.prune(release)
@@ -74,16 +74,16 @@ def _upgrade(context: Context, requirements: Sequence[str]) -> int:
             releases.discard(release)
 
 
-def _activate_release(context: Context, release: Path, active: Path | None) -> int:
+def _activate_release(context: Context, release: Path, active_environment: Path | None) -> int:
     program = releases.release_program(release)
-    if active is not None and releases.is_same(release, active):
-        releases.link_commands(active, active)
+    if active_environment is not None and releases.is_same(release, active_environment):
+        releases.link_commands(active_environment, active_environment)
         context.print_line(
-            f"Nothing to do: {releases.version_of(releases.release_program(active))} is already installed."
+            f"Nothing to do: {releases.version_of(releases.release_program(active_environment))} is already installed."
         )
         return 0
     if systemd.installed_unit() is None:
-        releases.link_commands(release, active)
+        releases.link_commands(release, active_environment)
         if releases.linked_environment() != release:
             raise Failure(
                 f"Error: {releases.COMMAND_PATH} belongs to another installation: remove that "

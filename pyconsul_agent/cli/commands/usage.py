@@ -23,14 +23,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Too many arguments (expected 0)")
     if context.on("billable") and context.on("connect"):
         return context.print_error("Cannot specify both -billable and -connect")
-    counting = call(Operator.usage).with_query({"global": context.on("all-datacenters")})
+    usage_call = call(Operator.usage).with_query({"global": context.on("all-datacenters")})
     with fail_on_error("Error fetching usage information", APIError):
-        answer = context.api().json(counting, absent=404)
-    if answer is None:
+        response = context.api().json(usage_call, absent=404)
+    if response is None:
         return context.print_error(
             f"This command requires an agent with present_version {first_version_with('operator_usage')} or later"
         )
-    usage = dict(sorted(answer["Usage"].items()))
+    usage = dict(sorted(response["Usage"].items()))
     if context.wants_json():
         context.print_json(usage)
         return 0

@@ -14,7 +14,7 @@ from pyconsul_agent.errors import ConfigError
 if TYPE_CHECKING:
     from pyconsul_agent.config.options import Options
 
-VALID_ELSEWHERE = (
+CANNOT_START_NOTICE = (
     "The configuration is valid, but an agent cannot start with it until you provide the missing items above."
 )
 
@@ -37,9 +37,9 @@ def validate_options(
         list_flags=assumed_flags, paths=tuple(paths), config_format=config_format, environ=context.environ
     )
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
-    judgment = importlib.import_module("pyconsul_agent.app.preflight")
-    judgment.check_options(options, context.environ)
-    return options, start_warnings(options) + judgment.preflight_warnings(options, env)
+    preflight = importlib.import_module("pyconsul_agent.app.preflight")
+    preflight.check_options(options, context.environ)
+    return options, start_warnings(options) + preflight.preflight_warnings(options, env)
 
 
 def run(context: Context, paths: Sequence[str]) -> int:
@@ -58,7 +58,7 @@ def run(context: Context, paths: Sequence[str]) -> int:
         for warning in warnings:
             context.print_error(warning)
         is_stopped = any(warning.endswith(CANNOT_START_SUFFIX) for warning in warnings)
-        context.print_line(VALID_ELSEWHERE if is_stopped else "Configuration is valid!")
+        context.print_line(CANNOT_START_NOTICE if is_stopped else "Configuration is valid!")
     return 0
 
 

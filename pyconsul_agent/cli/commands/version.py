@@ -27,19 +27,22 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             f"{PRESENT_VERSION_VARIABLE} cannot be {requested_version!r}. "
             f"Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
         )
-    consul_version, with_own = PRESENTABLE_VERSIONS[requested_version].version, context.program == "pyconsul"
-    form = context.text("format")
-    if form == "json":
-        rpc = {"Default": PROTOCOL_VERSION, "Min": PROTOCOL_VERSION_MIN, "Max": PROTOCOL_VERSION_MAX}
-        version = {"Version": consul_version, "Revision": CONSUL_REVISION, "Prerelease": "", "RPC": rpc}
-        if with_own:
+    consul_version, show_pyconsul_version = (
+        PRESENTABLE_VERSIONS[requested_version].version,
+        context.program == "pyconsul",
+    )
+    output_format = context.text("format")
+    if output_format == "json":
+        rpc_versions = {"Default": PROTOCOL_VERSION, "Min": PROTOCOL_VERSION_MIN, "Max": PROTOCOL_VERSION_MAX}
+        version = {"Version": consul_version, "Revision": CONSUL_REVISION, "Prerelease": "", "RPC": rpc_versions}
+        if show_pyconsul_version:
             version["PyconsulVersion"] = VERSION
         context.print_line(json.dumps(version, indent=3))
         return 0
-    if form != "pretty":
-        return context.print_error(f"Unknown format: {form}")
+    if output_format != "pretty":
+        return context.print_error(f"Unknown format: {output_format}")
     revision = f"Revision {CONSUL_REVISION}\n" if CONSUL_REVISION else ""
-    pyconsul_line = f"pyconsul v{VERSION}\n" if with_own else ""
+    pyconsul_line = f"pyconsul v{VERSION}\n" if show_pyconsul_version else ""
     context.print_line(
         f"Consul v{consul_version}\n{revision}{pyconsul_line}Protocol {PROTOCOL_VERSION} spoken by default, "
         "understands "

@@ -57,12 +57,15 @@ class AccessFiles:
 def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     """Parse the policy and role files, adding a message to `errors` for each invalid file."""
     access_files = AccessFiles()
-    metas = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
+    meta_files = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
     _read_each(
-        [file for file in directory.files[POLICIES] if file not in metas], _parse_policy, access_files.policies, errors
+        [file for file in directory.files[POLICIES] if file not in meta_files],
+        _parse_policy,
+        access_files.policies,
+        errors,
     )
     _read_each(directory.files[ROLES], _parse_role, access_files.roles, errors)
-    for file in metas:
+    for file in meta_files:
         name = file.name.removesuffix(META_SUFFIX)
         try:
             if name.lower() not in access_files.policies:
@@ -110,8 +113,8 @@ def _without_underscores(value: Any) -> Any:
 
 def _parse_policy_meta(file: File) -> Document:
     document = _parse_document(file)
-    if unknown := sorted(document.keys() - map(str.lower, META_FIELDS)):
-        raise ValueError(f'unknown key "{unknown[0]}"; the keys are {" and ".join(META_FIELDS)}')
+    if unknown_keys := sorted(document.keys() - map(str.lower, META_FIELDS)):
+        raise ValueError(f'unknown key "{unknown_keys[0]}"; the keys are {" and ".join(META_FIELDS)}')
     policy, _ = mapstructure.decode(ACLPolicy, document)
     return {"Description": policy.description, "Datacenters": list(policy.datacenters or ())}
 
@@ -188,24 +191,24 @@ class _Planner:
 
     def _token_uses(self, token: Document, stored_object: Document) -> bool:
         """Return whether a token has a policy or role, directly or through one of its roles."""
-        granting = {role["ID"] for role in self.roles.values() if stored_object["ID"] in _linked_ids(role)}
-        return not _linked_ids(token).isdisjoint({stored_object["ID"], *granting})
+        granting_role_ids = {role["ID"] for role in self.roles.values() if stored_object["ID"] in _linked_ids(role)}
+        return not _linked_ids(token).isdisjoint({stored_object["ID"], *granting_role_ids})
 
     def _require_force_if_used(self, verb: str, change: Change, stored_object: Document) -> None:
         """Refuse to prune or empty a policy or role that tokens use, unless -force was given."""
-        users = [_token_name(token) for token in self._tokens if self._token_uses(token, stored_object)]
-        if not users:
+        token_names = [_token_name(token) for token in self._tokens if self._token_uses(token, stored_object)]
+        if not token_names:
             return
         if self._token_uses(self._own_token, stored_object):
             self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
             return
-        loss = f"that takes permissions from {len(users)} token(s): {format_names(users)}"
+        impact_message = f"that takes permissions from {len(token_names)} token(s): {format_names(token_names)}"
         if change.action == DELETE:
-            loss += ". Creating it again does not give them back"
+            impact_message += ". Creating it again does not give them back"
         if self._force:
-            self._plan.notes.append(f"Warning: -force allows this run to {verb} {change}, although {loss}")
+            self._plan.notes.append(f"Warning: -force allows this run to {verb} {change}, although {impact_message}")
         else:
-            self._plan.denials.append(f"Cannot {verb} {change} without -force, because {loss}")
+            self._plan.denials.append(f"Cannot {verb} {change} without -force, because {impact_message}")
 
     def write_policy(self, file: File, desired_policy: Document) -> None:
         plan, stored_policy = self._plan, self.policies.get(desired_policy["Name"].lower())
@@ -216,9 +219,9 @@ class _Planner:
         ):
             plan.unchanged += 1
             return
-        old = b"" if stored_policy is None else _policy_text(stored_policy)
+        old_content = b"" if stored_policy is None else _policy_text(stored_policy)
         change = Change(
-            CREATE if stored_policy is None else UPDATE, "policy", policy["Name"], old, _policy_text(policy)
+            CREATE if stored_policy is None else UPDATE, "policy", policy["Name"], old_content, _policy_text(policy)
         )
         try:
             if (stored_policy is not None and cluster.is_builtin(stored_policy)) or policy["Name"].lower().startswith(
@@ -248,8 +251,10 @@ class _Planner:
         if existing_role is not None and stored_role(existing_role) == role:
             plan.unchanged += 1
             return
-        old = b"" if existing_role is None else encode_json_file(stored_role(existing_role))
-        change = Change(CREATE if existing_role is None else UPDATE, "role", role["Name"], old, encode_json_file(role))
+        old_content = b"" if existing_role is None else encode_json_file(stored_role(existing_role))
+        change = Change(
+            CREATE if existing_role is None else UPDATE, "role", role["Name"], old_content, encode_json_file(role)
+        )
         if (
             existing_role is not None
             and any(map(existing_role.get, ROLE_GRANTS))
@@ -304,7 +309,7 @@ def plan_access(
         if has_files:
             plan.errors.append("The directory has policies or roles, but ACLs are disabled in this cluster")
         return
-    planner, steps_before = _Planner(api, plan, policies, force=force), len(plan.steps)
+    planner, prior_step_count = _Planner(api, plan, policies, force=force), len(plan.steps)
     for file, policy in files.policies.values():
         planner.write_policy(file, policy)
     pruned_names = planner.prune(files, scope, is_stated=is_stated) if prune else set()
@@ -312,7 +317,7 @@ def plan_access(
     spellings |= {name: policy["Name"] for name, (_, policy) in files.policies.items()}
     for file, role in files.roles.values():
         planner.write_role(file, role, spellings)
-    if len(plan.steps) > steps_before and not check_permissions(api, [("acl", "", "write")])[0]:
+    if len(plan.steps) > prior_step_count and not check_permissions(api, [("acl", "", "write")])[0]:
         plan.deny("Policies or roles differ, but the token lacks acl:write", blocks_dry_run=False)
 
 

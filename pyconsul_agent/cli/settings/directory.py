@@ -174,11 +174,11 @@ def write_file(root: Path, name: str, data: bytes) -> None:
         if (root / parent).is_symlink():
             raise NotADirectoryError(f"{root / parent} is a symbolic link")
         (root / parent).mkdir(exist_ok=True)
-    temporary = (root / name).with_name(TEMP_FILE_NAME)
-    temporary.unlink(missing_ok=True)
-    with open(temporary, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+    temp_path = (root / name).with_name(TEMP_FILE_NAME)
+    temp_path.unlink(missing_ok=True)
+    with open(temp_path, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
         file.write(data)
-    temporary.replace(root / name)
+    temp_path.replace(root / name)
 
 
 def remove_file(root: Path, name: str) -> None:

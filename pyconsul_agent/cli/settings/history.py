@@ -20,7 +20,7 @@ from pyconsul_agent.errors import ConsulError
 ROLLBACKS_MAX = 20
 """The maximum number of `kv rollback` commands to offer. Each one is verified with a dry run."""
 
-CommandWords = tuple[str, ...]
+CommandArgs = tuple[str, ...]
 
 
 def was_deleted(api: API, setting: ChangeOptions) -> bool:
@@ -41,13 +41,13 @@ def current_index(api: API) -> int | None:
 
 def undo_commands(
     api: API, scope: Scope, changes: Sequence[Change], index: int
-) -> tuple[list[CommandWords], list[Change]]:
+) -> tuple[list[CommandArgs], list[Change]]:
     """Return the commands that undo the changes that were applied after `index`, and the changes that they miss."""
-    commands: list[CommandWords] = []
+    commands: list[CommandArgs] = []
     covered_changes: set[Change] = set()
     keys = {change.name: change for change in changes if change.kind == KEY}
-    trees = list(_group_by_prefix(scope, sorted(keys), 0))
-    for prefix, names in trees if len(trees) <= ROLLBACKS_MAX else ():
+    prefix_groups = list(_group_by_prefix(scope, sorted(keys), 0))
+    for prefix, names in prefix_groups if len(prefix_groups) <= ROLLBACKS_MAX else ():
         if command := _find_exact_rollback_command(api, prefix, names, index):
             commands.append(command)
             covered_changes.update(keys[name] for name in names)
@@ -79,7 +79,7 @@ def _group_by_prefix(scope: Scope, keys: list[str], depth: int) -> Iterator[tupl
             yield from _group_by_prefix(scope, names, depth + 1)
 
 
-def _find_exact_rollback_command(api: API, prefix: str, keys: list[str], index: int) -> CommandWords | None:
+def _find_exact_rollback_command(api: API, prefix: str, keys: list[str], index: int) -> CommandArgs | None:
     """Return the command that rolls back exactly these keys, or None if it would do less or more."""
     try:
         plan = _client(api).kv.rollback_tree(prefix, index, dry_run=True)

@@ -81,9 +81,9 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     files = {file.name: file for file in directory.files[KV] if not scope.excludes(file.name)}
     if not (files or prune):
         return
-    stored_keys, expiring = _read_stored(api, directory, scope)
-    programs = ProgramStateFilter(api, stored_keys, directory, directory.manifest)
-    files = {key: file for key, file in files.items() if not programs.is_excluded(key)}
+    stored_keys, keys_with_expiry = _read_stored(api, directory, scope)
+    state_filter = ProgramStateFilter(api, stored_keys, directory, directory.manifest)
+    files = {key: file for key, file in files.items() if not state_filter.is_excluded(key)}
     problems = [
         f"{file.display_path}: not a valid key: {problem}"
         for file in files.values()
@@ -92,21 +92,23 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
     plan.errors += problems
     if problems:
         return
-    writes = [change for file in files.values() if (change := _write(file, stored_keys, expiring, plan))]
+    writes = [change for file in files.values() if (change := _write(file, stored_keys, keys_with_expiry, plan))]
     deletions: list[Change] = []
     if prune:
-        surplus = {key: pair for key, pair in stored_keys.items() if key not in files and not programs.is_excluded(key)}
+        surplus_keys = {
+            key: pair for key, pair in stored_keys.items() if key not in files and not state_filter.is_excluded(key)
+        }
         _require_readable(api, scope, plan)
-        deletions += _plan_deletions(scope, Tree(files), surplus, expiring, plan)
+        deletions += _plan_deletions(scope, Tree(files), surplus_keys, keys_with_expiry, plan)
         if directory.manifest is None:
-            plan.record_unpruned("keys", _keys_outside_scope(api, directory, scope, surplus))
-    plan.notes += programs.notes
+            plan.record_unpruned("keys", _keys_outside_scope(api, directory, scope, surplus_keys))
+    plan.notes += state_filter.notes
     if writes:
         sizes = [(change.name, len(change.new)) for change in writes]
         plan.errors += (f"{files[key].display_path}: {reason}" for key, reason in oversized_keys(api, sizes, ()))
-    forbidden = _forbidden_keys(api, scope.roots, [change.name for change in writes + deletions])
+    forbidden_keys = _forbidden_keys(api, scope.roots, [change.name for change in writes + deletions])
     for key, is_readable in zip(
-        forbidden, check_permissions(api, [("key", key, "read") for key in forbidden]), strict=True
+        forbidden_keys, check_permissions(api, [("key", key, "read") for key in forbidden_keys]), strict=True
     ):
         location = files[key].display_path if key in files else f"key {printable(key)}"
         permissions = "key:write" if is_readable else "key:write and key:read"
@@ -119,9 +121,9 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
 def read_with_expiries(api: API, roots: Sequence[str], scope: Scope) -> tuple[StoredKeys, set[str]]:
     """Return the keys that `cluster.read_keys` finds, and the names of those that expire. Raises APIError."""
     # Read the expiries twice, so that a key that is written or expires in between is not mistaken for a permanent key.
-    expiring = expiring_keys(api, roots)
+    keys_with_expiry = expiring_keys(api, roots)
     stored_keys = cluster.read_keys(api, roots, scope)
-    return stored_keys, expiring | expiring_keys(api, roots)
+    return stored_keys, keys_with_expiry | expiring_keys(api, roots)
 
 
 def _top_level_names(directory: Directory) -> set[str]:
@@ -149,12 +151,12 @@ def _read_stored(api: API, directory: Directory, scope: Scope) -> tuple[StoredKe
     return read_with_expiries(api, [*scope.roots, *(name for name in roots if "/" not in name)], scope)
 
 
-def _keys_outside_scope(api: API, directory: Directory, scope: Scope, surplus: StoredKeys) -> set[str]:
+def _keys_outside_scope(api: API, directory: Directory, scope: Scope, surplus_keys: StoredKeys) -> set[str]:
     """Return the keys without a file that are outside an inferred scope, summarized as their outermost directories."""
     names = (*directory.key_prefixes, *(file.name for file in directory.files[KV]))
     file_prefixes = {f"{parent}/" for name in names for parent in parents(name)}
     prefixes = set()
-    for key in surplus:
+    for key in surplus_keys:
         if not scope.owns_key(key):
             prefixes.add(_prefix_at_depth(key, sum(f"{parent}/" in file_prefixes for parent in parents(key))))
     try:
@@ -177,9 +179,9 @@ def _require_readable(api: API, scope: Scope, plan: Plan) -> None:
             plan.deny(f"Cannot prune {problem}", blocks_dry_run=True)
 
 
-def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Change | None:
-    pair = stored.get(file.name)
-    if pair is not None and value_of(pair) == file.data and file.name not in expiring:
+def _write(file: File, stored_keys: StoredKeys, keys_with_expiry: set[str], plan: Plan) -> Change | None:
+    pair = stored_keys.get(file.name)
+    if pair is not None and value_of(pair) == file.data and file.name not in keys_with_expiry:
         plan.unchanged += 1
         return None
     if file.data.startswith(tuple(BYTE_ORDER_MARKS)):
@@ -188,16 +190,18 @@ def _write(file: File, stored: StoredKeys, expiring: set[str], plan: Plan) -> Ch
         return Change(CREATE, KEY, file.name, new=file.data)
     if pair.get("Session"):
         plan.errors.append(f"{file.display_path}: the key is locked by session {pair['Session']}")
-    note = "The key will no longer expire" if file.name in expiring else ""
+    note = "The key will no longer expire" if file.name in keys_with_expiry else ""
     return Change(UPDATE, KEY, file.name, value_of(pair), file.data, note)
 
 
-def _plan_deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: set[str], plan: Plan) -> Iterator[Change]:
+def _plan_deletions(
+    scope: Scope, files: Tree, surplus_keys: StoredKeys, keys_with_expiry: set[str], plan: Plan
+) -> Iterator[Change]:
     """Yield the deletions of the keys in the scope that have no file, except those that an export leaves out."""
-    for key, pair in surplus.items():
+    for key, pair in surplus_keys.items():
         if not scope.owns_key(key):
             continue
-        if reason := cluster.runtime_state_reason(pair, expiring) or files.problem(key):
+        if reason := cluster.runtime_state_reason(pair, keys_with_expiry) or files.problem(key):
             plan.notes.append(f"Not pruning key {printable(key)}: {printable(reason)}")
         else:
             yield Change(DELETE, KEY, key, old=value_of(pair))
@@ -205,12 +209,14 @@ def _plan_deletions(scope: Scope, files: Tree, surplus: StoredKeys, expiring: se
 
 def _forbidden_keys(api: API, prefixes: Sequence[str], keys: Sequence[str]) -> list[str]:
     """Return the keys that the token may not write."""
-    trees = ["", *prefixes] if keys else []
-    rights = check_permissions(api, [("key", tree, "write-prefix") for tree in trees])
-    writable = tuple(tree for tree, is_allowed in zip(trees, rights, strict=True) if is_allowed)
-    doubtful = [key for key in keys if not key.startswith(writable)]
-    rights = check_permissions(api, [("key", key, "write") for key in doubtful])
-    return [key for key, is_allowed in zip(doubtful, rights, strict=True) if not is_allowed]
+    checked_prefixes = ["", *prefixes] if keys else []
+    decisions = check_permissions(api, [("key", prefix, "write-prefix") for prefix in checked_prefixes])
+    writable_prefixes = tuple(
+        prefix for prefix, is_allowed in zip(checked_prefixes, decisions, strict=True) if is_allowed
+    )
+    keys_to_check = [key for key in keys if not key.startswith(writable_prefixes)]
+    decisions = check_permissions(api, [("key", key, "write") for key in keys_to_check])
+    return [key for key, is_allowed in zip(keys_to_check, decisions, strict=True) if not is_allowed]
 
 
 def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:

@@ -22,7 +22,7 @@ TOOL_FILES = frozenset(
 """The lowercase names of files and directories created by version control, editors and file managers."""
 BACKUP_PATTERNS = ("*~", "#*#", ".#*", "._*", ".*.sw[a-p]", "*.swp", "*.bak", "*.orig", "*.rej", "*.tmp", "~$*", ".~*")
 _BACKUP_FILE_PATTERN = pattern("|".join(map(translate, BACKUP_PATTERNS)))
-_NOT_ON_WINDOWS = pattern(r'[\\:*?"<>|]|[. ]$')
+_WINDOWS_INVALID_PATTERN = pattern(r'[\\:*?"<>|]|[. ]$')
 
 
 def is_tool_file(name: str) -> bool:
@@ -52,7 +52,7 @@ def name_problem(path: str) -> str | None:
             return "one of its path segments is too long"
         if is_tool_file(part) or is_backup(part):
             return f'apply ignores files named "{part}"'
-        if os.name == "nt" and _NOT_ON_WINDOWS.search(part):
+        if os.name == "nt" and _WINDOWS_INVALID_PATTERN.search(part):
             return "Windows does not allow this name"
     return None
 
@@ -94,9 +94,9 @@ class Tree:
         if path in self._directories:
             return "a directory has the same name"
         for ancestor in (*parents(path), path):
-            other = self._spellings.get(_casefold_path(ancestor), ancestor)
-            if other != ancestor:
-                return f'the name collides with "{other}" on file systems that ignore case'
+            known_spelling = self._spellings.get(_casefold_path(ancestor), ancestor)
+            if known_spelling != ancestor:
+                return f'the name collides with "{known_spelling}" on file systems that ignore case'
         return None
 
 

@@ -11,7 +11,7 @@ from pyconsul_agent.cli.diffs import printable
 
 CREATE, UPDATE, DELETE = "create", "update", "delete"
 KEY, ENTRY = "key", "config entry"
-NAMES_SHOWN = 10
+NAMES_SHOWN_MAX = 10
 
 
 class Conflict(Exception):
@@ -77,8 +77,8 @@ class Plan:
 
 def format_names(names: Sequence[str]) -> str:
     """Join the first names of a list for a message."""
-    overflow = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
-    return ", ".join(names[:NAMES_SHOWN]) + overflow
+    overflow = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + overflow
 
 
 def encode_json_file(document: Any) -> bytes:

@@ -63,17 +63,21 @@ def _apply_flags(context: Context, method: Row) -> Row:
     method = method | fields_from_flags(context, FLAG_BY_FIELD)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
         method["MaxTokenTTL"] = format_duration(ttl)
-    kubernetes = fields_from_flags(context, KUBERNETES_FLAG_BY_FIELD)
+    kubernetes_fields = fields_from_flags(context, KUBERNETES_FLAG_BY_FIELD)
     if context.text("config"):
-        if kubernetes:
+        if kubernetes_fields:
             raise Failure("Cannot use command line arguments with '-config' flags")
         method["Config"] = _config(context)
     elif method["Type"] == "kubernetes":
-        if "CACert" in kubernetes:
-            kubernetes["CACert"] = read_input(context, kubernetes["CACert"], "Invalid '-kubernetes-ca-cert' value: ")
-        method["Config"] = (method.get("Config") or {}) | kubernetes
-        if missing := [flag for field, flag in KUBERNETES_FLAG_BY_FIELD.items() if not method["Config"].get(field)]:
-            raise Failure(f"Missing required '-{missing[0]}' flag")
+        if "CACert" in kubernetes_fields:
+            kubernetes_fields["CACert"] = read_input(
+                context, kubernetes_fields["CACert"], "Invalid '-kubernetes-ca-cert' value: "
+            )
+        method["Config"] = (method.get("Config") or {}) | kubernetes_fields
+        if missing_flags := [
+            flag for field, flag in KUBERNETES_FLAG_BY_FIELD.items() if not method["Config"].get(field)
+        ]:
+            raise Failure(f"Missing required '-{missing_flags[0]}' flag")
     return method
 
 

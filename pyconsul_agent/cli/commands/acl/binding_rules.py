@@ -67,8 +67,8 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     )
 
 
-def _resolve_rule_id(context: Context, missing: str) -> str:
-    return BINDING_RULE.full_id(context, required_flag(context, "id", missing))
+def _resolve_rule_id(context: Context, missing_message: str) -> str:
+    return BINDING_RULE.full_id(context, required_flag(context, "id", missing_message))
 
 
 def _read_stored(context: Context, rule_id: str, error_prefix: str) -> Row:
@@ -82,8 +82,8 @@ def _read(context: Context, arguments: Sequence[str]) -> None:
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
-    listing = call(ACL.binding_rules, context.text("method"))
-    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the binding rule list", listing))
+    list_call = call(ACL.binding_rules, context.text("method"))
+    LIST_LAYOUT.show_all(context, request_json(context, "Failed to retrieve the binding rule list", list_call))
 
 
 def _update(context: Context, arguments: Sequence[str]) -> None:

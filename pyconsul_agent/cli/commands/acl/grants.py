@@ -94,8 +94,8 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
     """
     rows = []
     if name := context.text(name_flag):
-        if bad := [text for text in context.flag_values("var") if ":" not in text]:
-            raise Failure(f"Malformed -var argument: {quote(bad[0])}, expected the form name:web")
+        if invalid_vars := [text for text in context.flag_values("var") if ":" not in text]:
+            raise Failure(f"Malformed -var argument: {quote(invalid_vars[0])}, expected the form name:web")
         rows.append(_build_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
         text, warnings = file_text(path), list[str]()
@@ -106,9 +106,9 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
                 if _is_templated_policy_key(key)
             ]
             file_policies = [
-                _build_templated_policy(name, use)
+                _build_templated_policy(name, template_values)
                 for name, template_blocks in _block_items(blocks)
-                for use in _block_objects(template_blocks)
+                for template_values in _block_objects(template_blocks)
             ]
         if not file_policies:
             raise Failure(f'{path}: expected a block like TemplatedPolicy "builtin/service" {{ Name = "web" }}')
@@ -142,8 +142,8 @@ def _build_templated_policy(name: str, values: Row) -> Row:
 
 def variables(values: Row) -> Row | None:
     """Return a templated policy's variables in the form that the HTTP API expects."""
-    if unknown := [key for key in values if key.lower() != "name"]:
-        raise Failure(f"Unknown variable {quote(unknown[0])}: the only supported variable is name")
+    if unknown_keys := [key for key in values if key.lower() != "name"]:
+        raise Failure(f"Unknown variable {quote(unknown_keys[0])}: the only supported variable is name")
     return {key.capitalize(): value for key, value in values.items()} or None
 
 
@@ -181,7 +181,7 @@ _SECTION_FORMATTERS: Sequence[tuple[str, Callable[[Row], list[str]]]] = (
 def format_grants(row: Row, indent: str = "") -> str:
     """Format the grants of a token or role, with one section per kind."""
     lines = []
-    for title, lines_of in _SECTION_FORMATTERS:
+    for title, format_lines in _SECTION_FORMATTERS:
         if entries := row.get(title.replace(" ", "")):
-            lines += [f"{title}:", *(f"   {line}" for entry in entries for line in lines_of(entry))]
+            lines += [f"{title}:", *(f"   {line}" for entry in entries for line in format_lines(entry))]
     return "".join(f"{indent}{line}\n" for line in lines)

@@ -22,10 +22,10 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
         required_flag(context, flag, f"Missing required '-{flag}' flag")
         for flag in ("method", "token-sink-file", "bearer-token-file")
     )
-    bearer = file_text(source).strip()
-    if not bearer:
+    bearer_token = file_text(source).strip()
+    if not bearer_token:
         raise Failure(f"No bearer token found in {source}")
-    login = call(ACL.login, method, bearer, meta=context.flag_pairs("meta"))
+    login_call = call(ACL.login, method, bearer_token, meta=context.flag_pairs("meta"))
     # Do not read CONSUL_HTTP_TOKEN_FILE: it may point to the sink file, which does not exist yet.
     context.environ = {name: value for name, value in context.environ.items() if name != "CONSUL_HTTP_TOKEN_FILE"}
     path = Path(sink)
@@ -35,15 +35,15 @@ def _login(context: Context, arguments: Sequence[str]) -> None:
         # Create the file first, so that no token is issued that cannot be saved. Readers see either the old secret or
         # the new one.
         path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
+        descriptor, temp_path = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}-")
         try:
             with open(descriptor, "w", encoding="utf-8") as file:
-                file.write(request_json(context, "Error logging in", login)["SecretID"])
+                file.write(request_json(context, "Error logging in", login_call)["SecretID"])
                 file.flush()
                 os.fsync(descriptor)
-            os.replace(temporary, path)
+            os.replace(temp_path, path)
         finally:
-            Path(temporary).unlink(missing_ok=True)
+            Path(temp_path).unlink(missing_ok=True)
     except OSError as error:
         raise Failure(f"Error writing token to file sink: {sink}: {(error.strerror or str(error)).lower()}") from None
 

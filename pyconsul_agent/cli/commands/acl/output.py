@@ -27,8 +27,8 @@ class Layout(Record):
 
     def show(self, context: Context, row: Row) -> None:
         """Print one object."""
-        pretty = context.text("format") == "pretty"
-        context.print_line(self._format_text(context, row) if pretty else json_text(self._json_fields(row)))
+        is_pretty = context.text("format") == "pretty"
+        context.print_line(self._format_text(context, row) if is_pretty else json_text(self._json_fields(row)))
 
     def show_all(self, context: Context, rows: Sequence[Row]) -> None:
         """Print a list of objects."""
@@ -49,10 +49,10 @@ class Layout(Record):
         return {name: row.get(name, _ZERO_VALUES.get(name, "")) for name in names}
 
 
-def json_text(value: object, blanks: int = 4) -> str:
+def json_text(value: object, indent_width: int = 4) -> str:
     """Return indented JSON, formatted as Go does."""
     text = gojson.indent(gojson.dump(value)).decode().rstrip("\n")
-    return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * blanks), text)
+    return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * indent_width), text)
 
 
 def format_labeled(pairs: Iterable[tuple[str, object]], width: int = 14, indent: str = "") -> str:
@@ -69,22 +69,22 @@ def pick_fields(row: Row, *names: str) -> list[tuple[str, object]]:
     return [(name, row.get(name)) for name in names]
 
 
-def metadata(row: Row, wanted: bool) -> list[tuple[str, object]]:
+def metadata(row: Row, show_meta: bool) -> list[tuple[str, object]]:
     """Return the fields that -meta adds."""
-    if not wanted:
+    if not show_meta:
         return []
     digest = base64.b64decode(row["Hash"] or "").hex() if "Hash" in row else None
     return [("Hash", digest), ("Create Index", row["CreateIndex"]), ("Modify Index", row["ModifyIndex"])]
 
 
-def time_text(stamp: str | None) -> str | None:
+def time_text(timestamp: str | None) -> str | None:
     """Format a JSON timestamp as Go prints it.
 
     >>> time_text("2026-01-02T03:04:05.6Z"), time_text("2026-01-02T03:04:05-07:30")
     ('2026-01-02 03:04:05.6 +0000 UTC', '2026-01-02 03:04:05 -0730 -0730')
     """
-    parts = _TIMESTAMP_PATTERN.fullmatch(stamp or "")
+    parts = _TIMESTAMP_PATTERN.fullmatch(timestamp or "")
     if parts is None:
-        return stamp
+        return timestamp
     day, clock, hours, minutes = parts.groups()
     return f"{day} {clock} {hours}{minutes} {hours}{minutes}" if hours else f"{day} {clock} +0000 UTC"

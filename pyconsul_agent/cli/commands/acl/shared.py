@@ -34,17 +34,17 @@ NO_MERGE_FLAG = Flag("no-merge", "bool", "Replace the whole object. Fields that 
 def command(
     usage: str,
     text: str,
-    work: Callable[[Context, Sequence[str]], None],
+    handler: Callable[[Context, Sequence[str]], None],
     *flags: Flag,
     shared_flags: tuple[FlagGroup, ...] = (CONNECTION, SERVERS, NAMESPACE),
 ) -> Command:
-    """Build a command from `work`, which reports errors by raising Failure."""
+    """Build a command from `handler`, which reports errors by raising Failure."""
 
     def run(context: Context, arguments: Sequence[str]) -> int:
         # compat: Consul validates the format only after the request, when a new token's secret would be lost.
         if FORMAT_FLAG in flags and context.text("format") not in OUTPUT_FORMATS:
             return context.print_error(f"Unknown format: {context.text('format')}")
-        work(context, arguments)
+        handler(context, arguments)
         return 0
 
     return Command(f"consul {usage}", text, run, flags, shared_flags)
@@ -65,15 +65,15 @@ def fields_from_flags(context: Context, fields: Mapping[str, str]) -> Row:
     return {field: context.values[flag] for field, flag in fields.items() if context.values[flag]}
 
 
-def request_json(context: Context, failed: str, request: Call[Any], *, absent: str = "") -> Any:
+def request_json(context: Context, error_prefix: str, request: Call[Any], *, absent: str = "") -> Any:
     """Send a request and return the JSON response.
 
-    `failed` prefixes errors, and `absent` replaces the message for a 404.
+    `error_prefix` prefixes errors, and `absent` replaces the message for a 404.
     """
     try:
         return context.api().json(request)
     except APIError as error:
-        raise Failure(absent if absent and error.status == 404 else f"{failed}: {error}") from None
+        raise Failure(absent if absent and error.status == 404 else f"{error_prefix}: {error}") from None
 
 
 def read_request(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
@@ -141,11 +141,11 @@ class ACLObjectKind(Record):
             raise Failure(f"{error_prefix}: No such {noun} ID with prefix: {start}")
         return matches[0]
 
-    def chosen_id(self, context: Context, missing: str) -> str:
+    def chosen_id(self, context: Context, missing_message: str) -> str:
         """Return the ID of the object selected by -id or, failing that, -name."""
         if context.text("id"):
             return self.full_id(context, context.text("id"))
-        name, error_prefix = required_flag(context, "name", missing), f"Error determining {self.noun} ID"
+        name, error_prefix = required_flag(context, "name", missing_message), f"Error determining {self.noun} ID"
         for row in request_json(context, error_prefix, self.listing):
             if row["Name"] == name:
                 return str(row["ID"])

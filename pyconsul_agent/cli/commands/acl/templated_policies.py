@@ -47,11 +47,11 @@ def _preview(context: Context, arguments: Sequence[str]) -> None:
     templates = grants.templates_from_flags(context, "name", "file")
     if len(templates) != 1:
         raise Failure(f"Must specify exactly one templated policy with -name or -file, got {len(templates)}")
-    preview = call(ACL.preview_template, templates[0]["TemplateName"]).with_body(
+    preview_call = call(ACL.preview_template, templates[0]["TemplateName"]).with_body(
         templates[0]["TemplateVariables"] or {}
     )
     policies.DETAIL_LAYOUT.show(
-        context, request_json(context, "Failed to generate the templated policy preview", preview)
+        context, request_json(context, "Failed to generate the templated policy preview", preview_call)
     )
 
 

@@ -162,8 +162,8 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         extra_grants or context.text("accessor-id") or "TemplatedPolicies" in new_grants or _is_newer_than_1_10(context)
     )
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
-        merges = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
-        if not merges and (field in new_grants or not can_keep_grants):
+        should_merge = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
+        if not should_merge and (field in new_grants or not can_keep_grants):
             token.pop(field, None)
     token = grants.merge_grants(grants.merge_grants(token, new_grants), extra_grants) | fields_from_flags(
         context, {"Description": "description"}
@@ -176,14 +176,16 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
 def _is_newer_than_1_10(context: Context) -> bool:
     """Return whether the agent reports a Consul version later than 1.10. Consul 1.10 has no version endpoint."""
     with fail_on_error("Error querying Consul agent", APIError):
-        answer = context.api().reply(call(LocalAgent.version))
-        return answer.status == 200 and not decode_body(answer.body).get("HumanVersion", "1.10.").startswith("1.10.")
+        response = context.api().reply(call(LocalAgent.version))
+        return response.status == 200 and not decode_body(response.body).get("HumanVersion", "1.10.").startswith(
+            "1.10."
+        )
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
     accessor = _resolve_accessor_id(context, "Cannot update a token without specifying the -id parameter")
-    cloning = call(ACL.clone_token, accessor, description=context.text("description"))
-    DETAIL_LAYOUT.show(context, request_json(context, "Error cloning token", cloning))
+    clone_call = call(ACL.clone_token, accessor, description=context.text("description"))
+    DETAIL_LAYOUT.show(context, request_json(context, "Error cloning token", clone_call))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:
