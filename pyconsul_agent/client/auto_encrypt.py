@@ -33,7 +33,7 @@ from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 from pyconsul_agent.wire.spiffe import Identity
 
 SIGN_METHOD = "AutoEncrypt.Sign"
-ANSWER_TIMEOUT_S = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 IMMEDIATE_ATTEMPTS = 2
 """How many attempts are made without a pause."""
 BACKOFF_S_MAX = 600.0
@@ -74,7 +74,7 @@ class AutoEncrypt:
         clock: Clock,
         rng: random.Random,
         log: Log,
-        take: Callable[[IssuedCertificate], None],
+        install_certificate: Callable[[IssuedCertificate], None],
         token: Callable[[], str] = lambda: "",
         members: Callable[[], Sequence[Member]] = tuple,
         find: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
@@ -89,7 +89,7 @@ class AutoEncrypt:
         self._clock = clock
         self._random = rng
         self._log = log
-        self._on_certificate = take
+        self._on_certificate = install_certificate
         self._expires_at_s = 0.0
         self._signer_key_id = self._root_id = ""
         self._renewal_event = asyncio.Event()
@@ -185,7 +185,7 @@ class AutoEncrypt:
 
     async def _request_certificate(self, host: str, body: bytes) -> SignedResponse | None:
         try:
-            async with timeout(ANSWER_TIMEOUT_S):
+            async with timeout(RESPONSE_TIMEOUT_S):
                 return msgpack.decode(SignedResponse, await self._call(host, body))
         except (ConsulError, OSError, TimeoutError) as error:
             reason = str(error) or "i/o timeout"
@@ -200,13 +200,13 @@ class AutoEncrypt:
         try:
             writer.write(netrpc.encode_request(1, SIGN_METHOD, body))
             messages = MessageReader(ResponseHeader)
-            while (answer := messages.next()) is None:
+            while (response := messages.next()) is None:
                 if not (data := await reader.read(READ_BYTES)):
                     raise DecodeError("EOF")
                 messages.feed(data)
         finally:
             writer.close()
-        header, reply = answer
+        header, reply = response
         if header.error:
             raise RPCError(header.error)
         return reply

@@ -44,9 +44,9 @@ class ServerList:
         """The known servers that are avoided because they are unreachable."""
         return tuple(server for server in self._servers if server in self._unreachable)
 
-    def avoid(self, unreachable: Collection[ServerAddress]) -> None:
+    def avoid(self, unreachable_servers: Collection[ServerAddress]) -> None:
         """Keep these servers behind all others, until the next call of this method."""
-        self._unreachable = frozenset(unreachable)
+        self._unreachable = frozenset(unreachable_servers)
         self._keep_unreachable_last()
 
     def deprioritize(self, server: ServerAddress) -> None:
@@ -104,7 +104,7 @@ class ServerList:
 
     def rebalance_after_s(self, nodes: int) -> float:
         """Return the seconds until the next rebalance in a cluster of `nodes` members."""
-        at_least = REBALANCE_MIN_S + self._random.uniform(0.0, REBALANCE_JITTER_S)
+        min_delay_s = REBALANCE_MIN_S + self._random.uniform(0.0, REBALANCE_JITTER_S)
         if not self._servers:
-            return at_least
-        return max(at_least, nodes / REBALANCES_PER_S / len(self._servers))
+            return min_delay_s
+        return max(min_delay_s, nodes / REBALANCES_PER_S / len(self._servers))

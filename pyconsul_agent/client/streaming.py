@@ -66,18 +66,18 @@ class StreamingClient:
                 self._log.debug("subscription lost", server=str(server), error=str(error))
         raise failure or NotOffered("no server offers gRPC")
 
-    async def transfer_leader(self, by_rpc: Awaitable[object], request: TransferLeaderRequest) -> None:
+    async def transfer_leader(self, rpc_call: Awaitable[object], request: TransferLeaderRequest) -> None:
         """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
-        await transfer(by_rpc, request, self._connections(), lambda: next(iter(self._candidate_servers()), None))
+        await transfer(rpc_call, request, self._connections(), lambda: next(iter(self._candidate_servers()), None))
 
-    async def retry_over_grpc(self, unknown: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
+    async def retry_over_grpc(self, rpc_error: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
         """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
         from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
 
         return await retry_over_grpc(
-            unknown, method, request, self._connections(), next(iter(self._candidate_servers()), None)
+            rpc_error, method, request, self._connections(), next(iter(self._candidate_servers()), None)
         )
 
     def has_calls(self, server: ServerAddress) -> bool:
