@@ -65,16 +65,16 @@ def private_ipv4(addresses: Sequence[InterfaceAddress], warn: Callable[[str], No
     non_loopback = [address for address in addresses if not address.is_loopback]
     if not non_loopback:
         return LOOPBACK
-    private = [address for address in non_loopback if is_private(address.ip)]
-    if not private:
+    private_addresses = [address for address in non_loopback if is_private(address.ip)]
+    if not private_addresses:
         raise ConfigError("No private IPv4 address found. Choose an address with -bind")
-    candidates = [address for address in private if not is_container_bridge(address)]
+    candidates = [address for address in private_addresses if not is_container_bridge(address)]
     if not candidates:
-        return _choose_among_bridges(non_loopback, private, warn)
-    on_route = [address for address in candidates if address.is_default_route]
-    if len(candidates) > 1 and len(on_route) != 1:
+        return _choose_among_bridges(non_loopback, private_addresses, warn)
+    default_route_addresses = [address for address in candidates if address.is_default_route]
+    if len(candidates) > 1 and len(default_route_addresses) != 1:
         raise ConfigError(_ambiguity_error("private IPv4", [address.ip for address in candidates]))
-    return (on_route or candidates)[0].ip
+    return (default_route_addresses or candidates)[0].ip
 
 
 def _choose_among_bridges(

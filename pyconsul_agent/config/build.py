@@ -155,12 +155,12 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     source = _lowercase_keys(raw)
     warnings: list[str] = []
     _move_deprecated_keys(source, warnings)
-    outcome = DecodeResult()
-    unknown, errors = outcome.unused, outcome.errors
-    definition_values = _extract_definitions(source, outcome, warnings)
-    valid_values = _check_section(source, _schema(Options), "", unknown, errors, warnings) | definition_values
-    if unknown:
-        raise ConfigError(multi_error([f"invalid config key {path}" for path in unknown]))
+    decode_result = DecodeResult()
+    unknown_keys, errors = decode_result.unused, decode_result.errors
+    definition_values = _extract_definitions(source, decode_result, warnings)
+    valid_values = _check_section(source, _schema(Options), "", unknown_keys, errors, warnings) | definition_values
+    if unknown_keys:
+        raise ConfigError(multi_error([f"invalid config key {path}" for path in unknown_keys]))
     if errors:
         lines = "".join(f"* {line}\n" for line in errors)
         raise ConfigError(f"{len(errors)} error(s) decoding:\n\n{lines}".rstrip("\n"))
@@ -171,8 +171,8 @@ def _lowercase_keys(raw: Raw) -> dict[str, Any]:
     """Lowercase the keys. A second key that differs only in case keeps its spelling, so it is reported as unknown."""
     result: dict[str, Any] = {}
     for key, value in raw.items():
-        lower = key.lower()
-        result[key if lower in result else lower] = value
+        lowercase_key = key.lower()
+        result[key if lowercase_key in result else lowercase_key] = value
     return result
 
 
@@ -187,10 +187,10 @@ def _move_deprecated_keys(source: dict[str, Any], warnings: list[str]) -> None:
         _set_default(source, "primary_datacenter", source.pop("acl_datacenter"))
     if "acl_replication_token" in source:
         _set_default(source, "acl.enable_token_replication", True)
-    for old, new in MOVED_KEYS.items():
-        if old in source:
-            warnings.append(f'"{old}" is deprecated, use "{new}"')
-            _set_default(source, new, source.pop(old))
+    for old_key, new_key in MOVED_KEYS.items():
+        if old_key in source:
+            warnings.append(f'"{old_key}" is deprecated, use "{new_key}"')
+            _set_default(source, new_key, source.pop(old_key))
     _rename_tokens(source)
 
 
@@ -211,8 +211,8 @@ def _set_default(source: dict[str, Any], path: str, value: Any) -> None:
     *sections, key = path.split(".")
     target = source
     for name in sections:
-        inner = _unwrap_block(target.get(name, {}))
-        target[name] = target = dict(inner) if isinstance(inner, Mapping) else {}
+        subsection = _unwrap_block(target.get(name, {}))
+        target[name] = target = dict(subsection) if isinstance(subsection, Mapping) else {}
     target.setdefault(key, value)
 
 
@@ -227,15 +227,19 @@ def _schema(section: type[Any]) -> dict[str, Field]:
     return {f.metadata["key"] or f.name: f for f in fields(section) if f.metadata["kind"] != "derived"}
 
 
-def _extract_definitions(source: dict[str, Any], outcome: DecodeResult, warnings: list[str]) -> dict[str, Any]:
+def _extract_definitions(source: dict[str, Any], decode_result: DecodeResult, warnings: list[str]) -> dict[str, Any]:
     """Remove the services and checks from `source`, and return them as lists of structs."""
-    forms = {name: field.metadata["form"] for name, field in _schema(Options).items() if "form" in field.metadata}
+    definition_types = {
+        name: field.metadata["form"] for name, field in _schema(Options).items() if "form" in field.metadata
+    }
     lists_by_key: dict[str, list[Any]] = {}
     old_scripts: list[str] = []
-    for key in (*forms, *SINGULAR_KEYS):  # in each file single blocks come after the list
+    for key in (*definition_types, *SINGULAR_KEYS):  # in each file single blocks come after the list
         if (value := source.pop(key, None)) is not None:
             plural_key = SINGULAR_KEYS.get(key, key)
-            lists_by_key.setdefault(plural_key, []).extend(read(forms[plural_key], key, value, outcome, old_scripts))
+            lists_by_key.setdefault(plural_key, []).extend(
+                read(definition_types[plural_key], key, value, decode_result, old_scripts)
+            )
     if old_scripts:
         lists_by_key[LEGACY_SCRIPTS_KEY] = old_scripts
         warnings += [f'"{path}" is deprecated, use "args"' for path in old_scripts]
@@ -246,7 +250,7 @@ def _check_section(
     source: Mapping[str, Any],
     schema: Mapping[str, Field],
     prefix: str,
-    unknown: list[str],
+    unknown_keys: list[str],
     errors: list[str],
     warnings: list[str],
 ) -> dict[str, Any]:
@@ -256,7 +260,7 @@ def _check_section(
         option = schema.get(key)
         if option is None:
             _reject_unsupported(path, value)
-            _note_unknown(path, unknown, warnings)
+            _note_unknown(path, unknown_keys, warnings)
         elif value is None:
             continue
         elif option.metadata["kind"] == "section":
@@ -264,11 +268,13 @@ def _check_section(
             if not isinstance(block, Mapping):
                 errors.append(f"'{path}' expected a map, got '{_go_kind(value)}'")
                 continue
-            inner = _schema(type(option.default))
-            valid_values[key] = _check_section(_lowercase_keys(block), inner, f"{path}.", unknown, errors, warnings)
+            nested_schema = _schema(type(option.default))
+            valid_values[key] = _check_section(
+                _lowercase_keys(block), nested_schema, f"{path}.", unknown_keys, errors, warnings
+            )
         elif "element" in option.metadata:
             valid_values[key] = [
-                _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown, errors, warnings)
+                _check_element(block, option.metadata["element"], f"{path}[{index}].", unknown_keys, errors, warnings)
                 for index, block in enumerate(_check_blocks(path, value, errors))
             ]
         else:
@@ -279,11 +285,11 @@ def _check_section(
 
 
 def _check_element(
-    block: Raw, element: type[Any], prefix: str, unknown: list[str], errors: list[str], warnings: list[str]
+    block: Raw, element_type: type[Any], prefix: str, unknown_keys: list[str], errors: list[str], warnings: list[str]
 ) -> dict[str, Any]:
     """Check one block of a list. A key that is not a word is not shown, because it may be a misplaced secret URL."""
     masked_block = {key if key.replace("-", "_").isidentifier() else "(hidden)": value for key, value in block.items()}
-    return _check_section(_lowercase_keys(masked_block), _schema(element), prefix, unknown, errors, warnings)
+    return _check_section(_lowercase_keys(masked_block), _schema(element_type), prefix, unknown_keys, errors, warnings)
 
 
 def _reject_unsupported(path: str, value: Any) -> None:
@@ -291,19 +297,19 @@ def _reject_unsupported(path: str, value: Any) -> None:
     settings = [(path, value)]
     for block in value if isinstance(value, list) else [value]:
         if isinstance(block, Mapping):
-            settings += [(f"{path}.{key.lower()}", inner) for key, inner in block.items()]
-    for key, inner in settings:
-        if inner and key in REJECTED_KEYS:
+            settings += [(f"{path}.{key.lower()}", nested_value) for key, nested_value in block.items()]
+    for key, nested_value in settings:
+        if nested_value and key in REJECTED_KEYS:
             raise ConfigError(f"{key} is set, but {REJECTED_KEYS[key]}")
 
 
-def _note_unknown(path: str, unknown: list[str], warnings: list[str]) -> None:
+def _note_unknown(path: str, unknown_keys: list[str], warnings: list[str]) -> None:
     if path in ENTERPRISE_KEYS:
         warnings.append(f'"{path}" is a Consul Enterprise configuration and will have no effect')
     elif path in REMOVED_KEYS or path in NO_EFFECT_KEYS or path.startswith(CIRCONUS_PREFIX):
         warnings.append(f'"{path}" has no effect in this agent')
     elif not is_silently_ignored(path) and path not in REJECTED_KEYS:
-        unknown.append(path)
+        unknown_keys.append(path)
 
 
 # --- types ---------------------------------------------------------------------------------------------------------
@@ -321,8 +327,8 @@ def _type_checker(go_type: str, is_valid: Callable[[Any], bool]) -> Callable[[st
     def checked(path: str, value: Any, errors: list[str]) -> Any:
         if not is_valid(value):
             message = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
-            scalar = isinstance(value, str | int | float)
-            errors.append(f"{message}, value: '{_go_text(value)}'" if scalar else message)
+            is_scalar = isinstance(value, str | int | float)
+            errors.append(f"{message}, value: '{_go_text(value)}'" if is_scalar else message)
         return value
 
     return checked
@@ -425,14 +431,17 @@ def _convert_value(kind: str, value: Any, option: Field, path: str, errors: list
     if kind == "section":
         default: Any = option.default
         return replace(default, **_section_values(value, type(default), f"{path}.", errors))
-    if element := option.metadata.get("element"):
+    if element_type := option.metadata.get("element"):
         return tuple(
-            element(**_section_values(block, element, f"{path}[{index}].", errors)) for index, block in enumerate(value)
+            element_type(**_section_values(block, element_type, f"{path}[{index}].", errors))
+            for index, block in enumerate(value)
         )
     if kind == "duration":
         return _parse_seconds(value, path, errors)
     if kind == "duration_map":
-        return {key: _parse_seconds(element, f"{path}[{quote(key)}]", errors) for key, element in value.items()}
+        return {
+            key: _parse_seconds(element_type, f"{path}[{quote(key)}]", errors) for key, element_type in value.items()
+        }
     if kind in ("texts", "blocks"):
         return tuple(value)
     if kind == "integer":

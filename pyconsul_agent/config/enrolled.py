@@ -18,7 +18,7 @@ from pyconsul_agent.wire.enrollment import EXTRAS_FILE, NewerFormat, decode_iden
 from pyconsul_agent.wire.join_token import parse_join_token
 
 CERTIFICATE_TTL_MIN_S, CERTIFICATE_TTL_MAX_S = 30.0, 365 * 86400.0
-BACKUP_S_MIN = 10.0
+BACKUP_INTERVAL_S_MIN = 10.0
 TOKEN_FILE_BYTES_MAX = 4096
 IDENTITY_BYTES_MAX = 4 * 1024 * 1024
 AGENT_DATA_ENTRIES = ("raft", "serf")
@@ -82,8 +82,8 @@ def stored_identity(files: Files, data_dir: str) -> Identity | None:
         if files.exists(f"{data_dir}/{EXTRAS_FILE}"):
             extras = files.read(f"{data_dir}/{EXTRAS_FILE}", bytes_max=IDENTITY_BYTES_MAX)
         identity = decode_identity(data, extras=extras)
-        if files.exists(terms := f"{data_dir}/{takeover_file(identity.grant.trust.restored)}"):
-            identity = decode_identity(data, files.read(terms, bytes_max=IDENTITY_BYTES_MAX), extras)
+        if files.exists(takeover_path := f"{data_dir}/{takeover_file(identity.grant.trust.restored)}"):
+            identity = decode_identity(data, files.read(takeover_path, bytes_max=IDENTITY_BYTES_MAX), extras)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -197,13 +197,13 @@ def refuse_conflicts(options: Options, role: str) -> None:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
     check_https_names(options.enrollment.https_names, options.datacenter, options.domain)
     retain, interval_s = options.backup.retain, options.backup.interval
-    if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_S_MIN):
+    if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_INTERVAL_S_MIN):
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
     if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):
         raise ConfigError(
             "backup.path cannot be the data directory, which contains the backup key: choose another directory"
         )
-    rpc = (options, options.tls.defaults, options.tls.internal_rpc)
+    rpc_tls_sections = (options, options.tls.defaults, options.tls.internal_rpc)
     conflicts = {
         "-dev": options.dev_mode,
         "bootstrap": options.bootstrap,
@@ -211,7 +211,7 @@ def refuse_conflicts(options: Options, role: str) -> None:
         "encrypt": options.encrypt,
         "auto_encrypt": options.auto_encrypt.tls or options.auto_encrypt.allow_tls,
         "a certificate or CA outside of tls.https and tls.grpc": any(
-            port.cert_file or port.ca_file or port.ca_path for port in rpc
+            port.cert_file or port.ca_file or port.ca_path for port in rpc_tls_sections
         ),
         "a second datacenter": options.ports.serf_wan > 0
         or options.primary_datacenter.lower() not in ("", options.datacenter.lower()),

@@ -34,14 +34,14 @@ def _option(kind: str, default: Any, options: FieldOptions) -> Any:
     return field(default=default, metadata=metadata, repr=kind != "blocks")  # watch blocks may contain tokens
 
 
-def text(default: str = "", **more: Unpack[FieldOptions]) -> str:
+def text(default: str = "", **options: Unpack[FieldOptions]) -> str:
     """Declare a string."""
-    return _option("text", default, more)  # type: ignore[no-any-return]
+    return _option("text", default, options)  # type: ignore[no-any-return]
 
 
-def secret(**more: Unpack[FieldOptions]) -> str:
+def secret(**options: Unpack[FieldOptions]) -> str:
     """Declare a secret string, which is omitted from `repr`."""
-    declaration: str = field(default="", metadata={"kind": "text", "key": "", **more}, repr=False)
+    declaration: str = field(default="", metadata={"kind": "text", "key": "", **options}, repr=False)
     return declaration
 
 
@@ -107,9 +107,11 @@ def blocks(**options: Unpack[FieldOptions]) -> tuple[Raw, ...]:
     return _option("blocks", (), options)  # type: ignore[no-any-return]
 
 
-def definitions(form: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
-    """Declare a list of blocks that are decoded as `form`."""
-    declaration: tuple[T, ...] = field(default=(), metadata={"kind": "blocks", "key": "", "form": form, **options})
+def definitions(definition_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
+    """Declare a list of blocks that are decoded as `definition_type`."""
+    declaration: tuple[T, ...] = field(
+        default=(), metadata={"kind": "blocks", "key": "", "form": definition_type, **options}
+    )
     return declaration
 
 
@@ -128,9 +130,9 @@ def section(default: Any, **options: Unpack[FieldOptions]) -> Any:
     return _option("section", default, options)
 
 
-def sections(element: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
-    """Declare a list of blocks that each have the keys of `element`."""
+def sections(element_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
+    """Declare a list of blocks that each have the keys of `element_type`."""
     declaration: tuple[T, ...] = field(
-        default=(), metadata={"kind": "blocks", "key": "", "element": element, **options}
+        default=(), metadata={"kind": "blocks", "key": "", "element": element_type, **options}
     )
     return declaration

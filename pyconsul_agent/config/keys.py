@@ -37,8 +37,8 @@ class Key(Record):
 def all_keys() -> list[Key]:
     """Return every key that holds a value, in the order of `Options`."""
     return [
-        Key(name, TYPE_NAMES.get(kind, kind), _format_value(kind, value), reloads)
-        for name, kind, value, reloads in _walk_keys(Options())
+        Key(name, TYPE_NAMES.get(kind, kind), _format_value(kind, value), is_reloadable)
+        for name, kind, value, is_reloadable in _walk_keys(Options())
     ]
 
 
@@ -49,17 +49,21 @@ def similar_keys(name: str) -> list[str]:
     )
     if matches := get_close_matches(name, names, cutoff=0.8):
         return matches
-    by_end: dict[str, list[str]] = {}
+    keys_by_suffix: dict[str, list[str]] = {}
     for key_name in names:
-        by_end.setdefault(key_name.rpartition(".")[2], []).append(key_name)
-    close_suffixes = get_close_matches(name.rpartition(".")[2], by_end, 1, cutoff=0.75)
-    return by_end[close_suffixes[0]][:3] if close_suffixes else get_close_matches(name, names)
+        keys_by_suffix.setdefault(key_name.rpartition(".")[2], []).append(key_name)
+    close_suffixes = get_close_matches(name.rpartition(".")[2], keys_by_suffix, 1, cutoff=0.75)
+    return keys_by_suffix[close_suffixes[0]][:3] if close_suffixes else get_close_matches(name, names)
 
 
-def keys_needing_restart(running: Options, reloaded: Options) -> list[str]:
+def keys_needing_restart(running_options: Options, reloaded_options: Options) -> list[str]:
     """Return the changed keys that a reload does not apply."""
-    old = {name: value for name, _, value, _ in _walk_keys(running)}
-    return [name for name, _, value, reloads in _walk_keys(reloaded) if not reloads and value != old[name]]
+    old_values = {name: value for name, _, value, _ in _walk_keys(running_options)}
+    return [
+        name
+        for name, _, value, is_reloadable in _walk_keys(reloaded_options)
+        if not is_reloadable and value != old_values[name]
+    ]
 
 
 def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:
@@ -67,11 +71,11 @@ def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iter
     for option in fields(section):
         kind, value = option.metadata["kind"], getattr(section, option.name)
         name = prefix + (option.metadata["key"] or option.name)
-        is_reloaded = reloads or option.metadata.get("reloads", False) or name.startswith(LEGACY_TLS_PREFIXES)
+        is_reloadable = reloads or option.metadata.get("reloads", False) or name.startswith(LEGACY_TLS_PREFIXES)
         if kind == "section":
-            yield from _walk_keys(value, f"{name}.", reloads=is_reloaded)
+            yield from _walk_keys(value, f"{name}.", reloads=is_reloadable)
         elif kind != "derived":
-            yield name, kind, value, is_reloaded and name != STARTUP_ONLY_KEY
+            yield name, kind, value, is_reloadable and name != STARTUP_ONLY_KEY
 
 
 def _format_value(kind: str, value: Any) -> str:

@@ -80,16 +80,16 @@ def address_on_known_network(known_address: KnownAddress, interfaces: Sequence[I
         return known_address.ip
     candidates = [candidate for candidate in candidates if not is_container_bridge(candidate)]
     subnet = ip_network((known_address.ip, known_address.prefix_length), strict=False)
-    in_subnet = [
+    subnet_addresses = [
         candidate for candidate in candidates if known_address.prefix_length and ip_address(candidate.ip) in subnet
     ]
-    on_interface = [candidate for candidate in candidates if candidate.interface == known_address.interface]
-    on_new_route = [
+    interface_addresses = [candidate for candidate in candidates if candidate.interface == known_address.interface]
+    new_route_addresses = [
         candidate
         for candidate in candidates
         if candidate.is_default_route and candidate.interface not in known_address.other_interfaces
     ]
-    for candidate in (*in_subnet, *on_interface, *on_new_route):
+    for candidate in (*subnet_addresses, *interface_addresses, *new_route_addresses):
         if is_private(candidate.ip) == is_private(known_address.ip):
             return candidate.ip
     return ""
@@ -122,16 +122,16 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     return "", ""
 
 
-def _usable_addresses(interfaces: Sequence[InterfaceAddress], like: str) -> list[InterfaceAddress]:
-    """Return the addresses in the same family as `like`, excluding those that exist even without a network."""
+def _usable_addresses(interfaces: Sequence[InterfaceAddress], reference_ip: str) -> list[InterfaceAddress]:
+    """Return the addresses in the same family as `reference_ip`, excluding those that exist even without a network."""
     addresses = []
     for interface in interfaces:
         ip = parse_ip(interface.ip)
-        is_same_family = (":" in interface.ip) == (":" in like)
+        is_same_family = (":" in interface.ip) == (":" in reference_ip)
         if (
             ip is not None
             and is_same_family
-            and (interface.ip == like or not (interface.is_loopback or ip.is_link_local))
+            and (interface.ip == reference_ip or not (interface.is_loopback or ip.is_link_local))
         ):
             addresses.append(interface)
     return addresses

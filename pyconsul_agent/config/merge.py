@@ -24,12 +24,12 @@ def merge(sources: Iterable[Raw]) -> dict[str, Any]:
 
 def _fold_singular_keys(source: Raw) -> dict[str, Any]:
     """Return `source` with `service` and `check` appended to `services` and `checks`."""
-    plural = {key: value for key, value in source.items() if key not in _PLURAL_BY_SINGULAR}
+    folded_values = {key: value for key, value in source.items() if key not in _PLURAL_BY_SINGULAR}
     for singular, plural_key in _PLURAL_BY_SINGULAR.items():
         if singular in source:
             value = source[singular]
-            plural[plural_key] = [*_as_list(plural.get(plural_key, [])), *_as_list(value)]
-    return plural
+            folded_values[plural_key] = [*_as_list(folded_values.get(plural_key, [])), *_as_list(value)]
+    return folded_values
 
 
 def _as_list(value: Any) -> list[Any]:
@@ -38,12 +38,12 @@ def _as_list(value: Any) -> list[Any]:
 
 def _merge_into(result: dict[str, Any], source: Mapping[str, Any]) -> None:
     for key, value in source.items():
-        before = result.get(key)
+        existing_value = result.get(key)
         if isinstance(value, Mapping):
-            block: dict[str, Any] = dict(before) if isinstance(before, Mapping) else {}
+            block: dict[str, Any] = dict(existing_value) if isinstance(existing_value, Mapping) else {}
             _merge_into(block, value)
             result[key] = block
         elif isinstance(value, list | tuple):
-            result[key] = [*(before if isinstance(before, list) else []), *value]
+            result[key] = [*(existing_value if isinstance(existing_value, list) else []), *value]
         else:
             result[key] = value

@@ -75,22 +75,22 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
 
 
 def _with_location(line: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    places = [location for key in _mentioned_keys(line) if (location := _last_location(key, file_locations))]
+    locations = [location for key in _mentioned_keys(line) if (location := _last_location(key, file_locations))]
     for name, number in _LIST_ELEMENT_PATTERN.findall(line):
-        places += _element_location(name, int(number), file_locations)
-    location_text = ", ".join(list(dict.fromkeys(places))[:LOCATIONS_MAX])
+        locations += _element_location(name, int(number), file_locations)
+    location_text = ", ".join(list(dict.fromkeys(locations))[:LOCATIONS_MAX])
     return f"{line} ({location_text})" if location_text else line
 
 
 def _mentioned_keys(line: str) -> list[str]:
-    implied_keys = [key for words, keys in MESSAGE_KEYS if words in line for key in keys]
+    implied_keys = [key for phrase, keys in MESSAGE_KEYS if phrase in line for key in keys]
     return [*implied_keys, *_KEY_PATTERN.findall(line)]
 
 
 def _last_location(key: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
     """Return the location where a key was last set, since later files take precedence."""
-    for name, places in reversed(file_locations):
-        if lines := places.get(key):
+    for name, lines_by_key in reversed(file_locations):
+        if lines := lines_by_key.get(key):
             return f"{name}:{lines[-1]}"
     return ""
 
@@ -99,8 +99,11 @@ def _element_location(
     list_key: str, number: int, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]
 ) -> list[str]:
     """Return the location of an element of a merged list. Within each file, single blocks come after the list."""
-    for name, places in file_locations:
-        lines = [*places.get(f"{list_key}[]", ()), *places.get(f"{_SINGULAR_BY_PLURAL.get(list_key, '')}[]", ())]
+    for name, lines_by_key in file_locations:
+        lines = [
+            *lines_by_key.get(f"{list_key}[]", ()),
+            *lines_by_key.get(f"{_SINGULAR_BY_PLURAL.get(list_key, '')}[]", ()),
+        ]
         if number < len(lines):
             return [f"{name}:{lines[number]}"]
         number -= len(lines)

@@ -197,8 +197,10 @@ def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable
                 raise ConfigError(f"config: more than {FILES_MAX} files in {path}")
             paths = [f"{path.rstrip('/')}/{name}" for name in names]
             # A missing directory is an error. Entries that are not files are ignored.
-            file_paths = [inner for inner in paths if not files.is_dir(inner)]
-            for special_file in [inner for inner in file_paths if files.exists(inner) and not files.is_file(inner)]:
+            file_paths = [child_path for child_path in paths if not files.is_dir(child_path)]
+            for special_file in [
+                child_path for child_path in file_paths if files.exists(child_path) and not files.is_file(child_path)
+            ]:
                 warnings.append(
                     f"{SKIPPED_FILE_MESSAGE} {special_file}, it is not a regular file"
                 )  # reading a pipe would block

@@ -135,8 +135,8 @@ def _pipeline(expression: str) -> list[list[str]]:
 # --- sources -------------------------------------------------------------------------------------------------------
 
 
-def _first(found: list[Candidate]) -> list[Candidate]:
-    return found[:1]
+def _first(candidates: list[Candidate]) -> list[Candidate]:
+    return candidates[:1]
 
 
 def _sort_by_preference(candidates: list[Candidate]) -> list[Candidate]:
@@ -255,8 +255,8 @@ def _sort(addresses: list[Candidate], selectors: str) -> list[Candidate]:
     return result
 
 
-def _keep_family_positions(before: list[Candidate], sorted_candidates: list[Candidate]) -> list[Candidate]:
-    """Return `sorted_candidates`, but keep the IPv4 and IPv6 positions of `before`.
+def _keep_family_positions(original_order: list[Candidate], sorted_candidates: list[Candidate]) -> list[Candidate]:
+    """Return `sorted_candidates`, but keep the IPv4 and IPv6 positions of `original_order`.
 
     go-sockaddr does not compare the sizes of networks from different families.
     """
@@ -264,7 +264,7 @@ def _keep_family_positions(before: list[Candidate], sorted_candidates: list[Cand
         version: iter([candidate for candidate in sorted_candidates if candidate.ip.version == version])
         for version in (4, 6)
     }
-    return [next(families[candidate.ip.version]) for candidate in before]
+    return [next(families[candidate.ip.version]) for candidate in original_order]
 
 
 def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
@@ -303,14 +303,14 @@ def _parse_number(text: str) -> int:
     return int(text)
 
 
-def _math(addresses: list[Candidate], what: str, change: str) -> list[Candidate]:
+def _math(addresses: list[Candidate], operation: str, change: str) -> list[Candidate]:
     """Return the addresses at an offset from each address, or from the boundary of its network."""
-    if what not in ("address", "network"):
-        raise Refused(f"unsupported math operation: {quote(what)}")
+    if operation not in ("address", "network"):
+        raise Refused(f"unsupported math operation: {quote(operation)}")
     steps = _parse_number(change)
     try:
         return [
-            Candidate(replace(candidate.given, ip=str(_math_base_address(candidate, what, steps) + steps)))
+            Candidate(replace(candidate.given, ip=str(_math_base_address(candidate, operation, steps) + steps)))
             for candidate in addresses
         ]
     except ValueError:

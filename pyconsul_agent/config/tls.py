@@ -25,7 +25,7 @@ KEY_GROUPS = (("ca_file", "ca_path"), ("cert_file", "key_file"))
 
 def resolve_tls_options(options: Options) -> Options:
     """Return the options with `tls` completed. Raises ConfigError, with Consul's message where there is one."""
-    top = ServerTLS(
+    top_level_tls = ServerTLS(
         ca_file=options.ca_file,
         ca_path=options.ca_path,
         cert_file=options.cert_file,
@@ -37,16 +37,16 @@ def resolve_tls_options(options: Options) -> Options:
         verify_server_hostname=options.verify_server_hostname,
     )
     tls_options = options.tls
-    defaults = _with_defaults(tls_options.defaults, top)
-    rpc, https = _with_defaults(tls_options.internal_rpc, defaults), _with_defaults(tls_options.https, defaults)
+    defaults = _with_defaults(tls_options.defaults, top_level_tls)
+    rpc_tls, https_tls = _with_defaults(tls_options.internal_rpc, defaults), _with_defaults(tls_options.https, defaults)
     if options.verify_incoming_rpc and tls_options.internal_rpc.verify_incoming is None:
-        rpc = replace(rpc, verify_incoming=True)
+        rpc_tls = replace(rpc_tls, verify_incoming=True)
     if options.verify_incoming_https and tls_options.https.verify_incoming is None:
-        https = replace(https, verify_incoming=True)
-    if rpc.verify_server_hostname:
-        rpc = replace(rpc, verify_outgoing=True)
+        https_tls = replace(https_tls, verify_incoming=True)
+    if rpc_tls.verify_server_hostname:
+        rpc_tls = replace(rpc_tls, verify_outgoing=True)
     if options.auto_encrypt.tls:
-        _validate_auto_encrypt(options, rpc)
+        _validate_auto_encrypt(options, rpc_tls)
         for name in options.auto_encrypt.dns_san:
             if not HOST_PATTERN.fullmatch(name):
                 raise ConfigError(f'auto_encrypt.dns_san: invalid DNS name: "{name}"')
@@ -54,19 +54,19 @@ def resolve_tls_options(options: Options) -> Options:
         if parse_ip(address) is None:
             raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")
     if options.auto_encrypt.allow_tls and options.server:
-        if not (rpc.cert_file and rpc.key_file):
+        if not (rpc_tls.cert_file and rpc_tls.key_file):
             raise ConfigError(
                 "auto_encrypt.allow_tls needs cert_file and key_file: agents request their certificates over TLS"
             )
         options = replace(options, connect=replace(options.connect, enabled=True))
-    with_own_files = (https,) if https.cert_file else ()  # the other ports get their CA from enrollment
-    for port in with_own_files if options.enrolled else (rpc, https):
+    ports_with_own_files = (https_tls,) if https_tls.cert_file else ()  # the other ports get their CA from enrollment
+    for port in ports_with_own_files if options.enrolled else (rpc_tls, https_tls):
         _validate_authorities(port)
     tls = TLS(
         defaults=_validate_port(defaults),
-        internal_rpc=_validate_port(rpc),
-        https=_validate_port(https),
-        grpc=_grpc(options, defaults, https),
+        internal_rpc=_validate_port(rpc_tls),
+        https=_validate_port(https_tls),
+        grpc=_grpc(options, defaults, https_tls),
     )
     return replace(options, tls=tls, warnings=(*options.warnings, *_security_warnings(tls, options)))
 
@@ -82,27 +82,29 @@ def grpc_follows_https(options: Options) -> bool:
     return options.ports.https > 0 and options.ports.grpc_tls <= 0 and not options.presented.separate_grpc_tls
 
 
-def _grpc(options: Options, defaults: PortTLS, https: PortTLS) -> GRPCTLS:
+def _grpc(options: Options, defaults: PortTLS, https_tls: PortTLS) -> GRPCTLS:
     """Return the gRPC settings.
 
     Only the `tls` block, not top-level `verify_incoming`, can require proxy certificates.
     """
-    tls_options, is_like_https = options.tls, grpc_follows_https(options)
-    general = replace(https if is_like_https else defaults, verify_incoming=tls_options.defaults.verify_incoming)
-    port = _with_defaults(tls_options.grpc, general)
-    port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or is_like_https)
+    tls_options, follows_https = options.tls, grpc_follows_https(options)
+    fallback_tls = replace(
+        https_tls if follows_https else defaults, verify_incoming=tls_options.defaults.verify_incoming
+    )
+    port = _with_defaults(tls_options.grpc, fallback_tls)
+    port = replace(port, verify_outgoing=None, use_auto_cert=port.use_auto_cert or follows_https)
     if options.ports.grpc_tls > 0:
         _validate_authorities(port)
     return _validate_port(port)
 
 
-def _with_defaults(port: Port, more_general: PortTLS) -> Port:
+def _with_defaults(port: Port, fallback_tls: PortTLS) -> Port:
     """Return `port` with its unset values filled in from the more general settings."""
     inherited_fields = {}
     for field in fields(port):
         names = next((pair for pair in KEY_GROUPS if field.name in pair), (field.name,))
         if all(getattr(port, name) in ("", None) for name in names):
-            inherited_fields[field.name] = getattr(more_general, field.name)
+            inherited_fields[field.name] = getattr(fallback_tls, field.name)
     return replace(port, **inherited_fields)
 
 
@@ -119,13 +121,13 @@ def _validate_port(port: Port) -> Port:
     return replace(port, tls_min_version=version)
 
 
-def _validate_auto_encrypt(options: Options, rpc: PortTLS) -> None:
+def _validate_auto_encrypt(options: Options, rpc_tls: PortTLS) -> None:
     """Validate `auto_encrypt.tls`.
 
     This rejects two configurations that Consul accepts: one without a CA, where Consul trusts the first server to
     respond, and one with an invalid node name, where it retries forever.
     """
-    if not (rpc.ca_file or rpc.ca_path):
+    if not (rpc_tls.ca_file or rpc_tls.ca_path):
         raise ConfigError("auto_encrypt.tls needs ca_file: without it, any server that responds would be trusted")
     if "/" in options.node_name:
         raise ConfigError("node_name cannot contain '/' with auto_encrypt.tls: it is a segment of a certificate's URI")
@@ -147,15 +149,17 @@ def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:
 
 def _security_warnings(tls: TLS, options: Options) -> list[str]:
     """Return a warning for the most serious setting that protects less than it appears to, if any."""
-    rpc, https = tls.internal_rpc, tls.https
-    for set_key, missing in (("cert_file", "key_file"), ("key_file", "cert_file")):
-        if any(getattr(port, set_key) and not getattr(port, missing) for port in (rpc, https)):
-            return [f"{set_key} is set without {missing}: there is no certificate to present"]
-    if not (rpc.verify_outgoing or options.auto_encrypt.tls):
-        has_any = rpc.ca_file or rpc.ca_path or rpc.cert_file
-        return ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_any else []
-    if not rpc.verify_server_hostname:
+    rpc_tls, https_tls = tls.internal_rpc, tls.https
+    for set_key, missing_key in (("cert_file", "key_file"), ("key_file", "cert_file")):
+        if any(getattr(port, set_key) and not getattr(port, missing_key) for port in (rpc_tls, https_tls)):
+            return [f"{set_key} is set without {missing_key}: there is no certificate to present"]
+    if not (rpc_tls.verify_outgoing or options.auto_encrypt.tls):
+        has_tls_files = rpc_tls.ca_file or rpc_tls.ca_path or rpc_tls.cert_file
+        return (
+            ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_tls_files else []
+        )
+    if not rpc_tls.verify_server_hostname:
         return ["any certificate from the CA can be used to impersonate a server: set verify_server_hostname"]
-    if options.server and not rpc.verify_incoming:
+    if options.server and not rpc_tls.verify_incoming:
         return ["this server accepts calls without TLS and without a certificate: set verify_incoming"]
     return []

@@ -19,11 +19,11 @@ def restrict_to_loopback(options: Options) -> Options:
 
     A trial may be started with production's configuration. `env.isolation` blocks whatever else would connect.
     """
-    bind = _on_loopback(options.bind_addr)
+    bind_address = _on_loopback(options.bind_addr)
     return replace(
         options,
-        bind_addr=bind,
-        advertise_addr=bind,
+        bind_addr=bind_address,
+        advertise_addr=bind_address,
         advertise_addr_wan="",
         serf_lan="",
         serf_lan_allowed_cidrs=(),

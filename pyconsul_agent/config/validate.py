@@ -31,18 +31,18 @@ from pyconsul_agent.wire.cloud_join import is_cloud_join
 from pyconsul_agent.wire.go.gotypes import from_base64, quote
 
 LOG_LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
-PORTS_OF_CONTAINERS = ("published", "internal")
+CONTAINER_ADDRESS_MODES = ("published", "internal")
 LOG_FORMATS = ("classic", "modern", "json")
 ANY_ADDRESSES = ("0.0.0.0", "::", "[::]")  # noqa: S104
 
 RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
 """The Raft timeouts before `raft_multiplier` is applied."""
 
-DEV_RAFT_S = (0.035, 0.052, 0.020)
+DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 
 GOSSIP_S_MIN = 0.001
 
-BOOTSTRAP_EXPECT_1 = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
+BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
 CANNOT_START_SUFFIX = "an agent cannot start without it"
@@ -88,8 +88,8 @@ def start_warnings(options: Options) -> list[str]:
         warnings.append("bootstrap = true: do not enable unless necessary")
     if options.bootstrap_expect > 0:
         warnings.append(f"bootstrap_expect > 0: expecting {options.bootstrap_expect} servers")
-    scripts = options.enable_script_checks or options.enable_local_script_checks
-    return [*warnings, *startup_warnings(options.services, options.checks, scripts=scripts)]
+    allows_scripts = options.enable_script_checks or options.enable_local_script_checks
+    return [*warnings, *startup_warnings(options.services, options.checks, scripts=allows_scripts)]
 
 
 def _with_warning(options: Options, text: str) -> Options:
@@ -218,36 +218,42 @@ class _AddressExpander:
 
 
 def _choose_default_address(
-    options: Options, bind: str, interfaces: Sequence[InterfaceAddress], warn: Callable[[str], None]
+    options: Options, bind_address: str, interfaces: Sequence[InterfaceAddress], warn: Callable[[str], None]
 ) -> tuple[str, str, str]:
-    """Choose `bind`, `advertise` and `missing_network` for an agent that has no address configured."""
+    """Choose `bind_address`, `advertise` and `missing_network` for an agent that has no address configured."""
     if options.enrolled is not None:
         from pyconsul_agent.config.known_address import choose_for_enrolled
 
-        address, missing_network = choose_for_enrolled(options, interfaces, bind)
+        address, missing_network = choose_for_enrolled(options, interfaces, bind_address)
         if address:
             known_address = options.enrolled.address
-            return address if known_address is not None and known_address.is_bound else bind, address, missing_network
-    if ":" in bind:
-        return bind, public_ipv6(interfaces), ""
-    return bind, private_ipv4(interfaces, warn), ""
+            return (
+                address if known_address is not None and known_address.is_bound else bind_address,
+                address,
+                missing_network,
+            )
+    if ":" in bind_address:
+        return bind_address, public_ipv6(interfaces), ""
+    return bind_address, private_ipv4(interfaces, warn), ""
 
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _AddressExpander(interfaces)
     single_address, listeners = expander.single_address, expander.listeners
-    bind = expander.bind(options.bind_addr)
-    family = "ipv6" if ":" in bind else "ipv4"
+    bind_address = expander.bind(options.bind_addr)
+    family = "ipv6" if ":" in bind_address else "ipv4"
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
     own_wan = options.advertise_addr_wan_ipv6 if family == "ipv6" else options.advertise_addr_wan_ipv4
     advertise = single_address(
-        "advertise_addr", options.advertise_addr, single_address(f"advertise_addr_{family}", own_lan, bind)
+        "advertise_addr", options.advertise_addr, single_address(f"advertise_addr_{family}", own_lan, bind_address)
     )
     missing_network = ""
     if advertise in ANY_ADDRESSES:
         if expander.texts("advertise_addr", options.advertise_addr):
             raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
-        bind, advertise, missing_network = _choose_default_address(options, bind, interfaces, expander.warnings.append)
+        bind_address, advertise, missing_network = _choose_default_address(
+            options, bind_address, interfaces, expander.warnings.append
+        )
     advertise_wan = single_address(
         "advertise_addr_wan",
         options.advertise_addr_wan,
@@ -258,12 +264,12 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     client = listeners("client_addr", options.client_addr, ("127.0.0.1",))
     address_options = options.addresses
     resolved_addresses = Resolved(
-        bind=bind,
+        bind=bind_address,
         advertise=advertise,
         missing_network=missing_network,
         advertise_wan=advertise_wan,
-        serf_lan_bind=single_address("serf_lan", options.serf_lan, bind),
-        serf_wan_bind=single_address("serf_wan", options.serf_wan, bind),
+        serf_lan_bind=single_address("serf_lan", options.serf_lan, bind_address),
+        serf_wan_bind=single_address("serf_wan", options.serf_wan, bind_address),
         client=client,
         dns=listeners("addresses.dns", address_options.dns, client, unix=False),
         http=listeners("addresses.http", address_options.http, client),
@@ -315,25 +321,25 @@ def _validate_unique_addresses(options: Options) -> None:
 
 
 def _validate_bootstrap(options: Options) -> Options:
-    expect = options.bootstrap_expect
-    if expect > 1 and options.dev_mode:
+    bootstrap_expect = options.bootstrap_expect
+    if bootstrap_expect > 1 and options.dev_mode:
         raise ConfigError("'bootstrap_expect > 0' not allowed in dev mode")
     if options.bootstrap and not options.server:
         raise ConfigError("'bootstrap = true' requires 'server = true'")
-    if expect < 0:
-        raise ConfigError(f"bootstrap_expect cannot be {expect}. Must be greater than or equal to zero")
-    if expect > 0 and not options.server:
+    if bootstrap_expect < 0:
+        raise ConfigError(f"bootstrap_expect cannot be {bootstrap_expect}. Must be greater than or equal to zero")
+    if bootstrap_expect > 0 and not options.server:
         raise ConfigError("'bootstrap_expect > 0' requires 'server = true'")
-    if expect > 0 and options.bootstrap and not options.dev_mode:
+    if bootstrap_expect > 0 and options.bootstrap and not options.dev_mode:
         raise ConfigError("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive")
-    if expect == 1:
-        return replace(_with_warning(options, BOOTSTRAP_EXPECT_1), bootstrap=True, bootstrap_expect=0)
-    if expect == 2:
+    if bootstrap_expect == 1:
+        return replace(_with_warning(options, BOOTSTRAP_EXPECT_1_WARNING), bootstrap=True, bootstrap_expect=0)
+    if bootstrap_expect == 2:
         return _with_warning(
             options,
             f"bootstrap_expect = 2: A cluster with 2 servers will provide no failure tolerance. {CONSENSUS_DOCS_HINT}",
         )
-    if expect > 2 and expect % 2 == 0:
+    if bootstrap_expect > 2 and bootstrap_expect % 2 == 0:
         return _with_warning(
             options,
             "bootstrap_expect is even number: A cluster with an even number of servers does not achieve optimum "
@@ -384,10 +390,10 @@ def _validate_numbers(options: Options) -> None:
             raise ConfigError(f"telemetry.{name}: {address!r} is not host:port")
     if options.log_level.upper() not in LOG_LEVELS:
         raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
-    if options.register_containers not in ("", *PORTS_OF_CONTAINERS):
+    if options.register_containers not in ("", *CONTAINER_ADDRESS_MODES):
         raise ConfigError(
             f"register_containers cannot be {options.register_containers!r}: "
-            f"it must be {' or '.join(PORTS_OF_CONTAINERS)}"
+            f"it must be {' or '.join(CONTAINER_ADDRESS_MODES)}"
         )
     if options.log_format not in LOG_FORMATS:
         raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")
@@ -448,17 +454,17 @@ def decode_key(text: str) -> bytes:
 
 def _apply_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on the agent's mode, and apply the multiplier to the Raft timeouts."""
-    leave, skip = options.leave_on_terminate, options.skip_leave_on_interrupt
-    any_key, connect = options.disable_kv_key_validation, options.connect
+    leave_on_terminate, skip_leave_on_interrupt = options.leave_on_terminate, options.skip_leave_on_interrupt
+    allows_any_key, connect = options.disable_kv_key_validation, options.connect
     # With the default version, the cluster state decides (see `ConnectSwitch`).
     if connect.enabled is None and not options.presented.is_default:
         connect = replace(connect, enabled=options.presented.connect_by_default)
     return replace(
         options,
         connect=connect,
-        disable_kv_key_validation=not options.presented.validates_keys if any_key is None else any_key,
-        leave_on_terminate=not options.server if leave is None else leave,
-        skip_leave_on_interrupt=options.server if skip is None else skip,
+        disable_kv_key_validation=not options.presented.validates_keys if allows_any_key is None else allows_any_key,
+        leave_on_terminate=not options.server if leave_on_terminate is None else leave_on_terminate,
+        skip_leave_on_interrupt=options.server if skip_leave_on_interrupt is None else skip_leave_on_interrupt,
         enable_local_script_checks=options.enable_local_script_checks or options.enable_script_checks,
         log_format="json" if options.log_json else options.log_format,
         log_json=options.log_json or options.log_format == "json",
@@ -469,23 +475,23 @@ def _apply_defaults(options: Options) -> Options:
 
 def _scaled_performance(options: Options) -> Performance:
     multiplier = options.performance.raft_multiplier
-    times = DEV_RAFT_S if options.dev_mode else (RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S)
+    timeouts_s = DEV_RAFT_TIMEOUTS_S if options.dev_mode else (RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S)
     return replace(
         options.performance,
-        raft_heartbeat_timeout_s=times[0] * multiplier,
-        raft_election_timeout_s=times[1] * multiplier,
-        raft_leader_lease_timeout_s=times[2] * multiplier,
+        raft_heartbeat_timeout_s=timeouts_s[0] * multiplier,
+        raft_election_timeout_s=timeouts_s[1] * multiplier,
+        raft_leader_lease_timeout_s=timeouts_s[2] * multiplier,
     )
 
 
 def check_choices(options: Options) -> None:
     """Validate the keys that take one of a fixed set of values, and the minimums of timeouts. Raises ConfigError."""
-    for key, words in ALLOWED_VALUES_BY_KEY.items():
-        if (value := attrgetter(key)(options)) not in words:
-            raise ConfigError(f"{key} cannot be {value!r}. Must be one of {', '.join(filter(None, words))}")
-    for key, least_s in TIMEOUTS_S_MIN.items():
-        if 0 < (value := attrgetter(key)(options)) < least_s:
-            raise ConfigError(f"{key} must be at least {least_s}s, was: {value:g}s")
+    for key, allowed_values in ALLOWED_VALUES_BY_KEY.items():
+        if (value := attrgetter(key)(options)) not in allowed_values:
+            raise ConfigError(f"{key} cannot be {value!r}. Must be one of {', '.join(filter(None, allowed_values))}")
+    for key, min_s in TIMEOUTS_S_MIN.items():
+        if 0 < (value := attrgetter(key)(options)) < min_s:
+            raise ConfigError(f"{key} must be at least {min_s}s, was: {value:g}s")
 
 
 def _validate_notifications(options: Options) -> None:
