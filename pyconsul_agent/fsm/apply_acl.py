@@ -72,11 +72,11 @@ def _apply_role_set(txn: Txn, body: bytes) -> None:
         acl.put_role(txn, role, allow_missing_links=request.allow_missing_links)
 
 
-def _batch_handler(form: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
+def _batch_handler(request_type: type, field: str, change: Callable[[Txn, Any], None]) -> Callable[[Txn, bytes], None]:
     """Return a handler for a batch command, which calls `change` for each item in the request's `field`."""
 
     def handler(txn: Txn, body: bytes) -> None:
-        request: object = decode_noting_losses(txn, form, body)
+        request: object = decode_noting_losses(txn, request_type, body)
         for item in getattr(request, field) or ():
             change(txn, item)
 

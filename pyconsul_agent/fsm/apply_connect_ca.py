@@ -19,13 +19,13 @@ def apply(txn: Txn, body: bytes) -> Any:
     state = request.provider_state or CAConsulProviderState()
     match request.op:
         case "set-config":
-            compare = config.modify_index != 0
-            done = connect_ca.set_config(txn, config, compare=compare)
-            return done if compare else None
+            is_cas = config.modify_index != 0
+            was_applied = connect_ca.set_config(txn, config, compare=is_cas)
+            return was_applied if is_cas else None
         case "set-roots":
             return connect_ca.set_roots(txn, request.index, request.roots or ())
         case "set-roots-config":
-            return _roots_and_config(txn, request, config)
+            return _apply_roots_and_config(txn, request, config)
         case "set-provider-state":
             return connect_ca.set_provider_state(txn, state)
         case "delete-provider-state":
@@ -35,7 +35,7 @@ def apply(txn: Txn, body: bytes) -> Any:
     raise RPCError(f"Invalid CA operation '{request.op}'")
 
 
-def _roots_and_config(txn: Txn, request: CARequest, config: CAConfiguration) -> bool | RPCError:
+def _apply_roots_and_config(txn: Txn, request: CARequest, config: CAConfiguration) -> bool | RPCError:
     if not connect_ca.set_roots(txn, request.index, request.roots or ()):
         return False
     try:

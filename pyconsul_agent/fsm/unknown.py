@@ -22,9 +22,9 @@ class NotApplied(RPCError):
     """Raised when a command is skipped entirely. The message describes what was skipped."""
 
 
-def decode_noting_losses(txn: Txn, form: type[T], body: bytes) -> T:
+def decode_noting_losses(txn: Txn, request_type: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
-    request, lost_fields = build_noting_unknown(form, unpack(body), lost_only=True)
+    request, lost_fields = build_noting_unknown(request_type, unpack(body), lost_only=True)
     for name in lost_fields:
         if name.endswith(".PeerName"):  # without it, the command would change a local row of the same name
             raise NotApplied(f"commands with {name}")

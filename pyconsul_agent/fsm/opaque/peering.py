@@ -86,30 +86,32 @@ def write(txn: Txn, request: RawMessage) -> None:
     if 1 not in request.only(1, 2, 3).numbers:
         raise DecodeError("the peering command contains no peering")
     row = request.message(1)
-    state, old = row.integer(STATE), PEERINGS.get(txn, _name_key(row))
+    state, old_peering = row.integer(STATE), PEERINGS.get(txn, _name_key(row))
     if not _name_key(row) or _is_deleted(row) != (state == DELETING):
         raise RPCError("a peering needs a name, and a deletion time if and only if it is being deleted")
-    if old is None:
+    if old_peering is None:
         if PEERINGS.find(txn, _parse_uuid(row.text(ID))) or _has_ended(row):
             raise RPCError("a new peering needs an unused ID and must not be deleted or terminated")
         row = row.replace({STATE: state or PENDING, CREATE_INDEX: txn.index})
     else:
-        row = _updated_peering(old, row)
+        row = _updated_peering(old_peering, row)
     if _has_ended(row):
         SECRETS.delete(txn, _id_key(row))
     PEERINGS.put(txn, row.replace({MODIFY_INDEX: txn.index}))
     write_secrets(txn, request.message(2))
 
 
-def _updated_peering(old: RawMessage, row: RawMessage) -> RawMessage:
-    before, after = old.integer(STATE), row.integer(STATE)
-    if (old.text(ID), _is_dialer(old)) != (row.text(ID), _is_dialer(row)):
+def _updated_peering(old_peering: RawMessage, row: RawMessage) -> RawMessage:
+    old_state, new_state = old_peering.integer(STATE), row.integer(STATE)
+    if (old_peering.text(ID), _is_dialer(old_peering)) != (row.text(ID), _is_dialer(row)):
         raise RPCError("a peering's ID and dialing side cannot be changed")
-    if before == DELETING or before == after == TERMINATED:
+    if old_state == DELETING or old_state == new_state == TERMINATED:
         raise RPCError("the peering was deleted or terminated")
-    if _knows_remote(old) and not _knows_remote(row):
-        row = row.replace({REMOTE: old.message(REMOTE)})
-    return row.replace({STATE: after or before, STREAM_STATUS: None, CREATE_INDEX: old.integer(CREATE_INDEX)})
+    if _knows_remote(old_peering) and not _knows_remote(row):
+        row = row.replace({REMOTE: old_peering.message(REMOTE)})
+    return row.replace(
+        {STATE: new_state or old_state, STREAM_STATUS: None, CREATE_INDEX: old_peering.integer(CREATE_INDEX)}
+    )
 
 
 def delete(txn: Txn, request: RawMessage) -> None:
@@ -129,12 +131,12 @@ def terminate(txn: Txn, request: RawMessage) -> None:
 def write_bundle(txn: Txn, request: RawMessage) -> None:
     """Store the trust bundle in field 1, and copy its roots to the peering."""
     bundle = request.only(1).message(1)
-    peering, old = PEERINGS.get(txn, _name_key(bundle)), BUNDLES.get(txn, _name_key(bundle))
+    peering, old_bundle = PEERINGS.get(txn, _name_key(bundle)), BUNDLES.get(txn, _name_key(bundle))
     if peering is None or peering.integer(STATE) == DELETING:
         raise RPCError("the trust bundle's peering is unknown or being deleted")
     roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
     PEERINGS.put(txn, peering.replace({CA_PEMS: roots, MODIFY_INDEX: txn.index}))
-    create_index = old.integer(BUNDLE_CREATE_INDEX) if old else txn.index
+    create_index = old_bundle.integer(BUNDLE_CREATE_INDEX) if old_bundle else txn.index
     BUNDLES.put(txn, bundle.replace({BUNDLE_CREATE_INDEX: create_index, BUNDLE_MODIFY_INDEX: txn.index}))
 
 
@@ -156,11 +158,11 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _parse_uuid(secret)):
         raise RPCError("the peering secret is already in use")
     row = (SECRETS.get(txn, _id_key(request)) or EMPTY_MESSAGE).replace({ID: request.text(ID)})
-    establishment, active, pending = secrets_of(row)
+    establishment_secret, active_secret, pending = secrets_of(row)
     if step == GENERATE:
         row = row.replace({ESTABLISHMENT: EMPTY_MESSAGE.replace({1: secret})})
-    elif step == EXCHANGE and establishment and establishment == step_secrets.text(1):
-        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY_MESSAGE.replace({1: active, 2: secret})})
+    elif step == EXCHANGE and establishment_secret and establishment_secret == step_secrets.text(1):
+        row = row.replace({ESTABLISHMENT: None, STREAM: EMPTY_MESSAGE.replace({1: active_secret, 2: secret})})
     elif step == PROMOTE and secret == pending:
         row = row.replace({STREAM: EMPTY_MESSAGE.replace({1: secret})})
     elif step == ESTABLISH:

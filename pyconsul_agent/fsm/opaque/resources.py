@@ -47,8 +47,8 @@ def apply(txn: Txn, command: RawMessage) -> None:
 
 
 def _check_version(txn: Txn, holder: RawMessage, version: str) -> None:
-    old = RESOURCES.get(txn, _key(holder))
-    if old and old.message(ID).text(UID) != holder.message(ID).text(UID):
+    old_resource = RESOURCES.get(txn, _key(holder))
+    if old_resource and old_resource.message(ID).text(UID) != holder.message(ID).text(UID):
         raise RPCError("the resource's UID does not match")
-    if version != (old.text(VERSION) if old else ""):
+    if version != (old_resource.text(VERSION) if old_resource else ""):
         raise RPCError("the resource's version does not match")
