@@ -28,7 +28,7 @@ from pyconsul_agent.wire.dns import AAAA, CNAME, NOERROR, NXDOMAIN, SRV, A, Quer
 Answer = tuple[bytes, ReplySource | None]
 """A DNS reply, paired with the data needed to build further replies to the same question."""
 
-_USUAL_TYPES = frozenset({A, AAAA, SRV})
+_COMMON_QUERY_TYPES = frozenset({A, AAAA, SRV})
 
 
 class CatalogReader(Protocol):
@@ -50,17 +50,17 @@ class DirectAnswers:
     The methods that build replies may raise CannotPack, and return None if a host name must be resolved.
     """
 
-    def __init__(self, config: DNSConfig, clock: Clock, draw: random.Random) -> None:
+    def __init__(self, config: DNSConfig, clock: Clock, rng: random.Random) -> None:
         self._config = config
         self._clock = clock
-        self._random = draw
+        self._random = rng
         self._node_suffixes = _suffixes_for_plan("node", NodeLookup("x", config.datacenter), config)
         self._service_suffixes = _suffixes_for_plan("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
         """Return the same plan as `plan.plan`, with a fast path for a single label before `node` or `service`."""
         label, _, parent = name.partition(".")
-        if type_ in _USUAL_TYPES and "\\" not in label and label != "_tcp":
+        if type_ in _COMMON_QUERY_TYPES and "\\" not in label and label != "_tcp":
             if parent in self._node_suffixes:
                 return NodeLookup(label, self._config.datacenter)
             if parent in self._service_suffixes:
@@ -93,8 +93,10 @@ class DirectAnswers:
         rows = resolve.healthy_instances(complete_rows, only_passing=config.only_passing)
         if not rows:
             return self.negative(query, NXDOMAIN)
-        ttl, naming = resolve.service_ttl(service, config), plans.config_for_zone(self._zone_of(query), config)
-        context = RecordContext(query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, naming)
+        ttl, zone_config = resolve.service_ttl(service, config), plans.config_for_zone(self._zone_of(query), config)
+        context = RecordContext(
+            query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, zone_config
+        )
         if resolve.hosts_to_resolve(rows, context):
             return None
         records = resolve.service_answer(
@@ -107,21 +109,26 @@ class DirectAnswers:
     def negative(self, query: Query, rcode: int) -> Answer:
         """Build a reply that contains only the SOA record."""
         soa = resolve.soa(self._zone_of(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
-        reply, numbers = pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config), soa.data[-1]
-        assert isinstance(numbers, bytes), "an SOA record must end with its numeric fields"
-        return reply, FixedReply(reply[2:], numbers)
+        reply, numeric_fields = (
+            pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config),
+            soa.data[-1],
+        )
+        assert isinstance(numeric_fields, bytes), "an SOA record must end with its numeric fields"
+        return reply, FixedReply(reply[2:], numeric_fields)
 
     def _zone_of(self, query: Query) -> str:
         config = self._config
         return plans.zone_of((query.name or ".").lower(), config) if config.alt_domain else config.domain
 
 
-def _suffixes_for_plan(kind: str, expected: plans.Plan, config: DNSConfig) -> frozenset[str]:
-    """Return the domain suffixes for which `x.<suffix>` is parsed into the plan `expected`."""
+def _suffixes_for_plan(kind: str, expected_plan: plans.Plan, config: DNSConfig) -> frozenset[str]:
+    """Return the domain suffixes for which `x.<suffix>` is parsed into the plan `expected_plan`."""
     domains = [domain for domain in (config.domain, config.alt_domain) if domain]
     names = {f"{kind}.{datacenter}{domain}" for domain in domains for datacenter in ("", f"{config.datacenter}.")}
     # under these names, one particular label spells the other domain
     names -= {domain.partition(".")[2] for domain in domains}
     return frozenset(
-        name for name in names if all(plans.plan(f"x.{name}", type_, config) == expected for type_ in _USUAL_TYPES)
+        name
+        for name in names
+        if all(plans.plan(f"x.{name}", type_, config) == expected_plan for type_ in _COMMON_QUERY_TYPES)
     )

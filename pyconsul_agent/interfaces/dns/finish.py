@@ -60,8 +60,8 @@ class Outcome:
     @property
     def soa_numbers(self) -> bytes | None:
         """Return the SOA's numeric fields, starting with the serial (a timestamp), or None if there is no SOA."""
-        numbers = self.authority[0].data[-1] if self.authority else None
-        return numbers if isinstance(numbers, bytes) else None
+        numeric_fields = self.authority[0].data[-1] if self.authority else None
+        return numeric_fields if isinstance(numeric_fields, bytes) else None
 
 
 class Instances:
@@ -79,9 +79,9 @@ class Instances:
         self.rows = rows
         self.asked = context
 
-    def reply(self, query: Query, places: Sequence[int]) -> bytes:
-        """Build the UDP reply from the instances at the indexes `places`. Raises CannotPack."""
-        rows = [self.rows[index] for index in places]
+    def reply(self, query: Query, row_indexes: Sequence[int]) -> bytes:
+        """Build the UDP reply from the instances at the indexes `row_indexes`. Raises CannotPack."""
+        rows = [self.rows[index] for index in row_indexes]
         return pack_udp_outcome(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
 
 
@@ -104,12 +104,12 @@ def pack_outcome_in_steps(
     compress = not config.disable_compression
     if may_trim:
         if tcp:
-            cut = yield from trim_tcp_in_steps(message, compress=compress)
+            is_truncated = yield from trim_tcp_in_steps(message, compress=compress)
         else:
-            cut = yield from trim_udp_in_steps(
+            is_truncated = yield from trim_udp_in_steps(
                 message, query.edns, answer_limit=config.udp_answer_limit, compress=compress
             )
-        if cut and config.enable_truncate:
+        if is_truncated and config.enable_truncate:
             message.flags |= TC
     return pack(message, compress=compress)
 

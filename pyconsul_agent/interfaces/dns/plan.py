@@ -147,17 +147,17 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
         return Apex(type_)
     if type_ == AXFR:
         return Unsupported()
-    if body.endswith("peer") and config.presented.dns_later_names and (of_peer := _plan_at_peer(body, type_, config)):
-        return of_peer
+    if body.endswith("peer") and config.presented.dns_later_names and (peer_plan := _plan_at_peer(body, type_, config)):
+        return peer_plan
     plan = _plan_by_kind(body, type_, config_for_zone(zone, config))
     if plan is _NO_SUCH_NAME:
         plan = _plan_by_place(_split_labels(body), config)
     if (
         plan is _NO_SUCH_NAME
         and body.startswith("_")
-        and isinstance(for_srv := _plan_by_kind(body, SRV, config), ServiceLookup)
+        and isinstance(srv_plan := _plan_by_kind(body, SRV, config), ServiceLookup)
     ):
-        return EmptyNonTerminal(for_srv.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
+        return EmptyNonTerminal(srv_plan.datacenter)  # `_web._tcp`, which a resolver may first ask for another type
     if plan is _NO_SUCH_NAME or body.startswith("_tcp."):
         return _plan_partial_name(_split_labels(body), config) or plan
     if isinstance(plan, AddressLiteral) and config.presented.dns_typed_addresses and type_ != ANY:
@@ -242,18 +242,18 @@ def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
 
 def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
-    *labels, last = _split_labels(body)
-    inner = labels[:-1]
+    *labels, last_label = _split_labels(body)
+    leading_labels = labels[:-1]
     names_datacenter = (
-        bool(inner) and labels[-1] in KINDS_WITH_VIRTUAL and inner[-1] not in KINDS_WITH_VIRTUAL
+        bool(leading_labels) and labels[-1] in KINDS_WITH_VIRTUAL and leading_labels[-1] not in KINDS_WITH_VIRTUAL
     )  # web.service.peer
-    if last != "peer" or names_datacenter or inner[1:] == ["addr"]:
+    if last_label != "peer" or names_datacenter or leading_labels[1:] == ["addr"]:
         return None
-    if inner in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
+    if leading_labels in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
         return EmptyNonTerminal(config.datacenter)
-    if inner[-1] not in KINDS_WITH_VIRTUAL and not inner[-1].startswith("_"):
+    if leading_labels[-1] not in KINDS_WITH_VIRTUAL and not leading_labels[-1].startswith("_"):
         return _NO_SUCH_NAME
-    lookup = _plan_by_kind(".".join(inner), type_, config)
+    lookup = _plan_by_kind(".".join(leading_labels), type_, config)
     return (
         PeerLookup(labels[-1], lookup)
         if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup)
@@ -329,6 +329,10 @@ def reverse_address(name: str) -> str | None:
     if labels[-2:] == ["in-addr", "arpa"]:
         address = ".".join(reversed(labels[:-2]))
         return address if packed_address(address) is not None and ":" not in address else None
-    if labels[-2:] == ["ip6", "arpa"] and len(labels) == 34 and all(re.fullmatch("[0-9a-f]", x) for x in labels[:-2]):
+    if (
+        labels[-2:] == ["ip6", "arpa"]
+        and len(labels) == 34
+        and all(re.fullmatch("[0-9a-f]", nibble) for nibble in labels[:-2])
+    ):
         return str(ipaddress.IPv6Address(int("".join(reversed(labels[:-2])), 16)))
     return None

@@ -58,8 +58,8 @@ class Authorization:
         rows = enforceable_intentions((cache_result.value.matches or ((),))[0] or ())
         row = next((row for row in rows if row.source_name in ("*", source)), None)
         is_allowed, reason = self._decide_by_default(request) if row is None else _decide_by_intention(row)
-        answer = Ordered(Authorized=is_allowed, Reason=reason)
-        return json_response(answer, request, pretty=self._defaults.pretty, headers=cache_result.headers)
+        response_body = Ordered(Authorized=is_allowed, Reason=reason)
+        return json_response(response_body, request, pretty=self._defaults.pretty, headers=cache_result.headers)
 
     def _decide_by_default(self, request: Request) -> tuple[bool, str]:
         if policy := self._defaults.intention_policy:
@@ -89,8 +89,8 @@ def _decide_by_intention(row: Intention) -> tuple[bool, str]:
 
     L7 permissions apply to HTTP requests, so they deny a connection.
     """
-    known_as = f"ID: {row.id}, " if row.id else ""
-    start = f"default/{row.source_name} => default/{row.destination_name} ({known_as}Precedence: {row.precedence}"
+    id_text = f"ID: {row.id}, " if row.id else ""
+    start = f"default/{row.source_name} => default/{row.destination_name} ({id_text}Precedence: {row.precedence}"
     if row.permissions:
         return False, f"Matched L7 intention: {start}, Permissions: {len(row.permissions)})"
     return row.action == "allow", f"Matched L4 intention: {start}, Action: {row.action.upper()})"

@@ -33,7 +33,7 @@ def _decode_key(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 
 
-def change_json(change: Change, style: RenderOptions) -> Ordered:
+def change_json(change: Change, render_options: RenderOptions) -> Ordered:
     """Return the JSON form of one change."""
     document = Ordered(
         Index=change.index,
@@ -44,9 +44,9 @@ def change_json(change: Change, style: RenderOptions) -> Ordered:
         Actor=change.actor or UNKNOWN,
     )
     if change.kind == "kv":
-        _add_key_fields(document, change, style.values)
+        _add_key_fields(document, change, render_options.values)
     elif change.kind == "config":
-        _add_config_entry(document, change, style)
+        _add_config_entry(document, change, render_options)
     elif change.kind in ("acl", "restore", "forget"):
         document.update(Type=change.type, ID=change.id, Name=change.name)
     else:
@@ -78,10 +78,10 @@ def _add_catalog_fields(document: Ordered, change: Change) -> None:
         document["Output"] = change.output
 
 
-def _add_config_entry(document: Ordered, change: Change, style: RenderOptions) -> None:
+def _add_config_entry(document: Ordered, change: Change, render_options: RenderOptions) -> None:
     def entry(body: bytes) -> Any:
         decoded_entry = msgpack.decode(ConfigEntryResponse, body).entry
-        return None if decoded_entry is None else entry_json(decoded_entry, style.presented)
+        return None if decoded_entry is None else entry_json(decoded_entry, render_options.presented)
 
     document.update(Type=change.type, Name=change.name, HasValue=change.has_value)
     if change.value:

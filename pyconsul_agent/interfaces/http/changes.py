@@ -54,9 +54,9 @@ BUFFERED_ROWS_MAX = 1000
 """The maximum number of rows of a large commit held in memory for one reader."""
 INLINE_ROWS_MAX = 16
 """The maximum number of rows that are rendered without yielding to the event loop."""
-NO_JOURNAL = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
+NO_JOURNAL_ERROR = "the server that responded keeps no journal: it runs Consul or an older pyconsul"
 OLD_LEADER_ERROR = "the leader runs Consul or an older pyconsul"
-NO_SUCH_EVENT = "Last-Event-ID refers to a change that this query does not select or this token cannot read"
+NO_SUCH_EVENT_ERROR = "Last-Event-ID refers to a change that this query does not select or this token cannot read"
 STREAM_HEADERS = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 CHANGE_HASH_BYTES = 8
 
@@ -81,7 +81,7 @@ Renderer = Callable[[IndexedChanges, RenderOptions], bytes]
 """A function that renders a journal reply as bytes."""
 
 
-class KeepBody(GoStruct):
+class KeptPrefixesBody(GoStruct):
     """The body of `PUT /v1/changes/kept`."""
 
     prefixes: tuple[str, ...] | None = wire("Prefixes", default=None)
@@ -118,21 +118,21 @@ class Changes(ServerHandlers):
         query = request.query
         if "prefix" not in query or "index" not in query:
             raise bad_request("a rollback needs index and prefix (use an empty prefix for all keys)")
-        planned_at = _parse_number(query.get("cas"), "cas") if "cas" in query else 0
-        if "cas" in query and not planned_at:
+        planned_index = _parse_number(query.get("cas"), "cas") if "cas" in query else 0
+        if "cas" in query and not planned_index:
             raise bad_request("cas must be the Index of a dry run")
         rpc_request = RollbackRequest(
             prefix=_to_bytes(query.get("prefix")),
             index=_parse_number(query.get("index"), "index"),
             history=query.get("history"),
             dry_run=_is_flag_set(request, "dry-run"),
-            planned_at=planned_at,
+            planned_at=planned_index,
             **self._write_fields(request),
         )
         try:
             reply = await self._caller.call(HISTORY_ROLLBACK, rpc_request)
         except UnknownMethod:
-            reply = RollbackReply(gone=NO_JOURNAL)
+            reply = RollbackReply(gone=NO_JOURNAL_ERROR)
         if reply.gone:
             return self._json(Ordered(Index=reply.index, History=reply.history, Reason=reply.gone), request, status=410)
         return self._json(
@@ -167,7 +167,7 @@ class Changes(ServerHandlers):
     async def set_kept_prefixes(self, request: Request) -> Response:
         """Set the key prefixes whose values are recorded in the journal, on all servers."""
         _reject_unknown_params(request)
-        body = decode_body(request, KeepBody)
+        body = decode_body(request, KeptPrefixesBody)
         if (body.prefixes is None and not body.reset) or (body.prefixes and body.reset):
             raise bad_request("the body must have either Prefixes or Reset")
         prefixes = tuple(map(_to_bytes, body.prefixes or ()))
@@ -182,7 +182,7 @@ class Changes(ServerHandlers):
         """List the changes to keys, the catalog, config entries and ACLs after an index."""
         streams = EVENT_STREAM in request.headers.get("accept", "").lower()
         rpc_request = self._parse_request(request, streams)
-        style = RenderOptions(rpc_request.values, "history" in request.query, self._defaults.presented)
+        render_options = RenderOptions(rpc_request.values, "history" in request.query, self._defaults.presented)
         if streams and (last_id := request.headers.get("last-event-id")):
             position, _, history = last_id.partition("@")
             try:
@@ -199,20 +199,26 @@ class Changes(ServerHandlers):
         if reply.gone:
             return json_response(_gone_json(reply), request, status=410, headers=headers, pretty=pretty)
         if streams:
-            return Response(200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(rpc_request, reply, style))
-        form = _render_pretty_page if pretty or "pretty" in request.query else _render_page
-        if _is_large(reply, SLICE_ROWS if form is _render_page else LARGE_ROW_COUNT):
-            return Response(200, b"", JSON, headers, self._stream_document(rpc_request, reply, style), finite=True)
-        return Response(200, await self._render(form, reply, style), JSON, headers)
+            return Response(
+                200, b"", EVENT_STREAM, headers | STREAM_HEADERS, self._stream(rpc_request, reply, render_options)
+            )
+        renderer = _render_pretty_page if pretty or "pretty" in request.query else _render_page
+        if _is_large(reply, SLICE_ROWS if renderer is _render_page else LARGE_ROW_COUNT):
+            return Response(
+                200, b"", JSON, headers, self._stream_document(rpc_request, reply, render_options), finite=True
+            )
+        return Response(200, await self._render(renderer, reply, render_options), JSON, headers)
 
-    async def _render(self, form: Renderer, reply: IndexedChanges, style: RenderOptions) -> bytes:
+    async def _render(self, renderer: Renderer, reply: IndexedChanges, render_options: RenderOptions) -> bytes:
         """Render a reply. Readers with the same query receive the same reply in turn, so it is rendered only once."""
         if count_rows(reply.changes) > INLINE_ROWS_MAX:
             await self._pacer.wait_turn()
-        last = self._last_rendered.get(cache_key := (form, style.values, style.histories))
-        if last is None or last[0] is not reply:
-            last = self._last_rendered[cache_key] = reply, form(reply, style)
-        return last[1]
+        last_rendered = self._last_rendered.get(
+            cache_key := (renderer, render_options.values, render_options.histories)
+        )
+        if last_rendered is None or last_rendered[0] is not reply:
+            last_rendered = self._last_rendered[cache_key] = reply, renderer(reply, render_options)
+        return last_rendered[1]
 
     def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
         """Parse and validate the query parameters. Raises HTTPError."""
@@ -223,11 +229,11 @@ class Changes(ServerHandlers):
             raise bad_request(
                 "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
             )
-        after, is_following = fields["min_query_index"], bool(query.get("index"))
-        fields["min_query_index"] = max(after, 1) if is_following else 0
+        after_index, is_following = fields["min_query_index"], bool(query.get("index"))
+        fields["min_query_index"] = max(after_index, 1) if is_following else 0
         kinds = tuple(query.all("kind"))
-        if unknown := [kind for kind in kinds if kind not in KINDS]:
-            problem = f"unknown kind {quote(unknown[0])}: the kinds are {', '.join(KINDS)}"
+        if unknown_kinds := [kind for kind in kinds if kind not in KINDS]:
+            problem = f"unknown kind {quote(unknown_kinds[0])}: the kinds are {', '.join(KINDS)}"
             raise bad_request(problem, ErrorCode.UNKNOWN_CHANGE_KIND)
         key, prefix = _to_bytes(query.get("key")), _to_bytes(query.get("prefix"))
         if "key" in query and not key:
@@ -238,12 +244,12 @@ class Changes(ServerHandlers):
             raise bad_request("the key and prefix parameters only apply to kv changes, which were not requested")
         if kinds and not {"node", "service", "check"} & {*kinds} and (query.get("service") or query.get("node")):
             raise bad_request("service and node only apply to catalog changes, which were not requested")
-        before = _parse_number(query.get("before"), "before") if "before" in query else 0
-        if "before" in query and (streams or not before):
+        before_index = _parse_number(query.get("before"), "before") if "before" in query else 0
+        if "before" in query and (streams or not before_index):
             raise bad_request("before must be an index above 0, and cannot be used with a stream")
         return ChangesRequest(
             follows=is_following,
-            after=after,
+            after=after_index,
             kinds=kinds or None,
             key=key,
             prefix=prefix,
@@ -252,7 +258,7 @@ class Changes(ServerHandlers):
             limit=parse_limit(request, LIMIT_MAX),
             newest=_is_flag_set(request, "newest"),
             values=_is_flag_set(request, "values"),
-            before=before,
+            before=before_index,
             **_parse_newer_filters(request, kinds),
             **fields,
         )
@@ -266,24 +272,29 @@ class Changes(ServerHandlers):
         try:
             reply = await read(self._caller, HISTORY_CHANGES, rpc_request, error_headers=False)
         except UnknownMethod:
-            reply = IndexedChanges(gone=NO_JOURNAL, disabled=True)
-        is_earlier = not (reply.gone or reply.knows_actors)
-        is_too_old = is_earlier and _needs_actors(rpc_request)
-        if (reply.gone or is_too_old or (is_earlier and rpc_request.history)) and rpc_request.allow_stale:
+            reply = IndexedChanges(gone=NO_JOURNAL_ERROR, disabled=True)
+        is_old_server = not (reply.gone or reply.knows_actors)
+        is_too_old = is_old_server and _needs_actors(rpc_request)
+        if (reply.gone or is_too_old or (is_old_server and rpc_request.history)) and rpc_request.allow_stale:
             return await self._call(replace(rpc_request, allow_stale=False, max_stale_duration=Duration(0)))
         if is_too_old:
             raise RPCError(OLD_SERVER_ERROR)
         return reply
 
-    async def _read_next_part(self, rpc_request: ChangesRequest, cut: IndexedChanges) -> IndexedChanges:
+    async def _read_next_part(self, rpc_request: ChangesRequest, partial_reply: IndexedChanges) -> IndexedChanges:
         """Read the next part of a commit that deleted more keys than fit in one reply."""
         return await self._call(
-            replace(_request_after(rpc_request, cut.index), history=cut.history, rest=cut.rest, limit=BUFFERED_ROWS_MAX)
+            replace(
+                _request_after(rpc_request, partial_reply.index),
+                history=partial_reply.history,
+                rest=partial_reply.rest,
+                limit=BUFFERED_ROWS_MAX,
+            )
         )
 
-    async def _read_after(self, rpc_request: ChangesRequest, index: int, mark: bytes) -> IndexedChanges:
-        """Read the changes that follow commit `index`, or that follow the change identified by `mark` within it."""
-        if not mark:
+    async def _read_after(self, rpc_request: ChangesRequest, index: int, change_hash: bytes) -> IndexedChanges:
+        """Read the changes that follow commit `index`, or the change identified by `change_hash` within it."""
+        if not change_hash:
             return await self._call(_request_after(rpc_request, index))
         reply = await self._call(replace(_request_after(rpc_request, index - 1), allow_stale=False))
         while not reply.gone:
@@ -292,27 +303,29 @@ class Changes(ServerHandlers):
             changes = reply.changes or ()
             await self._pacer.wait_turn()
             for position, change in enumerate(changes):
-                if change.index == index and _change_hash(change) == mark:
+                if change.index == index and _change_hash(change) == change_hash:
                     return replace(reply, changes=changes[position + 1 :])
             if reply.index > index or not reply.rest:
-                return replace(reply, gone=NO_SUCH_EVENT)
+                return replace(reply, gone=NO_SUCH_EVENT_ERROR)
             reply = await self._read_next_part(rpc_request, reply)
         return reply
 
     async def _stream_document(
-        self, rpc_request: ChangesRequest, reply: IndexedChanges, style: RenderOptions
+        self, rpc_request: ChangesRequest, reply: IndexedChanges, render_options: RenderOptions
     ) -> AsyncIterator[bytes]:
         """Stream a large response, fetching each part when the client is ready for it.
 
         After an error, the closing brackets are missing, so a client cannot mistake the response for a complete one.
         """
         yield _json_line(_page_header(reply))[:-1] + b',"Changes":['
-        comma = b""
+        separator = b""
         while True:
             for batch in batches(reply.changes or ()):
                 await self._pacer.wait_turn()
-                yield comma + gojson.encode([change_json(change, style) for change in batch]).rstrip()[1:-1]
-                comma = b","
+                yield (
+                    separator + gojson.encode([change_json(change, render_options) for change in batch]).rstrip()[1:-1]
+                )
+                separator = b","
             if not reply.rest:
                 break
             reply = await self._read_next_part(rpc_request, reply)
@@ -321,7 +334,7 @@ class Changes(ServerHandlers):
         yield b"]}"
 
     async def _stream(
-        self, rpc_request: ChangesRequest, reply: IndexedChanges, style: RenderOptions
+        self, rpc_request: ChangesRequest, reply: IndexedChanges, render_options: RenderOptions
     ) -> AsyncIterator[bytes]:
         """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
         wait = (
@@ -333,11 +346,11 @@ class Changes(ServerHandlers):
         while not reply.gone:
             if _is_large(reply, SLICE_ROWS):
                 await self._pacer.wait_turn()
-                for chunk in _event_pieces(reply, style):
+                for chunk in _event_pieces(reply, render_options):
                     yield chunk
                     await self._pacer.wait_turn()
             else:
-                yield await self._render(_events, reply, style)
+                yield await self._render(_events, reply, render_options)
             try:
                 if reply.rest:
                     reply = await self._read_next_part(rpc_request, reply)
@@ -404,8 +417,8 @@ def _parse_newer_filters(request: Request, kinds: tuple[str, ...]) -> dict[str, 
 
 def _needs_actors(rpc_request: ChangesRequest) -> bool:
     """Return whether an older server that ignores the newer filters would return wrong, not just partial, results."""
-    narrows = rpc_request.op or rpc_request.actor or rpc_request.since_ns or rpc_request.until_ns
-    return bool(narrows or {"config", "acl"} & {*(rpc_request.kinds or ())})
+    has_newer_filters = rpc_request.op or rpc_request.actor or rpc_request.since_ns or rpc_request.until_ns
+    return bool(has_newer_filters or {"config", "acl"} & {*(rpc_request.kinds or ())})
 
 
 def _parse_time_ns(text: str, name: str) -> int:
@@ -456,38 +469,46 @@ def _page_header(reply: IndexedChanges) -> Ordered:
     )
 
 
-def _render_page(reply: IndexedChanges, style: RenderOptions, *, pretty: bool = False) -> bytes:
-    document = Ordered(_page_header(reply), Changes=[change_json(change, style) for change in reply.changes or ()])
+def _render_page(reply: IndexedChanges, render_options: RenderOptions, *, pretty: bool = False) -> bytes:
+    document = Ordered(
+        _page_header(reply), Changes=[change_json(change, render_options) for change in reply.changes or ()]
+    )
     return gojson.encode(document, pretty=pretty)
 
 
-def _render_pretty_page(reply: IndexedChanges, style: RenderOptions) -> bytes:
-    return _render_page(reply, style, pretty=True)
+def _render_pretty_page(reply: IndexedChanges, render_options: RenderOptions) -> bytes:
+    return _render_page(reply, render_options, pretty=True)
 
 
-def _events(reply: IndexedChanges, style: RenderOptions) -> bytes:
-    return b"".join(_event_pieces(reply, style))
+def _events(reply: IndexedChanges, render_options: RenderOptions) -> bytes:
+    return b"".join(_event_pieces(reply, render_options))
 
 
-def _event_pieces(reply: IndexedChanges, style: RenderOptions) -> Iterator[bytes]:
+def _event_pieces(reply: IndexedChanges, render_options: RenderOptions) -> Iterator[bytes]:
     """Yield the events of a reply, followed by its index unless the last event already has that ID."""
     changes = reply.changes or ()
-    history = b"@" + reply.history.encode() if style.histories and reply.history else b""
+    history = b"@" + reply.history.encode() if render_options.histories and reply.history else b""
     if reply.unattributed:
         yield b"event: unattributed\ndata: %s\n\n" % _json_line(Ordered(Index=reply.index))
     next_indexes = chain((change.index for change in islice(changes, 1, None)), [reply.index if reply.rest else 0])
     for batch in batches(changes):
         yield b"".join(
-            _render_event(change, style, history, is_last=next(next_indexes) != change.index) for change in batch
+            _render_event(change, render_options, history, is_last=next(next_indexes) != change.index)
+            for change in batch
         )
     if not reply.rest and (not changes or changes[-1].index != reply.index):
         yield b"id: %d%s\n\n" % (reply.index, history)
 
 
-def _render_event(change: Change, style: RenderOptions, history: bytes, *, is_last: bool) -> bytes:
+def _render_event(change: Change, render_options: RenderOptions, history: bytes, *, is_last: bool) -> bytes:
     """Render one event. `is_last` says whether the change is the last of its commit."""
     hash_suffix = b"" if is_last else b"-" + _change_hash(change)
-    return b"id: %d%s%s\ndata: %s\n\n" % (change.index, hash_suffix, history, _json_line(change_json(change, style)))
+    return b"id: %d%s%s\ndata: %s\n\n" % (
+        change.index,
+        hash_suffix,
+        history,
+        _json_line(change_json(change, render_options)),
+    )
 
 
 def _change_hash(change: Change) -> bytes:
@@ -502,11 +523,11 @@ def _change_hash(change: Change) -> bytes:
 
 def _parse_event_id(event_id: str) -> tuple[int, bytes]:
     """Parse an event ID into a commit index and a change hash, which may be empty."""
-    number, has_mark, mark = event_id.partition("-")
+    number, has_hash, change_hash = event_id.partition("-")
     index = _parse_number(number, "Last-Event-ID")
-    if has_mark and not (index and len(mark) == 2 * CHANGE_HASH_BYTES and mark.isascii()):
+    if has_hash and not (index and len(change_hash) == 2 * CHANGE_HASH_BYTES and change_hash.isascii()):
         raise HTTPError(400, "Invalid Last-Event-ID")
-    return index, mark.encode()
+    return index, change_hash.encode()
 
 
 def _failure_event(error: ConsulError) -> bytes:

@@ -30,12 +30,12 @@ class EventEndpoints(ServerHandlers):
         self,
         caller: Caller,
         events: Events,
-        uuid: Callable[[], str],
+        new_uuid: Callable[[], str],
         defaults: Defaults,
     ) -> None:
         super().__init__(caller, defaults)
         self._events = events
-        self._new_uuid = uuid
+        self._new_uuid = new_uuid
 
     def routes(self) -> list[Route]:
         return [
@@ -92,10 +92,10 @@ class EventEndpoints(ServerHandlers):
         rows = [event_json(event) for event in events]
         return self._json(rows, request, headers)
 
-    def _visible_events(self, name: str, rights: Authorizer) -> Sequence[Event]:
-        if rights.events.highest < READ:
+    def _visible_events(self, name: str, authorizer: Authorizer) -> Sequence[Event]:
+        if authorizer.events.highest < READ:
             return []
-        return [event for event in self._events.list(name) if rights.event_read(event.name)]
+        return [event for event in self._events.list(name) if authorizer.event_read(event.name)]
 
 
 def _last_event_index(events: Sequence[Event]) -> int:

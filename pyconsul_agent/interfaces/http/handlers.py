@@ -64,19 +64,21 @@ class CachingHandlers(ServerHandlers):
         self._cache = cache
 
 
-def name_in_path(request: Request, prefix: str, missing: str, status: int = 400, *, add_prefix: bool = False) -> str:
-    """Return the part of the path after `prefix`. Raises HTTPError with the message `missing` if it is empty."""
+def name_in_path(
+    request: Request, prefix: str, missing_message: str, status: int = 400, *, add_prefix: bool = False
+) -> str:
+    """Return the part of the path after `prefix`. Raises HTTPError with `missing_message` if it is empty."""
     if name := request.path.removeprefix(prefix):
         return name
-    raise HTTPError(status, missing, add_prefix=add_prefix)
+    raise HTTPError(status, missing_message, add_prefix=add_prefix)
 
 
 def decode_body(
-    request: Request, form: type[T], error_prefix: str = DECODE_ERROR_PREFIX, *, add_prefix: bool = False
+    request: Request, body_type: type[T], error_prefix: str = DECODE_ERROR_PREFIX, *, add_prefix: bool = False
 ) -> T:
     """Decode the JSON body into a struct. Raises HTTPError 400, with `error_prefix` before the reason."""
     try:
-        return decode(form, parse(request.body))
+        return decode(body_type, parse(request.body))
     except ValueError as error:
         raise HTTPError(400, f"{error_prefix}: {error}", add_prefix=add_prefix) from None
 

@@ -40,8 +40,8 @@ class Keyring:
 
     async def list(self, request: Request) -> Response:
         """List the keys of every pool, with the number of members that have each."""
-        answers = await self._run_key_operation(request, "list")
-        return json_response([_keyring_json(answer) for answer in answers], request, pretty=self._defaults.pretty)
+        responses = await self._run_key_operation(request, "list")
+        return json_response([_keyring_json(response) for response in responses], request, pretty=self._defaults.pretty)
 
     async def install(self, request: Request) -> Response:
         """Install a key on every member."""
@@ -71,10 +71,10 @@ class Keyring:
         if not (self._delegate.is_server or self._defaults.presented.keyring_at_clients):
             raise RPCError("keyring operations must run against a server node")
         reply = await self._delegate.call(INTERNAL_KEYRING_OPERATION, rpc_request)
-        answers = reply.responses or ()
-        if problems := _failure_message(answers):
+        responses = reply.responses or ()
+        if problems := _failure_message(responses):
             raise HTTPError(500, problems)
-        return answers
+        return responses
 
 
 def _relay_factor(request: Request) -> int:
@@ -102,14 +102,14 @@ def _parse_local_only(request: Request, operation: str) -> bool:
     return is_local_only
 
 
-def _failure_message(answers: Sequence[KeyringResponse]) -> str | None:
+def _failure_message(responses: Sequence[KeyringResponse]) -> str | None:
     """Return the failures of all pools as one message, or None if there are none."""
     lines = []
-    for answer in answers:
-        if answer.error:
-            pool = "WAN" if answer.wan else f"{answer.datacenter} (LAN)"
-            lines.append(f"{pool} error: {answer.error}")
-            lines += [f"{node}: {text}" for node, text in (answer.messages or {}).items()]
+    for response in responses:
+        if response.error:
+            pool = "WAN" if response.wan else f"{response.datacenter} (LAN)"
+            lines.append(f"{pool} error: {response.error}")
+            lines += [f"{node}: {text}" for node, text in (response.messages or {}).items()]
     return multi_error(lines) if lines else None
 
 

@@ -136,13 +136,13 @@ class PeeringEndpoints(ServerHandlers):
                 await sleep(seconds(rpc_request.max_query_time or WAIT_DEFAULT))
             return IndexedPeerings(index=1)
 
-    async def _write(self, method: Method[PeeringRequest, T], asked: PeeringRequest) -> T:
+    async def _write(self, method: Method[PeeringRequest, T], rpc_request: PeeringRequest) -> T:
         try:
-            return await self._delegate.call_peering(method, asked)
+            return await self._delegate.call_peering(method, rpc_request)
         except UnknownMethod:
             raise HTTPError(501, OLD_SERVERS_ERROR, code=ErrorCode.UNSUPPORTED) from None
 
-    def _parse_request(self, request: Request, doing: str) -> PeeringRequest:
+    def _parse_request(self, request: Request, action: str) -> PeeringRequest:
         if not request.body:
             raise HTTPError(400, "Body decoding failed: EOF")
         try:
@@ -150,14 +150,14 @@ class PeeringEndpoints(ServerHandlers):
         except ValueError as error:
             raise HTTPError(400, f"Body decoding failed: {error}") from None
         if not arguments.peer_name:
-            raise HTTPError(400, f"PeerName is required in the payload when {doing}.")
+            raise HTTPError(400, f"PeerName is required in the payload when {action}.")
         return convert_struct(arguments, PeeringRequest, **self._write_fields(request))
 
 
 def _peering_json(peering: Peering) -> Rendered:
-    complete = replace(
+    filled_peering = replace(
         peering, stream_status=peering.stream_status or StreamStatus(), remote=peering.remote or RemoteInfo()
     )
-    document = Rendered(render(complete))
+    document = Rendered(render(filled_peering))
     document["State"] = next((state.name for state in PeeringState if state == peering.state), "UNDEFINED")
     return document

@@ -50,10 +50,10 @@ class Profiles:
             "allocs": _heap_report,
             "threadcreate": _thread_stacks,
         }
-        make = text_pages.get(name)
-        if make is None:
+        render_page = text_pages.get(name)
+        if render_page is None:
             return text_response(NO_SUCH_PROFILE, status=404)
-        return Response(200, make().encode("utf-8", "replace"), TEXT, {"X-Content-Type-Options": "nosniff"})
+        return Response(200, render_page().encode("utf-8", "replace"), TEXT, {"X-Content-Type-Options": "nosniff"})
 
     def _timed_response(self, text: str, default_s: float, record: Callable[[float], AsyncIterator[bytes]]) -> Response:
         try:
@@ -94,9 +94,9 @@ async def _sample_loop_delays(seconds: float) -> AsyncIterator[bytes]:
     now = asyncio.get_running_loop().time
     started_at = now()
     yield b"seconds late_ms\n"
-    while (before := now()) - started_at < seconds:
+    while (step_started_at := now()) - started_at < seconds:
         await sleep(TRACE_STEP_S)
-        yield b"%.3f %.1f\n" % (before - started_at, max(0.0, now() - before - TRACE_STEP_S) * 1000)
+        yield b"%.3f %.1f\n" % (step_started_at - started_at, max(0.0, now() - step_started_at - TRACE_STEP_S) * 1000)
 
 
 def _cmdline() -> str:
@@ -114,23 +114,23 @@ def _tasks() -> str:
     buffer = io.StringIO()
     tasks = sorted(asyncio.all_tasks(), key=lambda task: task.get_name())
     print(f"{len(tasks)} tasks", file=buffer)
-    by_stack: dict[tuple[tuple[str, int, str], ...], list[str]] = {}
+    names_by_stack: dict[tuple[tuple[str, int, str], ...], list[str]] = {}
     for task in tasks:
-        by_stack.setdefault(tuple(islice(_await_chain(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
-    for stack, names in sorted(by_stack.items(), key=lambda group: -len(group[1])):
+        names_by_stack.setdefault(tuple(islice(_await_chain(task.get_coro()), FRAMES_MAX)), []).append(task.get_name())
+    for stack, names in sorted(names_by_stack.items(), key=lambda group: -len(group[1])):
         print(f"{len(names)} @ {', '.join(list(dict.fromkeys(names))[:TASK_NAMES_MAX])}", file=buffer)
         buffer.writelines(traceback.format_list([(*frame_info, None) for frame_info in stack]))
     return buffer.getvalue() + _thread_stacks()
 
 
-def _await_chain(work: object) -> Iterator[tuple[str, int, str]]:
+def _await_chain(awaitable: object) -> Iterator[tuple[str, int, str]]:
     """Yield the file, line and function of a coroutine and of everything it awaits.
 
     `Task.print_stack` shows only the first.
     """
-    while (frame := getattr(work, "cr_frame", None) or getattr(work, "gi_frame", None)) is not None:
+    while (frame := getattr(awaitable, "cr_frame", None) or getattr(awaitable, "gi_frame", None)) is not None:
         yield frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
-        work = getattr(work, "cr_await", None) or getattr(work, "gi_yieldfrom", None)
+        awaitable = getattr(awaitable, "cr_await", None) or getattr(awaitable, "gi_yieldfrom", None)
 
 
 def _thread_stacks() -> str:

@@ -131,12 +131,12 @@ def _decode_session(value: Any, default: Session) -> Session:
     fields = {name.lower(): item for name, item in value.items() if item is not None}
     field_names = {name.lower() for name in value}
     node_checks = _string_list_field(fields, "NodeChecks") if "nodechecks" in field_names else default.node_checks
-    legacy = _string_list_field(fields, "Checks")
-    if "checks" in field_names and not legacy:
+    legacy_checks = _string_list_field(fields, "Checks")
+    if "checks" in field_names and not legacy_checks:
         # compat: the legacy check list is an alias for its replacement, so an empty or null value clears both.
-        node_checks, legacy = (), None
-    elif not node_checks or legacy == default.node_checks:
-        legacy = None
+        node_checks, legacy_checks = (), None
+    elif not node_checks or legacy_checks == default.node_checks:
+        legacy_checks = None
     return Session(
         name=_string_field(fields, "Name", default.name),
         node=_string_field(fields, "Node", default.node),
@@ -145,7 +145,7 @@ def _decode_session(value: Any, default: Session) -> Session:
         ttl=_string_field(fields, "TTL", default.ttl),
         node_checks=node_checks,
         service_checks=_parse_service_checks(fields.get("servicechecks")),
-        checks=legacy,
+        checks=legacy_checks,
     )
 
 
@@ -171,12 +171,12 @@ def _string_list_field(fields: dict[str, Any], name: str) -> tuple[str, ...] | N
 
 def _parse_lock_delay(value: Any, default: Duration) -> Duration:
     if isinstance(value, str):
-        span = int(parse_duration(value))
+        delay_ns = int(parse_duration(value))
     elif isinstance(value, int | float) and go_type_name(value) == "number":
-        span = int(value)
+        delay_ns = int(value)
     else:
         return default
-    return Duration(span * 1_000_000_000 if span < LOCK_DELAY_IN_SECONDS_BELOW else span)
+    return Duration(delay_ns * 1_000_000_000 if delay_ns < LOCK_DELAY_IN_SECONDS_BELOW else delay_ns)
 
 
 def _parse_service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:

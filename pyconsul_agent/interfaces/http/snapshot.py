@@ -34,17 +34,17 @@ class Snapshot:
 
     async def save(self, request: Request) -> Response:
         """Return a snapshot of the whole state; with `stale`, from any server."""
-        answer = await self._snapshotter.snapshot(self._build_request(request, SAVE), empty_archive())
-        headers = meta_headers(answer.response)
-        return Response(200, content_type="application/x-gzip", headers=headers, stream=answer.archive, finite=True)
+        reply = await self._snapshotter.snapshot(self._build_request(request, SAVE), empty_archive())
+        headers = meta_headers(reply.response)
+        return Response(200, content_type="application/x-gzip", headers=headers, stream=reply.archive, finite=True)
 
     async def restore(self, request: Request) -> Response:
         """Replace the whole state with a snapshot. `X-Pyconsul-Backup` names the backup of the replaced state."""
         assert request.body_stream is not None, "this route must have a streaming body"
-        answer = await self._snapshotter.snapshot(self._build_request(request, RESTORE), request.body_stream)
-        await answer.archive.aclose()
+        reply = await self._snapshotter.snapshot(self._build_request(request, RESTORE), request.body_stream)
+        await reply.archive.aclose()
         # compat: match Consul's response, unless the caller asks for the backup's name or the cluster uses enrollment,
         # which Consul does not have.
-        if not (answer.response.backup.endswith(".backup") or "name-backup" in request.query):
+        if not (reply.response.backup.endswith(".backup") or "name-backup" in request.query):
             return Response()
-        return Response(headers={BACKUP_HEADER: quote(answer.response.backup, safe="/:", errors="replace")})
+        return Response(headers={BACKUP_HEADER: quote(reply.response.backup, safe="/:", errors="replace")})

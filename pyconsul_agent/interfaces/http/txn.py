@@ -36,8 +36,8 @@ OPERATIONS_MAX = 64
 LONG_OPERATIONS_MAX = 128
 OPERATION_OVERHEAD_BYTES = 4096
 """The allowance for the JSON around a value: the operation's verb, key and session."""
-KV_CREATES = frozenset({"set", "cas", "lock"})
-KV_WRITES = frozenset({*KV_CREATES, "unlock", "delete", "delete-cas", "delete-tree"})
+KV_CREATE_VERBS = frozenset({"set", "cas", "lock"})
+KV_WRITE_VERBS = frozenset({*KV_CREATE_VERBS, "unlock", "delete", "delete-cas", "delete-tree"})
 PRE_READ_ERRORS = ("Must provide key", "Permission denied")
 """The errors detected before any state is read. For these, later versions omit the index and leader metadata."""
 BODY_LIMIT_SETTING = "txn_max_req_len"
@@ -140,17 +140,17 @@ class Transactions:
         ops, writes = [], False
         for body in bodies:
             if body.kv is not None:
-                if self._defaults.validates_keys and body.kv.verb in KV_CREATES:
+                if self._defaults.validates_keys and body.kv.verb in KV_CREATE_VERBS:
                     validate_key(body.kv.key)
                 size = len(body.kv.value or b"")
                 if size > self._value_bytes_max:
                     key = quote(body.kv.key.decode("utf-8", "surrogateescape"))
                     raise HTTPError(413, f"Value for key {key} is too large ({size} > {self._value_bytes_max} bytes)")
-                writes = writes or body.kv.verb in KV_WRITES
+                writes = writes or body.kv.verb in KV_WRITE_VERBS
                 ops.append(TxnOp(kv=_convert_kv_op(body.kv)))
-            elif (other := body.node or body.service or body.check) is not None:
-                writes = writes or other.verb != "get"
-                reject_unsupported_fields(other, self._defaults)
+            elif (catalog_op := body.node or body.service or body.check) is not None:
+                writes = writes or catalog_op.verb != "get"
+                reject_unsupported_fields(catalog_op, self._defaults)
                 ops.append(_convert_op(body, self._defaults.datacenter))
         return tuple(ops), writes
 

@@ -58,11 +58,11 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], i
     if path in importers:
         raise ValueError(f"circular import between modules: {' -> '.join((*importers, path))}")
 
-    def imported(found: re.Match[str]) -> str:
+    def imported(match: re.Match[str]) -> str:
         other = _add(
-            posixpath.normpath(posixpath.join(posixpath.dirname(path), found[2])), read, names, parts, import_chain
+            posixpath.normpath(posixpath.join(posixpath.dirname(path), match[2])), read, names, parts, import_chain
         )
-        return f"const {{{_to_destructuring(found[1])}}}={other};" if found[1] else ""
+        return f"const {{{_to_destructuring(match[1])}}}={other};" if match[1] else ""
 
     import_chain = (*importers, path)
     text = _IMPORT_PATTERN.sub(imported, _without_comments(read(path)))
@@ -71,7 +71,7 @@ def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], i
     if other := _ANY_IMPORT_OR_EXPORT.search(text) or _UNCLOSED_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot bundle unsupported syntax: {other[0]}")
     text = _INDENTATION_PATTERN.sub("", _TYPE_ANNOTATION.sub("", text))
-    text = "".join(map(_without_needless_break, text.splitlines(keepends=True)))
+    text = "".join(map(_strip_needless_newline, text.splitlines(keepends=True)))
     name = names[path] = f"m{len(names)}"
     parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
     return name
@@ -84,7 +84,7 @@ def _to_destructuring(imports: str) -> str:
     )
 
 
-def _without_needless_break(line: str) -> str:
+def _strip_needless_newline(line: str) -> str:
     """Remove the line break from a line that ends inside a list, unless it might terminate a comment."""
     return line[:-1] if line.endswith((",\n", "(\n", "[\n")) and "//" not in line else line
 
@@ -99,6 +99,6 @@ def bundle_styles(entry: str, read: FileReader) -> str:
     >>> bundle_styles("a.css", {"a.css": '@import "b.css";\n', "b.css": "a { top: 0 }\n"}.__getitem__)
     'a { top: 0 }\n\n'
     """
-    folder = posixpath.dirname(entry)
+    directory = posixpath.dirname(entry)
     text = _INDENTATION_PATTERN.sub("", _BLOCK_COMMENT.sub("", read(entry)))
-    return _STYLE_IMPORT.sub(lambda found: bundle_styles(posixpath.join(folder, found[1]), read), text)
+    return _STYLE_IMPORT.sub(lambda match: bundle_styles(posixpath.join(directory, match[1]), read), text)

@@ -24,7 +24,7 @@ PREFIX = "/v1/internal/ui/"
 CODE_TTL_S = 300
 LOGIN_CODES_MAX = 64
 CODE_BYTES_MAX = 256
-PERSON_CHARACTERS_MAX = 128
+USER_CHARACTERS_MAX = 128
 LOGIN_TOKEN = ACLToken(
     description="Login by pyconsul ui",
     policies=(ACLTokenPolicyLink(id=MANAGEMENT_POLICY.id),),
@@ -42,55 +42,55 @@ class EnrolledUI(ServerHandlers):
         self,
         caller: Caller,
         defaults: Defaults,
-        uuid: Callable[[], str],
+        new_uuid: Callable[[], str],
         monotonic: Callable[[], float],
-        certificate_ends: Callable[[], Awaitable[Mapping[str, int]]],
+        certificate_expiries: Callable[[], Awaitable[Mapping[str, int]]],
     ) -> None:
         super().__init__(caller, defaults)
-        self._new_uuid = uuid
+        self._new_uuid = new_uuid
         self._monotonic = monotonic
-        self._certificate_expiry = certificate_ends
+        self._certificate_expiries = certificate_expiries
         self._login_codes: BoundedCache[bytes, tuple[float, str, str]] = BoundedCache(LOGIN_CODES_MAX)
         """For each code's hash: its expiry time, the token that created it, and the user's name."""
 
     def routes(self) -> list[Route]:
         return [
             Route(f"{PREFIX}certificates", (("GET", self.certificates),), needs("acl:write")),
-            Route(f"{PREFIX}login-code", (("POST", self.make_code),), needs("acl:write")),
+            Route(f"{PREFIX}login-code", (("POST", self.create_login_code),), needs("acl:write")),
             Route(f"{PREFIX}login", (("POST", self.login),), ANYONE, body_bytes_max=CODE_BYTES_MAX, decodes_body=False),
         ]
 
     async def certificates(self, request: Request) -> Response:
         """On an enrolled agent: list when each responding machine's certificate expires, in Unix seconds."""
-        return self._json(await self._certificate_expiry(), request)
+        return self._json(await self._certificate_expiries(), request)
 
-    async def make_code(self, request: Request) -> Response:
+    async def create_login_code(self, request: Request) -> Response:
         """On an enrolled agent: create a `Code` for one login at this agent, valid for `TTL` seconds."""
-        person = request.query.get("user")
-        if len(person) > PERSON_CHARACTERS_MAX or not person.isprintable():
-            raise HTTPError(400, f"user must be at most {PERSON_CHARACTERS_MAX} printable characters")
-        code = self._new_uuid()
+        user = request.query.get("user")
+        if len(user) > USER_CHARACTERS_MAX or not user.isprintable():
+            raise HTTPError(400, f"user must be at most {USER_CHARACTERS_MAX} printable characters")
+        login_code = self._new_uuid()
         expires_at = self._monotonic() + CODE_TTL_S
         self._login_codes.put(
-            sha256(code.encode()).digest(), (expires_at, request_token(request, self._defaults), person)
+            sha256(login_code.encode()).digest(), (expires_at, request_token(request, self._defaults), user)
         )
-        return self._json({"Code": code, "TTL": CODE_TTL_S}, request)
+        return self._json({"Code": login_code, "TTL": CODE_TTL_S}, request)
 
     async def login(self, request: Request) -> Response:
         """On an enrolled agent: exchange the code in the body for a management token that lasts 8 hours."""
         digest = sha256(request.body).digest()
         # Remove the code before the first await. Otherwise a second request could arrive while the token is being
         # created, and redeem the same code.
-        expires_at, maker, person = self._login_codes.pop(digest, (None, "", ""))
+        expires_at, creator, user = self._login_codes.pop(digest, (None, "", ""))
         if expires_at is None or expires_at <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
-        token = replace(LOGIN_TOKEN, description=f"{person} (login by pyconsul ui)") if person else LOGIN_TOKEN
+        token = replace(LOGIN_TOKEN, description=f"{user} (login by pyconsul ui)") if user else LOGIN_TOKEN
         rpc_request = ACLTokenSetRequest(
-            datacenter=self._defaults.datacenter, acl_token=token, create=True, token=maker
+            datacenter=self._defaults.datacenter, acl_token=token, create=True, token=creator
         )
         try:
             new_token = await self._caller.call(TOKEN_SET, rpc_request)
         except NoLeader:  # no token was created, so the code can be used again
-            self._login_codes.put(digest, (expires_at, maker, person))
+            self._login_codes.put(digest, (expires_at, creator, user))
             raise
         return self._json(new_token, request)

@@ -106,9 +106,9 @@ class UIFiles:
 
         base, settings = escape(quote(self.content_path, safe="/")), escape(self._settings)
 
-        def address(found: re.Match[str]) -> str:
-            file = built_in_files().get(found[1]) if versions else None
-            return f"{base}{found[1]}" + (f"?v={file.version}" if file else "")
+        def address(match: re.Match[str]) -> str:
+            file = built_in_files().get(match[1]) if versions else None
+            return f"{base}{match[1]}" + (f"?v={file.version}" if file else "")
 
         return (
             _PLACEHOLDER_PATTERN.sub(address, page).replace("{{settings}}", settings).encode("utf-8", "surrogateescape")
@@ -142,10 +142,10 @@ def built_in_files() -> dict[str, File]:
     return files_by_name
 
 
-def _resolve_path(folder: str) -> Path:
+def _resolve_path(directory: str) -> Path:
     from pathlib import Path
 
-    return Path(folder).resolve()
+    return Path(directory).resolve()
 
 
 def _read_ui_file(name: str) -> str:

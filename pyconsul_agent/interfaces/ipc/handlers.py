@@ -139,8 +139,8 @@ class Handlers:
             return CommandResult(await self._key_operation(name, body or KeyOperation(), peer.secret))
 
         # The body of a `list-keys` request arrives late or not at all (see `server`).
-        form = None if name == LIST_KEYS else KeyOperation
-        return Command(run, needs("keyring:read" if name == LIST_KEYS else "keyring:write"), form, KeyringAnswer())
+        body_type = None if name == LIST_KEYS else KeyOperation
+        return Command(run, needs("keyring:read" if name == LIST_KEYS else "keyring:write"), body_type, KeyringAnswer())
 
     async def _key_operation(self, name: str, body: KeyOperation, token: str) -> KeyringAnswer:
         if not self._delegate.is_server:
@@ -162,19 +162,19 @@ class Handlers:
         text = EMPTY_KEYRING if name == LIST_KEYS else NO_KEYRING
         problem = None if name == LIST_KEYS else base64_problem(key)
         responses = []
-        for wan, members in ((True, self._delegate.wan_members()), (False, self._delegate.lan_members())):
-            alive = [member.name for member in members if member.status is MemberStatus.ALIVE]
-            if not alive:
+        for is_wan, members in ((True, self._delegate.wan_members()), (False, self._delegate.lan_members())):
+            alive_names = [member.name for member in members if member.status is MemberStatus.ALIVE]
+            if not alive_names:
                 continue
             if problem:
-                responses.append(KeyringResponse(wan=wan, datacenter=self._datacenter, error=problem))
+                responses.append(KeyringResponse(wan=is_wan, datacenter=self._datacenter, error=problem))
                 continue
-            count = len(alive)
+            count = len(alive_names)
             responses.append(
                 KeyringResponse(
-                    wan=wan,
+                    wan=is_wan,
                     datacenter=self._datacenter,
-                    messages=dict.fromkeys(alive, text),
+                    messages=dict.fromkeys(alive_names, text),
                     num_nodes=count,
                     error=f"{count}/{count} nodes reported failure",
                 )

@@ -198,10 +198,10 @@ class Session:
     """The protocol state of one client connection."""
 
     def __init__(
-        self, shared: SharedServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
+        self, server_state: SharedServerState, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str
     ) -> None:
         self.peer = peer
-        self._server_state = shared
+        self._server_state = server_state
         self._reader = reader
         self._writer = writer
         self._splitter = MessageSplitter()
@@ -209,7 +209,7 @@ class Session:
         self._handshake_done = False
         self._body_may_follow = False
         self._stream: _LogStream | None = None
-        self._tasks = TaskOwner(shared.log)
+        self._tasks = TaskOwner(server_state.log)
 
     async def run(self) -> None:
         """Serve until the client disconnects or violates the protocol.
@@ -267,11 +267,11 @@ class Session:
         body = None if command.form is None else decode_body(command.form, await self._read_body())
         # The process exits right after the response to `leave`, so nothing may come between the two.
         try:
-            answer = await command.run(body, await self._authorize(command.access))
+            result = await command.run(body, await self._authorize(command.access))
         except ConsulError as error:
-            answer = CommandResult(command.empty, str(error))
+            result = CommandResult(command.empty, str(error))
         self._body_may_follow = name == LIST_KEYS
-        await self._respond(answer)
+        await self._respond(result)
 
     async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
@@ -307,13 +307,13 @@ class Session:
         await self._respond(CommandResult(error=problem))
         if problem:
             return
-        wake = asyncio.Event()
-        monitor = server_state.actions.monitor(level, wake.set)
+        wake_event = asyncio.Event()
+        monitor = server_state.actions.monitor(level, wake_event.set)
         server_state.monitors += 1
         self._stream = _LogStream(self._header.seq, monitor)
-        self._tasks.start(self._stream_logs(self._header.seq, monitor, wake, peer), "monitor")
+        self._tasks.start(self._stream_logs(self._header.seq, monitor, wake_event, peer), "monitor")
 
-    async def _stream_logs(self, seq: int, monitor: LogMonitor, wake: asyncio.Event, peer: Peer) -> None:
+    async def _stream_logs(self, seq: int, monitor: LogMonitor, wake_event: asyncio.Event, peer: Peer) -> None:
         """Write log lines as fast as the client reads them, and log how many are dropped.
 
         That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
@@ -322,8 +322,12 @@ class Session:
         reported_count = 0
         try:
             while True:
-                await (wake.wait() if gate is None else gate.run_while_authorized(peer, AGENT_READ, wake.wait()))
-                wake.clear()
+                await (
+                    wake_event.wait()
+                    if gate is None
+                    else gate.run_while_authorized(peer, AGENT_READ, wake_event.wait())
+                )
+                wake_event.clear()
                 for line in monitor.take():
                     self._writer.write(header + encode(LogRecord(log=line)))
                     while not await self._try_drain():
@@ -387,9 +391,9 @@ class Session:
             raise _SessionEnded
         self._splitter.feed(data)
 
-    async def _respond(self, answer: CommandResult) -> None:
-        header = ResponseHeader(seq=self._header.seq, error=answer.error)
-        self._writer.write(encode(header) if answer.body is None else encode(header, answer.body))
+    async def _respond(self, result: CommandResult) -> None:
+        header = ResponseHeader(seq=self._header.seq, error=result.error)
+        self._writer.write(encode(header) if result.body is None else encode(header, result.body))
         async with timeout(WRITE_TIMEOUT_S):
             await self._writer.drain()
 

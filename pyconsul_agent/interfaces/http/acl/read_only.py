@@ -34,11 +34,13 @@ class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, checks permissions, and reports the replication status."""
 
     def routes(self) -> list[Route]:
-        decisions = ANY_VALID_TOKEN.with_endpoint_check("nothing: the response lists the caller's own permissions")
+        authorize_access = ANY_VALID_TOKEN.with_endpoint_check(
+            "nothing: the response lists the caller's own permissions"
+        )
         return [
             Route(TRANSLATE_PATH, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE_PATH}/", (("GET", self.translate_token),), READ),
-            Route("/v1/internal/acl/authorize", (("POST", self.authorize),), decisions),
+            Route("/v1/internal/acl/authorize", (("POST", self.authorize),), authorize_access),
             Route("/v1/acl/replication", (("GET", self.replication),), checked_by_servers("nothing")),
         ]
 
@@ -49,9 +51,9 @@ class ReadOnlyRoutes(ServerHandlers):
 
     async def translate_token(self, request: Request) -> Response:
         """Translate a legacy token's rules to the current syntax."""
-        accessor = accessor_in_path(request, f"{TRANSLATE_PATH}/", self._defaults)
+        accessor_id = accessor_in_path(request, f"{TRANSLATE_PATH}/", self._defaults)
         rpc_request = ACLTokenGetRequest(
-            token_id=accessor, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults)
+            token_id=accessor_id, token_id_type=BY_ACCESSOR, **read_fields(request, self._defaults)
         )
         reply = await read(self._caller, methods.TOKEN_READ, rpc_request)
         headers = meta_headers(reply)

@@ -84,7 +84,7 @@ class Tokens(ServerHandlers):
         )
         reply = await read(self._caller, methods.TOKEN_LIST, rpc_request)
         service = query.get("servicename")
-        tokens = [token for token in reply.tokens or () if not service or _is_of_service(token, service)]
+        tokens = [token for token in reply.tokens or () if not service or _has_service_identity(token, service)]
         return self._json(tokens, request, meta_headers(reply))
 
     async def read_self(self, request: Request) -> Response:
@@ -117,16 +117,16 @@ class Tokens(ServerHandlers):
 
     async def put(self, request: Request) -> Response:
         """Replace a token's permissions and description, or clone it with `/clone`."""
-        accessor = request.path.removeprefix(ITEM_PATH)
-        if accessor.endswith(CLONE_SUFFIX):
-            return await self._clone(request, accessor.removesuffix(CLONE_SUFFIX))
+        accessor_id = request.path.removeprefix(ITEM_PATH)
+        if accessor_id.endswith(CLONE_SUFFIX):
+            return await self._clone(request, accessor_id.removesuffix(CLONE_SUFFIX))
         token = decode_acl_body(request, ACLToken, "Token")
-        if token.accessor_id and token.accessor_id != accessor:
+        if token.accessor_id and token.accessor_id != accessor_id:
             raise bad_request("Token Accessor ID in URL and payload do not match")
-        return await self._write(methods.TOKEN_SET, request, replace(token, accessor_id=accessor), create=False)
+        return await self._write(methods.TOKEN_SET, request, replace(token, accessor_id=accessor_id), create=False)
 
-    async def _clone(self, request: Request, accessor: str) -> Response:
-        token = replace(decode_acl_body(request, ACLToken, "Token", may_be_empty=True), accessor_id=accessor)
+    async def _clone(self, request: Request, accessor_id: str) -> Response:
+        token = replace(decode_acl_body(request, ACLToken, "Token", may_be_empty=True), accessor_id=accessor_id)
         return await self._write(methods.TOKEN_CLONE, request, token, create=True)
 
     async def delete(self, request: Request) -> Response:
@@ -168,7 +168,7 @@ def _expanded_token_json(reply: ACLTokenResponse) -> Ordered:
     )
 
 
-def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
+def _has_service_identity(token: ACLTokenListStub, name: str) -> bool:
     return any(identity.service_name == name for identity in token.service_identities or ()) or any(
         (policy.template_name, policy.variable) == ("builtin/service", name)
         for policy in token.templated_policies or ()
@@ -177,5 +177,5 @@ def _is_of_service(token: ACLTokenListStub, name: str) -> bool:
 
 def accessor_in_path(request: Request, prefix: str, defaults: Defaults) -> str:
     """Return the token accessor ID that follows `prefix` in the path. Raises HTTPError."""
-    missing = "Missing token AccessorID" if defaults.presented.reworded_acl_errors else "Missing token ID"
-    return name_in_path(request, prefix, missing, add_prefix=True)
+    missing_message = "Missing token AccessorID" if defaults.presented.reworded_acl_errors else "Missing token ID"
+    return name_in_path(request, prefix, missing_message, add_prefix=True)

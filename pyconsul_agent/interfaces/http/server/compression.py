@@ -13,7 +13,7 @@ GZIP_BYTES_MIN = 1400
 """The minimum body size to compress. A shorter body already fits in one packet."""
 ON_LOOP_BYTES_MAX = 32 * 1024
 """The largest body that is compressed on the event loop, which takes up to 1 ms. Larger bodies go to the worker."""
-KEPT_BYTES_MAX = 16 * 1024 * 1024
+CACHE_BYTES_MAX = 16 * 1024 * 1024
 """The size limit of the cache, counting both the bodies and their compressed forms."""
 
 _GZIP_HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
@@ -32,8 +32,8 @@ def compress_body(body: bytes) -> bytes:
 
 def deflate_chunk(chunk: bytes) -> bytes:
     """Compress a piece into self-contained, byte-aligned deflate blocks that can be inserted into any stream."""
-    packer = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS)
-    return packer.compress(chunk) + packer.flush(zlib.Z_SYNC_FLUSH)
+    deflater = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS)
+    return deflater.compress(chunk) + deflater.flush(zlib.Z_SYNC_FLUSH)
 
 
 class Compressor:
@@ -41,7 +41,7 @@ class Compressor:
 
     def __init__(self, worker: RunInWorker | None) -> None:
         self._worker = worker
-        self._compressed_cache = ShortLivedCache[tuple[CompressFunction, bytes], bytes](KEPT_BYTES_MAX)
+        self._compressed_cache = ShortLivedCache[tuple[CompressFunction, bytes], bytes](CACHE_BYTES_MAX)
 
     async def packed(self, data: bytes, pack: CompressFunction = compress_body) -> bytes:
         """Return `pack(data)`, from the cache if possible."""
@@ -71,8 +71,8 @@ class GzipPieces:
     async def pack(self, chunk: bytes) -> bytes:
         """Return the bytes to send for `chunk`."""
         self._checksum, self._size = zlib.crc32(chunk, self._checksum), self._size + len(chunk)
-        before, self._unsent = self._unsent, b""
-        return before + await self._compressor.packed(chunk, deflate_chunk)
+        unsent, self._unsent = self._unsent, b""
+        return unsent + await self._compressor.packed(chunk, deflate_chunk)
 
     def finish(self) -> bytes:
         """Return the bytes that end the stream."""

@@ -127,8 +127,8 @@ def has_password(headers: Mapping[str, str]) -> bool:
 
 
 def _bearer_token(header: str) -> str:
-    scheme, _, rest = header.strip().partition(" ")
-    return words[0] if scheme.lower() == "bearer" and (words := rest.split()) else ""
+    scheme, _, credentials = header.strip().partition(" ")
+    return parts[0] if scheme.lower() == "bearer" and (parts := credentials.split()) else ""
 
 
 class Request(Record, eq=False):

@@ -31,17 +31,19 @@ class RenderedLists:
     def pieces(self, key: Hashable, rows: Sequence[Any], convert: gojson.Render | None) -> Iterator[bytes]:
         """Return the compact JSON of a list that is not empty, in pieces. `convert` must be a pure function."""
         key = key, convert
-        encoded = self._cache.get(key)
-        if encoded is None and not self._cache.admits(key):
+        encoded_list = self._cache.get(key)
+        if encoded_list is None and not self._cache.admits(key):
             return gojson.encode_chunks(rows, each=convert)
-        return self._render_pieces(key, encoded or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows)
+        return self._render_pieces(
+            key, encoded_list or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows
+        )
 
-    def _render_pieces(self, key: Hashable, encoded: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
+    def _render_pieces(self, key: Hashable, encoded_list: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
         separator = b"["
-        for batch in encoded.batches(rows):
+        for batch in encoded_list.batches(rows):
             yield separator + b",".join(batch)
             separator = b","
-        self._cache.put(key, encoded, 2 * encoded.size)  # it keeps the rows alive too
+        self._cache.put(key, encoded_list, 2 * encoded_list.size)  # it keeps the rows alive too
         yield b"]"
 
     def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:

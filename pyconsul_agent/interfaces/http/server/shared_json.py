@@ -90,8 +90,8 @@ class SharedJSON:
         `question` identifies the read and its index, `size` counts rows. `pieces` is a faster source of the same JSON.
         """
         key, rows = (question, size, pretty, render_row), tuple(rows)
-        views = self._rendered_by_query.get(key) or ()
-        rendering = next((rendering for view_rows, rendering in views if view_rows == rows), None)
+        cached_results = self._rendered_by_query.get(key) or ()
+        rendering = next((rendering for cached_rows, rendering in cached_results if cached_rows == rows), None)
         if rendering is None:
             if size > LARGE_ROW_COUNT:
                 rendering = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row))
@@ -99,8 +99,8 @@ class SharedJSON:
                 rendering = b"".join(pieces)
             else:
                 rendering = gojson.encode(rows if render_row is None else list(map(render_row, rows)), pretty=pretty)
-            views = ((rows, rendering), *views)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
-            self._rendered_by_query.put(key, views, size * len(views))
+            cached_results = ((rows, rendering), *cached_results)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
+            self._rendered_by_query.put(key, cached_results, size * len(cached_results))
         return rendering if isinstance(rendering, bytes) else self._stream(rendering)
 
     def render_tree(
@@ -114,15 +114,15 @@ class SharedJSON:
     ) -> AsyncIterator[bytes] | None:
         """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
         key, rows = (question, size, pretty, render_row), tuple(rows)
-        tree = self._large_responses.get(key)
-        if tree is None:
+        large_response = self._large_responses.get(key)
+        if large_response is None:
             weight = weight_of(rows)
             if weight + sum(other.size for other in self._large_responses.values()) > TREE_ROWS_MAX:
                 return None
-            tree = self._large_responses[key] = _LargeResponse(
+            large_response = self._large_responses[key] = _LargeResponse(
                 pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows, weight
             )
-        return self._stream(tree) if tree.rows == rows else None
+        return self._stream(large_response) if large_response.rows == rows else None
 
     def clear(self) -> None:
         """Empty the cache."""
