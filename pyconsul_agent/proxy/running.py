@@ -56,8 +56,8 @@ class Proxy:
             try:
                 return await self.apply(config)
             except (APIError, NoAnswer) as error:
-                may_pass = is_passing(error) if isinstance(error, APIError) else bool(logged_error)
-                if not may_pass or has_code(error, ErrorCode.CONNECT_DISABLED):
+                is_transient = is_passing(error) if isinstance(error, APIError) else bool(logged_error)
+                if not is_transient or has_code(error, ErrorCode.CONNECT_DISABLED):
                     raise
                 if str(error) != logged_error:
                     self._log.warn("Waiting for the CA", error=str(error))
@@ -106,13 +106,13 @@ class Proxy:
     async def _credentials_of(self, service: str) -> Credentials:
         if self.credentials is None or service != self._service:
             self._close_unwanted_listeners(())
-            old, self.credentials = self.credentials, None
-            if old is not None:
-                await old.stop()
-            new = Credentials(self._caller, service)
-            await new.start()
-            self.credentials, self._service = new, service
-            self._log.info("Parsed TLS identity", uri=new.leaf.value.identity.uri)
+            old_credentials, self.credentials = self.credentials, None
+            if old_credentials is not None:
+                await old_credentials.stop()
+            new_credentials = Credentials(self._caller, service)
+            await new_credentials.start()
+            self.credentials, self._service = new_credentials, service
+            self._log.info("Parsed TLS identity", uri=new_credentials.leaf.value.identity.uri)
         return self.credentials
 
     def _close_unwanted_listeners(self, wanted_listeners: tuple[Listener, ...]) -> None:
