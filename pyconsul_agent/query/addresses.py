@@ -57,8 +57,10 @@ def with_wan_addresses(reply: ReplyT) -> ReplyT:
             services = {name: _translate_service(service) for name, service in (by_id.services or {}).items()}
             changes = {"node_services": replace(by_id, node=_translate_node(by_id.node), services=services)}
         case IndexedNodeServiceList(node_services=listed) if listed.node is not None:
-            in_order = listed.services and tuple(map(_translate_service, listed.services))
-            changes = {"node_services": replace(listed, node=_translate_node(listed.node), services=in_order)}
+            translated_services = listed.services and tuple(map(_translate_service, listed.services))
+            changes = {
+                "node_services": replace(listed, node=_translate_node(listed.node), services=translated_services)
+            }
         case _:
             return reply
     return replace(reply, **changes)

@@ -15,10 +15,10 @@ CoordinateSet = Mapping[str, VivaldiCoordinate]
 
 def distance_s(origin: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
     """Estimate the round-trip time in seconds, which is infinite if the dimensions differ."""
-    first, second = origin.vec or (), other.vec or ()
-    if len(first) != len(second):
+    origin_vector, other_vector = origin.vec or (), other.vec or ()
+    if len(origin_vector) != len(other_vector):
         return math.inf
-    raw = math.dist(first, second) + origin.height + other.height
+    raw = math.dist(origin_vector, other_vector) + origin.height + other.height
     adjusted_s = raw + origin.adjustment + other.adjustment
     return adjusted_s if adjusted_s > 0.0 else raw
 
@@ -42,12 +42,16 @@ def sort_near(
     return sorted(rows, key=lambda row: distances[node_of(row)])
 
 
-def nearest_datacenters(names: Sequence[str], origin: VivaldiCoordinate, maps: Sequence[DatacenterMap]) -> list[str]:
+def nearest_datacenters(
+    names: Sequence[str], origin: VivaldiCoordinate, datacenter_maps: Sequence[DatacenterMap]
+) -> list[str]:
     """Sort datacenters by the median distance to their servers.
 
     The sort is stable; those without coordinates come last.
     """
-    coords_by_dc = {entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in maps}
+    coords_by_dc = {
+        entry.datacenter: [row.coord for row in entry.coordinates or () if row.coord] for entry in datacenter_maps
+    }
     distances = {
         name: _high_median([distance_s(origin, other) for other in coords_by_dc.get(name) or ()] or [math.inf])
         for name in names

@@ -53,16 +53,18 @@ BOOLEAN_FIELD = Field("boolean", EQUALITY_OPERATORS, "boolean", {})
 
 
 @cache
-def fields_of(form: type) -> Mapping[str, Field]:
+def fields_of(row_type: type) -> Mapping[str, Field]:
     """Return a struct type's fields by JSON name. The cache is bounded by the number of types in the program."""
-    hints = typing.get_type_hints(form)
-    hidden_names = HIDDEN_FIELDS.get(form.__name__, frozenset()) | INDEX_FIELDS
+    hints = typing.get_type_hints(row_type)
+    hidden_names = HIDDEN_FIELDS.get(row_type.__name__, frozenset()) | INDEX_FIELDS
     fields_by_name: dict[str, Field] = {}
-    for field in fields(form):
+    for field in fields(row_type):
         name = field.metadata["wire"]
-        shape = None if name in hidden_names or not name else _field_for_type(hints[field.name])
-        if shape is not None:
-            fields_by_name[name] = Field(shape.kind, shape.operators, shape.value, shape.inner, field.name)
+        filter_field = None if name in hidden_names or not name else _field_for_type(hints[field.name])
+        if filter_field is not None:
+            fields_by_name[name] = Field(
+                filter_field.kind, filter_field.operators, filter_field.value, filter_field.inner, field.name
+            )
     return fields_by_name
 
 
@@ -77,8 +79,10 @@ def _field_for_type(hint: Any) -> Field | None:
     if origin is tuple:
         return _list(_field_for_type(hint.__args__[0]))
     if origin is Mapping:
-        inner = _field_for_type(hint.__args__[1])
-        return Field("map", EMPTINESS_OPERATORS | CONTAINMENT_OPERATORS, "text", {} if inner is None else {"": inner})
+        value_field = _field_for_type(hint.__args__[1])
+        return Field(
+            "map", EMPTINESS_OPERATORS | CONTAINMENT_OPERATORS, "text", {} if value_field is None else {"": value_field}
+        )
     if is_record(hint) and hint is not GoTime:
         return Field("struct", frozenset(), None, fields_of(typing.cast(type, hint)))
     return None

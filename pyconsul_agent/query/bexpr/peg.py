@@ -37,7 +37,7 @@ class ParseState:
         self.is_inverted = False
         self.rules: list[str] = []
         self.memo: dict[tuple[str, int, bool], Matched] = {}
-        self.wanted_at = 0
+        self.expected_position = 0
         self.wanted: set[str] = set()
         self._errors: dict[str, None] = {}
         if text and _is_invalid_utf8(text[0]):
@@ -45,10 +45,10 @@ class ParseState:
 
     def record_expected(self, failed: bool, position: int, expected: str) -> None:
         """Record `expected` at `position` if the match failed or, inside a negation, if it succeeded."""
-        if failed == self.is_inverted or position < self.wanted_at:
+        if failed == self.is_inverted or position < self.expected_position:
             return
-        if position > self.wanted_at:
-            self.wanted_at = position
+        if position > self.expected_position:
+            self.expected_position = position
             self.wanted = set()
         self.wanted.add("!" + expected if self.is_inverted else expected)
 
@@ -80,7 +80,9 @@ class ParseState:
             if "!." in self.wanted:
                 names.append("EOF")
             expected_text = names[0] if len(names) == 1 else f"{', '.join(names[:-1])} or {names[-1]}" if names else ""
-            raise ParseError(f"{self.format_position(self.wanted_at)}: no match found, expected: {expected_text}")
+            raise ParseError(
+                f"{self.format_position(self.expected_position)}: no match found, expected: {expected_text}"
+            )
         return match[1]
 
 
@@ -191,7 +193,7 @@ def many(part: Matcher, *, min_count: int = 0) -> Matcher:
     return match
 
 
-def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> Matcher:
+def chain(part: Matcher, separator: Matcher, build: Callable[[list[Any]], Any]) -> Matcher:
     """Match `part joint part ...`, like a right-recursive rule but without the recursion depth."""
 
     def match(run: ParseState, at: int) -> Matched:
@@ -199,7 +201,9 @@ def chain(part: Matcher, joint: Matcher, build: Callable[[list[Any]], Any]) -> M
         if result is None:
             return None
         end, values = result[0], [result[1]]
-        while (joint_result := joint(run, end)) is not None and (result := part(run, joint_result[0])) is not None:
+        while (separator_result := separator(run, end)) is not None and (
+            result := part(run, separator_result[0])
+        ) is not None:
             end = result[0]
             values.append(result[1])
         return end, values[0] if len(values) == 1 else build(values)

@@ -36,11 +36,11 @@ def _unescape(match: re.Match[str]) -> bytes:
         return text.encode("utf-8", "surrogateescape")
     if kind == "simple":
         return bytes([_SIMPLE_ESCAPES[text]])
-    code = int(text, 8 if kind == "octal" else 16)
+    code_point = int(text, 8 if kind == "octal" else 16)
     if kind in ("byte", "octal"):
-        if code > 0xFF:
+        if code_point > 0xFF:
             raise ValueError("invalid syntax")
-        return bytes([code])
-    if code > CODE_POINT_MAX or 0xD800 <= code <= 0xDFFF:
+        return bytes([code_point])
+    if code_point > CODE_POINT_MAX or 0xD800 <= code_point <= 0xDFFF:
         raise ValueError("invalid syntax")
-    return chr(code).encode()
+    return chr(code_point).encode()
