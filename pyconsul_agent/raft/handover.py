@@ -32,7 +32,7 @@ RETRY_S = 5.0
 """The pause between the end of a failed handover and the next attempt."""
 PATIENCE_S, PATIENCE_S_MAX = 8.0, 300.0
 """How long a leader may commit nothing: at first, and after repeated handovers for that reason."""
-STALLS_REMEMBERED_S = 3 * PATIENCE_S_MAX
+STALL_HISTORY_S = 3 * PATIENCE_S_MAX
 
 REASON_NO_COMMITS = "the leader cannot commit, although a quorum of the other servers respond"
 REASON_SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
@@ -72,8 +72,8 @@ def _stalled_s(s: State, now: float) -> float:
 def _eligible_successors(s: State, now: float) -> list[Peer]:
     """Return the other voters that respond, and whose votes count fully."""
     voter_peers = [s.peers[server.id] for server in s.current_voters() if server.id != s.me.id]
-    responding = [peer for peer in voter_peers if replication.is_following(s, peer.server.id, now)]
-    return [peer for peer in responding if peer.log_state == LogState.COMPLETE]
+    responsive_peers = [peer for peer in voter_peers if replication.is_following(s, peer.server.id, now)]
+    return [peer for peer in responsive_peers if peer.log_state == LogState.COMPLETE]
 
 
 def _commit_timeout_s(s: State, now: float) -> float:
@@ -82,14 +82,16 @@ def _commit_timeout_s(s: State, now: float) -> float:
     Followers that are still storing entries or receiving a snapshot would be just as slow under another leader, and an
     election would add to their work.
     """
-    idle = [peer for peer in _eligible_successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence]
-    if s.unproven or len(idle) < quorum_size(len(s.current_voters())):
+    idle_peers = [
+        peer for peer in _eligible_successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence
+    ]
+    if s.unproven or len(idle_peers) < quorum_size(len(s.current_voters())):
         return PATIENCE_S_MAX
     return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)
 
 
 def _recent_stalls(s: State, now: float) -> int:
-    return s.stalls if now - s.stalled_at < STALLS_REMEMBERED_S else 0
+    return s.stalls if now - s.stalled_at < STALL_HISTORY_S else 0
 
 
 def _slow_writes_s(s: State, now: float) -> float:

@@ -59,9 +59,9 @@ def step(s: State) -> None:
     """Resolve the `verify` tickets for which a quorum has confirmed our leadership."""
     if not s.pending_verifications or not own_entry_committed(s):
         return
-    top = s.sequence
+    own_sequence = s.sequence
     quorum_ack = quorum_value(
-        [top if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
+        [own_sequence if server.id == s.me.id else s.peers[server.id].acknowledged for server in s.current_voters()]
     )
     while s.pending_verifications and (s.pending_verifications[0][1] < quorum_ack or _is_only_voter(s)):
         ticket, _ = s.pending_verifications.popleft()

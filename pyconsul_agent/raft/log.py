@@ -27,10 +27,10 @@ class Log:
     `first == last + 1`, and `last` and `last_term` are the snapshot's. Terms never decrease along the log.
     """
 
-    def __init__(self, config: RaftConfig, initial: InitialState, reader: LogReader) -> None:
+    def __init__(self, config: RaftConfig, initial_state: InitialState, reader: LogReader) -> None:
         self._config = config
         self.reader = reader
-        snapshot = initial.snapshot
+        snapshot = initial_state.snapshot
         self.snapshot_index = snapshot.index if snapshot else 0
         self.snapshot_term = snapshot.term if snapshot else 0
         self.compact_to: int | None = None
@@ -42,13 +42,17 @@ class Log:
         self._entry_sizes: list[int] = []
         """The size of each entry in `_entries`. `_bytes` is their sum."""
         self._bytes = 0
-        if initial.last_index and initial.last_index >= self.snapshot_index:
-            if initial.first_index > self.snapshot_index + 1:
-                raise ValueError(f"log starts at {initial.first_index}, snapshot ends at {self.snapshot_index}")
-            self.first, self.last, self.last_term = initial.first_index, initial.last_index, initial.last_term
+        if initial_state.last_index and initial_state.last_index >= self.snapshot_index:
+            if initial_state.first_index > self.snapshot_index + 1:
+                raise ValueError(f"log starts at {initial_state.first_index}, snapshot ends at {self.snapshot_index}")
+            self.first, self.last, self.last_term = (
+                initial_state.first_index,
+                initial_state.last_index,
+                initial_state.last_term,
+            )
         else:
-            if initial.last_index:
-                self.compact_to = initial.last_index
+            if initial_state.last_index:
+                self.compact_to = initial_state.last_index
             self.first, self.last, self.last_term = self.snapshot_index + 1, self.snapshot_index, self.snapshot_term
         self.stable = self.last
         """The index of the last durable entry.
@@ -161,13 +165,17 @@ class Log:
 
     def trim(self, index: int) -> None:
         """Evict durable entries up to `index`, the last applied one, from memory if the limits are exceeded."""
-        keep = self._config
-        if len(self._entries) <= keep.memory_entries_max and self._bytes <= keep.memory_bytes_max:
+        config = self._config
+        if len(self._entries) <= config.memory_entries_max and self._bytes <= config.memory_bytes_max:
             return
         # Trim to three quarters of the limits, so that the list is not shifted for each entry.
-        by_count = len(self._entries) - keep.memory_entries_max * 3 // 4
-        by_bytes = bisect_left([0, *accumulate(self._entry_sizes)], self._bytes - keep.memory_bytes_max * 3 // 4)
-        self._evict_before(max(self.offset, min(self.offset + max(by_count, by_bytes), self.stable + 1, index + 1)))
+        evict_for_count = len(self._entries) - config.memory_entries_max * 3 // 4
+        evict_for_bytes = bisect_left(
+            [0, *accumulate(self._entry_sizes)], self._bytes - config.memory_bytes_max * 3 // 4
+        )
+        self._evict_before(
+            max(self.offset, min(self.offset + max(evict_for_count, evict_for_bytes), self.stable + 1, index + 1))
+        )
 
     def _evict_before(self, low: int) -> None:
         self._bytes -= sum(self._entry_sizes[: low - self.offset])

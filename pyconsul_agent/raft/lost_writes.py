@@ -29,17 +29,19 @@ def should_reject_leader(s: State, request: AppendEntriesRequest | InstallSnapsh
     return True
 
 
-def _leader_positions(request: AppendEntriesRequest | InstallSnapshotRequest, committed: int) -> list[tuple[int, int]]:
-    """Return the leader's (index, term) pairs that the request reveals. Entries after `committed` are omitted."""
+def _leader_positions(
+    request: AppendEntriesRequest | InstallSnapshotRequest, commit_index: int
+) -> list[tuple[int, int]]:
+    """Return the leader's (index, term) pairs that the request reveals. Entries after `commit_index` are omitted."""
     if isinstance(request, InstallSnapshotRequest):
         return [(request.last_log_index, request.last_log_term)]
     previous = request.prev_log_entry
-    entries = (request.entries or ())[: max(committed - previous, 0)]
+    entries = (request.entries or ())[: max(commit_index - previous, 0)]
     return [(previous, request.prev_log_term), *((entry.index, entry.term) for entry in entries)]
 
 
-def _contradicts_committed(s: State, committed: int, index: int, term: int) -> bool:
-    if not 0 < index <= committed:
+def _contradicts_committed(s: State, commit_index: int, index: int, term: int) -> bool:
+    if not 0 < index <= commit_index:
         return False
     own_term = s.log.term(index)
     if own_term is None:

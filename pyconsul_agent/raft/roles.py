@@ -56,24 +56,24 @@ def become_follower(s: State, now: float, term: int | None = None) -> None:
     s.pre_vote = None
     s.votes.clear()
     s.vote_requests.clear()
-    pipelines = [peer.server for peer in s.peers.values() if peer.pipelining]
+    pipelined_servers = [peer.server for peer in s.peers.values() if peer.pipelining]
     if previous is Role.LEADER:
         _end_leadership(s)
         s.last_contact = s.trusted_contact = now
     if previous is not Role.FOLLOWER:
         s.timer_at = now + s.random_timeout(s.config.heartbeat_timeout_s)
         s.event("raft_follower", address=s.me.address, leader="")
-    for server in pipelines:
+    for server in pipelined_servers:
         s.event("raft_pipeline_aborted", peer_id=server.id, address=server.address)
 
 
 def _end_leadership(s: State) -> None:
     s.peers.clear()
     # A committed entry is applied only once it is durable here. Callers must not wait for a disk that may never return.
-    last_kept = min(s.commit_index, s.log.stable) if s.leader_health.is_handing_over else s.commit_index
-    kept_proposals = [proposal for proposal in s.tickets if proposal.index <= last_kept]
+    last_kept_index = min(s.commit_index, s.log.stable) if s.leader_health.is_handing_over else s.commit_index
+    kept_proposals = [proposal for proposal in s.tickets if proposal.index <= last_kept_index]
     for proposal in s.tickets:
-        if proposal.index > last_kept:
+        if proposal.index > last_kept_index:
             s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()
     s.tickets.extend(kept_proposals)  # these are committed, and succeed when their entries are handed out

@@ -88,12 +88,12 @@ def load(s: State, initial: InitialState) -> None:
     membership.on_commit(s)
 
 
-def on_restore_reverted(s: State, initial: InitialState) -> None:
-    """Reload the state from `initial`, after storage has discarded the restored snapshot."""
+def on_restore_reverted(s: State, initial_state: InitialState) -> None:
+    """Reload the state from `initial_state`, after storage has discarded the restored snapshot."""
     s.reverting = s.revert_dispatched = s.settle = False
     restore_index = s.unproven
-    s.log = Log(s.config, initial, s.log.reader)
-    load(s, initial)
+    s.log = Log(s.config, initial_state, s.log.reader)
+    load(s, initial_state)
     for proposal in s.tickets:
         s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()

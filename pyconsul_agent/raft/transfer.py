@@ -69,7 +69,9 @@ def handle_reply(s: State, sequence: int, error: str | None, now: float) -> bool
 
 def _try_next_target(s: State, transfer: Transfer, now: float) -> None:
     candidates = [
-        other for other in transfer.others if is_voter(s.latest, other) and replication.is_following(s, other, now)
+        server_id
+        for server_id in transfer.others
+        if is_voter(s.latest, server_id) and replication.is_following(s, server_id, now)
     ]
     if candidates:
         s.transfer = Transfer(
