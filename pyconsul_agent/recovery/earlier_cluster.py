@@ -13,9 +13,9 @@ from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 POLL_INTERVAL_S = 5.0
 
 
-async def check_no_running_servers(census: ServerProber, name: str) -> None:
+async def check_no_running_servers(prober: ServerProber, name: str) -> None:
     """Raise ConfigError if `-retry-join` names a running server, since `-init` would create a second cluster."""
-    if servers := (await census.probe_servers([], with_seeds=True)).foreign:
+    if servers := (await prober.probe_servers([], with_seeds=True)).foreign:
         raise ConfigError(
             f"-init: a cluster already exists, with a server at {servers[0]}: to join it, use a join token instead of "
             f"-init (first run `cluster retire {name}` there if this machine was reinstalled); "
@@ -24,7 +24,7 @@ async def check_no_running_servers(census: ServerProber, name: str) -> None:
 
 
 async def yield_to_older_cluster(
-    identity_store: IdentityStore, census: ServerProber, fatal: Callable[[ConsulError], None]
+    identity_store: IdentityStore, prober: ServerProber, on_fatal: Callable[[ConsulError], None]
 ) -> None:
     """Stop a server that created a new cluster if an older cluster reappears.
 
@@ -32,13 +32,13 @@ async def yield_to_older_cluster(
     started.
     """
     identity = identity_store.identity
-    voucher = ca_fingerprints(identity_store.trust.succession[:1])
+    root_fingerprints = ca_fingerprints(identity_store.trust.succession[:1])
     while len(identity_store.trust.servers) == 1 and any(
         identity_store.now < token.ends for token in identity.join_tokens
     ):
-        for server, handshake in (await census.probe_servers(voucher, with_seeds=True)).greetings.items():
+        for server, handshake in (await prober.probe_servers(root_fingerprints, with_seeds=True)).greetings.items():
             if handshake.greeting.begins < identity_store.trust.begins:
-                fatal(ConsulError(cluster_exists_message(server, identity.name)))
+                on_fatal(ConsulError(cluster_exists_message(server, identity.name)))
                 return
         await sleep(POLL_INTERVAL_S)
 

@@ -33,16 +33,16 @@ class Plan(Record, kw_only=True):
         return self.state is ClusterState.UNCONFIRMED or bool(self.lost_entries or self.missing)
 
 
-def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Plan:
+def make_plan(reports: Sequence[ServerReport], errors_by_address: Mapping[str, str]) -> Plan:
     """Return the plan for a cluster whose reachable servers sent these reports."""
     if reports_with_leader := [report for report in reports if report.has_leader]:
-        return _plan_with_leader(reports_with_leader, reports, missing)
+        return _plan_with_leader(reports_with_leader, reports, errors_by_address)
     # Servers that missed an earlier recovery have a log that the operator has already given up.
-    newest = max((report.restored for report in reports), default=0)
-    current = [report for report in reports if report.restored == newest]
+    latest_restore = max((report.restored for report in reports), default=0)
+    current = [report for report in reports if report.restored == latest_restore]
     copies = [(report, copy) for report in current for copy in (report.log, report.backup) if copy.index]
     if not copies:
-        return Plan(state=ClusterState.NO_DATA, reports=reports, missing=missing)
+        return Plan(state=ClusterState.NO_DATA, reports=reports, missing=errors_by_address)
     server, source = max(copies, key=lambda pair: _rank(*pair))
     voters = {voter.id for voter in source.voters}
     can_elect = have_quorum(len(voters), (not report.is_complete for report in current if report.id in voters))
@@ -54,7 +54,7 @@ def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Pl
     return Plan(
         state=ClusterState.CAN_ELECT if can_elect else ClusterState.RECOVERABLE,
         reports=reports,
-        missing={} if is_latest else missing,
+        missing={} if is_latest else errors_by_address,
         server=server,
         source=source,
         lost_entries=lost_entries,
@@ -62,7 +62,7 @@ def make_plan(reports: Sequence[ServerReport], missing: Mapping[str, str]) -> Pl
 
 
 def _plan_with_leader(
-    reports_with_leader: Sequence[ServerReport], reports: Sequence[ServerReport], missing: Mapping[str, str]
+    reports_with_leader: Sequence[ServerReport], reports: Sequence[ServerReport], errors_by_address: Mapping[str, str]
 ) -> Plan:
     """Return the plan for a cluster with a leader. If two clusters have one, the earlier cluster counts."""
     server = min(reports_with_leader, key=lambda report: (report.restored, not report.machines))
@@ -75,7 +75,7 @@ def _plan_with_leader(
     is_incomplete = has_stragglers or has_absentees or not server.is_authorized
     is_unconfirmed = server.restored and not server.is_confirmed and is_incomplete
     state = ClusterState.UNCONFIRMED if is_unconfirmed else ClusterState.HAS_LEADER
-    return Plan(state=state, reports=reports, missing=missing, server=server)
+    return Plan(state=state, reports=reports, missing=errors_by_address, server=server)
 
 
 def _rank(report: ServerReport, copy: DataCopy) -> tuple[tuple[int, int], bool, bool, bool, str]:

@@ -23,13 +23,13 @@ class RecoverableData(Record):
     @property
     def log(self) -> DataCopy:
         """The best copy, as it is reported to `cluster recover`."""
-        best = self.best
+        best_copy = self.best
         return DataCopy(
-            path=best.directory,
-            term=best.term,
-            index=best.index,
-            written_s=best.written_s,
-            voters=tuple(voters(best.configuration)),
+            path=best_copy.directory,
+            term=best_copy.term,
+            index=best_copy.index,
+            written_s=best_copy.written_s,
+            voters=tuple(voters(best_copy.configuration)),
         )
 
 
@@ -40,14 +40,14 @@ async def inspect_stopped_server(storage: RaftStorage) -> RecoverableData:
             state = await storage.load()
         except StorageDamaged:
             return await inspect_open_storage(storage, LogState.LOST)
-        holdings = await inspect_open_storage(
+        recoverable = await inspect_open_storage(
             storage, state.hard_state.log_state if state.hard_state.term else LogState.NEW
         )
     finally:
         await storage.close()
     snapshot = state.snapshot
     is_recovering = snapshot is not None and snapshot.recovered and state.last_index <= snapshot.index
-    return replace(holdings, is_recovering=is_recovering)
+    return replace(recoverable, is_recovering=is_recovering)
 
 
 async def inspect_open_storage(storage: RaftStorage, log_state: int) -> RecoverableData:
@@ -58,6 +58,6 @@ async def inspect_open_storage(storage: RaftStorage, log_state: int) -> Recovera
     copies = [await storage.read_intact_log()]
     if log_state == LogState.LOST:
         copies += await storage.damaged_copies()
-    best = max(copies, key=lambda copy: copy.position)
+    best_copy = max(copies, key=lambda copy: copy.position)
     highest_index = max(copy.reached for copy in copies)
-    return RecoverableData(replace(best, reached=highest_index), is_complete=log_state == LogState.COMPLETE)
+    return RecoverableData(replace(best_copy, reached=highest_index), is_complete=log_state == LogState.COMPLETE)

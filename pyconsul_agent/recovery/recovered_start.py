@@ -35,7 +35,7 @@ def is_requested(files: Files, data_dir: str) -> bool:
 
 
 async def prepare(
-    options: Options, env: Env, log: Log, key: issuing.Key, census: ServerProber, storage: RaftStorage
+    options: Options, env: Env, log: Log, key: issuing.Key, prober: ServerProber, storage: RaftStorage
 ) -> None:
     """Store the recovered cluster's trust record, or cancel an unnecessary recovery. Raises ConfigError.
 
@@ -44,7 +44,7 @@ async def prepare(
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
         own_data = await recoverable_data.inspect_stopped_server(storage)
-        await _prepare(options, env, log, key, census, lacks_log=not own_data.is_complete)
+        await _prepare(options, env, log, key, prober, lacks_log=not own_data.is_complete)
     except OSError as error:
         raise ConfigError(f"cannot recover: {format_os_error(error)}; fix this and restart the agent") from None
     finally:
@@ -52,7 +52,7 @@ async def prepare(
 
 
 async def _prepare(
-    options: Options, env: Env, log: Log, key: issuing.Key, census: ServerProber, *, lacks_log: bool
+    options: Options, env: Env, log: Log, key: issuing.Key, prober: ServerProber, *, lacks_log: bool
 ) -> None:
     files, data_dir = env.files, options.data_dir
     path = f"{data_dir}/{PEERS_FILE}"
@@ -63,7 +63,7 @@ async def _prepare(
     identity = stored_identity(files, data_dir)
     assert identity is not None, "the caller already checked that the file exists"
     trust = identity.grant.trust
-    count = await census.probe_servers(
+    count = await prober.probe_servers(
         certificates.ca_fingerprints(trust.succession), identity.servers, with_seeds=True
     )
     greetings = {
@@ -71,12 +71,12 @@ async def _prepare(
         for server, handshake in count.greetings.items()
         if handshake.greeting.begins == trust.begins
     }
-    given_up = [
+    excluded_lack_log = [
         greetings[server].lacks_log for server in greetings.keys() - {survivor.address for survivor in survivors}
     ]
     # Running servers whose logs are damaged are no reason to cancel, unless they can elect a leader with this one.
-    is_needless = 2 * len(given_up) > len(trust.servers) and rules.have_quorum(
-        len(trust.servers), [*given_up, lacks_log]
+    is_needless = 2 * len(excluded_lack_log) > len(trust.servers) and rules.have_quorum(
+        len(trust.servers), [*excluded_lack_log, lacks_log]
     )
     if is_needless or any(greeting.has_leader for greeting in greetings.values()):
         files.rename(path, f"{path}.refused")
@@ -86,12 +86,14 @@ async def _prepare(
             servers=" ".join(greetings),
         )
         return
-    unreachable = set(count.unreachable) - {survivor.address for survivor in survivors}
-    found_down = not rules.have_quorum(len(trust.servers), given_up + [False] * len(unreachable))
-    now, public = env.clock.wall_ns() // 10**9, key.public_key()
-    recovery = hashlib.sha256(" ".join(sorted(survivor.id for survivor in survivors)).encode()).hexdigest()
-    trust = rules.restored_trust(trust, certificates.fingerprint(public), now, found_down=found_down, recovery=recovery)
-    grant = grants.make_grant(trust, SERVER, public, now, int(options.enrollment.certificate_ttl))
+    unreachable_servers = set(count.unreachable) - {survivor.address for survivor in survivors}
+    found_down = not rules.have_quorum(len(trust.servers), excluded_lack_log + [False] * len(unreachable_servers))
+    now, public_key = env.clock.wall_ns() // 10**9, key.public_key()
+    recovery_id = hashlib.sha256(" ".join(sorted(survivor.id for survivor in survivors)).encode()).hexdigest()
+    trust = rules.restored_trust(
+        trust, certificates.fingerprint(public_key), now, found_down=found_down, recovery=recovery_id
+    )
+    grant = grants.make_grant(trust, SERVER, public_key, now, int(options.enrollment.certificate_ttl))
     servers = tuple(dict.fromkeys((*(survivor.address for survivor in survivors), *identity.servers)))
     files.write_atomic(
         f"{data_dir}/{RESTORE_FILE}", gojson.encode(AwaitedMachines(until=now + AWAIT_MACHINES_S, is_unlisted=True))

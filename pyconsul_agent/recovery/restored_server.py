@@ -40,8 +40,8 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
-CALL_S, CALL_S_MAX = 1.0, 10.0
-CALLS_AT_ONCE = 32
+CONTACT_BACKOFF_S, CONTACT_BACKOFF_S_MAX = 1.0, 10.0
+CONCURRENT_CONTACTS_MAX = 32
 GOSSIP_CONTACT_TIMEOUT_S = 2.0
 CONTACT_ROUNDS = 3
 """The number of contact rounds before the gossip pools are merged.
@@ -50,7 +50,7 @@ This gives machines in a cluster that is still running time to object.
 """
 PROBE_CACHE_S = 1.0
 RIVAL_POLL_S = 5.0
-NAMED_AFTER_S = 120.0
+LOG_ABSENT_AFTER_S = 120.0
 RIVAL_FINDING_TTL_S = 45.0
 """How long the finding that the previous cluster is still running remains visible.
 
@@ -71,7 +71,7 @@ class RestoreRejoin:
         env: Env,
         log: Log,
         identity_store: IdentityStore,
-        census: ServerProber,
+        prober: ServerProber,
         lan: GossipPool,
         record: LeaderRecord,
         *,
@@ -81,7 +81,7 @@ class RestoreRejoin:
         self._env = env
         self._log = log
         self._identity_store = identity_store
-        self._prober = census
+        self._prober = prober
         self._lan = lan
         self._leader_record = record
         self._fatal = fatal
@@ -90,7 +90,7 @@ class RestoreRejoin:
         self._awaited_machines = self._stored_machines = self._load_awaited()
         self._store_lock = asyncio.Lock()
         self._poll_lock = asyncio.Lock()
-        self._rival, self._reused_until = "", 0.0
+        self._rival, self._probe_cached_until = "", 0.0
         self._contested_by, self._contested_until = "", -math.inf
         self._rival_addresses: list[str] = []
         self._removed_rival, self._removed_rival_until = "", -math.inf
@@ -191,7 +191,7 @@ class RestoreRejoin:
                 server for server, handshake in count.greetings.items() if handshake.greeting.has_leader
             ]
             await run_all(
-                [self._prompt_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
+                [self._contact_machine(parse_address(server)[0], merges=False) for server in self._rival_addresses]
             )
 
     async def call(self, hosts: Callable[[], Mapping[str, str]]) -> None:
@@ -200,18 +200,18 @@ class RestoreRejoin:
         After a recovery, `hosts` provides the list of machines.
         """
         clock = self._env.clock.monotonic
-        named_at, rounds = clock() + NAMED_AFTER_S, 0
+        log_absent_at, rounds = clock() + LOG_ABSENT_AFTER_S, 0
         while self._identity_store.now < self._awaited_machines.until and not self._is_complete():
             self._update_awaited(hosts)
             if rival_address := await self._find_old_server_with_leader():
                 self._on_rival_cluster(f"at {rival_address}")
             else:
-                await self._prompt_all(merges=rounds >= CONTACT_ROUNDS)
+                await self._contact_machines(merges=rounds >= CONTACT_ROUNDS)
             await self._store()
-            await self._pause(backoff_s(rounds, CALL_S, CALL_S_MAX))
+            await self._pause(backoff_s(rounds, CONTACT_BACKOFF_S, CONTACT_BACKOFF_S_MAX))
             rounds += 1
-            if named_at < clock():
-                named_at = math.inf
+            if log_absent_at < clock():
+                log_absent_at = math.inf
                 self._log_absent_machines()
         with suppress(OSError):  # the file is already gone, or the next start will retry
             await self._env.blocking(lambda: self._env.files.remove(self._path))
@@ -222,8 +222,8 @@ class RestoreRejoin:
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, but wake up early if the takeover conditions change."""
-        store, terms = self._identity_store, self._identity_store.trust.takeover
-        await store.changed.until(lambda: store.trust.takeover != terms, self._env.clock.monotonic() + seconds)
+        store, takeover_terms = self._identity_store, self._identity_store.trust.takeover
+        await store.changed.until(lambda: store.trust.takeover != takeover_terms, self._env.clock.monotonic() + seconds)
 
     def _returned_members(self) -> list[Member]:
         """Return the other members that have stored this cluster's trust record."""
@@ -287,21 +287,27 @@ class RestoreRejoin:
         cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
         if self.has_followers or self._returned_members():
             self._contested_by, self._contested_until = source, self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
-            fix = "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
-            self._throttled_log.emit(self._log.error, f"{cause}, and some machines have left it: {fix}")
+            advice = (
+                "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
+            )
+            self._throttled_log.emit(self._log.error, f"{cause}, and some machines have left it: {advice}")
         else:
-            fix = "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
-            self._fatal(Removed(f"{cause}, so this server will remain stopped: {fix}"))
+            advice = (
+                "empty the data directory, then enroll this machine in the original cluster or rehearse with -trial"
+            )
+            self._fatal(Removed(f"{cause}, so this server will remain stopped: {advice}"))
 
-    async def _prompt_all(self, *, merges: bool) -> None:
+    async def _contact_machines(self, *, merges: bool) -> None:
         live_addresses = {member.address for member in self._returned_members() if member.status is MemberStatus.ALIVE}
         live_addresses.add(self._options.resolved.advertise)
         hosts = [host for host in self._awaited_machines.hosts if host and host not in live_addresses]
         merges = merges and rules.is_authorized(self._identity_store.trust.takeover)
-        for start in range(0, len(hosts), CALLS_AT_ONCE):
-            await run_all([self._prompt_machine(host, merges) for host in hosts[start : start + CALLS_AT_ONCE]])
+        for start in range(0, len(hosts), CONCURRENT_CONTACTS_MAX):
+            await run_all(
+                [self._contact_machine(host, merges) for host in hosts[start : start + CONCURRENT_CONTACTS_MAX]]
+            )
 
-    async def _prompt_machine(self, host: str, merges: bool) -> None:
+    async def _contact_machine(self, host: str, merges: bool) -> None:
         """Prompt a machine to contact this server. A 0.3.0 machine only contacts members of its own gossip pool."""
         with suppress(NetError, OSError):  # the machine is down, unreachable, or has a different gossip key
             await self._announce_by_gossip(host)
@@ -315,12 +321,12 @@ class RestoreRejoin:
         """
         env, bind = self._env, self._options.resolved.bind
         keyring = Keyring((env.token_bytes(SECRET_BYTES),))
-        seal = GossipEncryption(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
+        encryption = GossipEncryption(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
         local_host = None if bind in WILDCARD_ADDRESSES else bind
         async with timeout(GOSSIP_CONTACT_TIMEOUT_S):
             reader, writer = await open_stream(env.net, host, self._lan.local_address[1], local_host=local_host)
             try:
-                writer.write(seal.stream(b"\0", opens=True, compress=False))
+                writer.write(encryption.stream(b"\0", opens=True, compress=False))
                 await reader.read(1)
             finally:
                 writer.transport.abort()
@@ -329,11 +335,11 @@ class RestoreRejoin:
         """Return a server from before the restore that has a leader, or "" if none responds."""
         store, now = self._identity_store, self._env.clock.monotonic
         async with self._poll_lock:
-            if now() >= self._reused_until:
-                authorities = ca_fingerprints(store.trust.succession)
-                count = await self._prober.probe_servers(authorities, store.identity.servers, with_seeds=True)
+            if now() >= self._probe_cached_until:
+                trusted_fingerprints = ca_fingerprints(store.trust.succession)
+                count = await self._prober.probe_servers(trusted_fingerprints, store.identity.servers, with_seeds=True)
                 rivals = (server for server, handshake in count.greetings.items() if self._is_rival(handshake))
-                self._rival, self._reused_until = next(rivals, ""), now() + PROBE_CACHE_S
+                self._rival, self._probe_cached_until = next(rivals, ""), now() + PROBE_CACHE_S
             return self._rival
 
     def _is_rival(self, server: ServerGreeting) -> bool:

@@ -33,7 +33,7 @@ class RecoveryService:
         backups: Backups,
         confirmation: TakeoverConfirmation,
         awaited_names: Callable[[], tuple[str, ...]],
-        fatal: Callable[[BaseException], None],
+        on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._env, self._raft, self._config = core.env, core.raft, core.config
         self._log = core.log.named("recovery")
@@ -41,7 +41,7 @@ class RecoveryService:
         self._backups = backups
         self._confirmation = confirmation
         self._awaited_names = awaited_names
-        self._fatal = fatal
+        self._fatal = on_fatal
         self._examine_lock = asyncio.Lock()
 
     async def serve(self, request: RecoveryRequest) -> ServerReport:
