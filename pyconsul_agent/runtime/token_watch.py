@@ -27,7 +27,7 @@ class TokenWatch:
         self._tokens = tokens
         self._waiters_by_secret: dict[str, dict[Callable[[], None], PermissionCheck]] = {}
         """The waiting requests by token secret, each as a cancel callback and the permission check it must pass."""
-        self._resolving: set[str] = set()
+        self._resolving_secrets: set[str] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = TaskOwner(log)
 
@@ -37,8 +37,8 @@ class TokenWatch:
             self._timer.cancel()
         await self._tasks.close()
 
-    async def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, work: Awaitable[T]) -> T:
-        """Await `work`, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
+    async def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]) -> T:
+        """Await the call, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
         loop = asyncio.get_running_loop()
         self._timer = self._timer or loop.call_later(RECHECK_INTERVAL_S, self._recheck_all)
         try:
@@ -49,7 +49,7 @@ class TokenWatch:
 
                 self._waiters_by_secret.setdefault(secret, {})[end] = is_authorized
                 try:
-                    result = await work
+                    result = await awaitable
                 finally:
                     self._remove_waiter(secret, end)
         except TimeoutError:
@@ -78,14 +78,14 @@ class TokenWatch:
             if self._waiters_by_secret
             else None
         )
-        for secret in [secret for secret in self._waiters_by_secret if secret not in self._resolving]:
+        for secret in [secret for secret in self._waiters_by_secret if secret not in self._resolving_secrets]:
             try:
                 caller = self._tokens.resolve_nowait(secret)
             except ConsulError:
                 self._cancel_unauthorized(secret, None)
                 continue
             if caller is None:
-                self._resolving.add(secret)
+                self._resolving_secrets.add(secret)
                 self._tasks.start(self._recheck_token(secret), "token review")
             else:
                 self._cancel_unauthorized(secret, caller)
@@ -94,7 +94,7 @@ class TokenWatch:
         try:
             self._cancel_unauthorized(secret, await self._resolve(secret))
         finally:
-            self._resolving.discard(secret)
+            self._resolving_secrets.discard(secret)
 
     def _cancel_unauthorized(self, secret: str, caller: ResolvedToken | None) -> None:
         for end, is_authorized in list(self._waiters_by_secret.get(secret, {}).items()):

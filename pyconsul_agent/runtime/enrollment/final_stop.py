@@ -23,9 +23,9 @@ class WasRetired(StartAgain):
 
 
 def with_stop_recording(
-    files: Files, data_dir: str, log: Log, fatal: Callable[[BaseException], None]
+    files: Files, data_dir: str, log: Log, on_fatal: Callable[[BaseException], None]
 ) -> Callable[[BaseException], None]:
-    """Wrap the `fatal` callback so that the reason for a `Removed` error is first written to disk."""
+    """Wrap the `on_fatal` callback so that the reason for a `Removed` error is first written to disk."""
     path = f"{data_dir}/{STOPPED_FILE}"
 
     def stop(error: BaseException) -> None:
@@ -44,7 +44,7 @@ def with_stop_recording(
                 log.error(
                     "cannot record that this agent must stay stopped: do not start it", error=format_os_error(failure)
                 )
-        fatal(error)
+        on_fatal(error)
 
     return stop
 

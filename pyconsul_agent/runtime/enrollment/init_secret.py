@@ -59,9 +59,10 @@ def parse_init_secret(data: bytes) -> InitSecret:
 
 def with_prepared_ca(trust: Trust, init_secret: InitSecret) -> Trust:
     """Return the initial trust record with its CA cross-signed by the CA that the prepared join tokens pin."""
-    voucher = init_secret.authority
+    prepared_ca = init_secret.authority
     return replace(
-        trust, succession=(voucher.certificate, certificates.cross_sign_successor(trust.authorities[0], voucher))
+        trust,
+        succession=(prepared_ca.certificate, certificates.cross_sign_successor(trust.authorities[0], prepared_ca)),
     )
 
 

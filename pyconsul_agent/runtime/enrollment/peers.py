@@ -9,7 +9,7 @@ from functools import partial
 from pyconsul_agent.runtime.enrollment.certificates import read_peer_identity
 from pyconsul_agent.structs.enrollment import EPHEMERAL, HTTPS, SERVER, Trust
 
-TRACKED_MIN = 64
+PRUNE_THRESHOLD_MIN = 64
 """The minimum number of tracked connections before closed ones are pruned. Pruning recurs as the number doubles."""
 
 
@@ -36,7 +36,7 @@ class PeerAuthorizer:
         self._ephemeral_name = f"{EPHEMERAL}.{trust.datacenter}.{trust.domain}"
         self._server_name, self._user_name = (f"{role}.{trust.datacenter}.{trust.domain}" for role in (SERVER, HTTPS))
         self._open: dict[asyncio.WriteTransport, Callable[[], bool]] = {}
-        self._tracked_max = TRACKED_MIN
+        self._prune_threshold = PRUNE_THRESHOLD_MIN
 
     def admit(self, writer: asyncio.StreamWriter) -> bool:
         """Return whether a connection may be used. Connections without a certificate are left to the TLS settings."""
@@ -59,13 +59,13 @@ class PeerAuthorizer:
             return False
         if not is_accepted():
             return False
-        if len(self._open) >= self._tracked_max:
+        if len(self._open) >= self._prune_threshold:
             self._open = {
                 other_transport: accept_check
                 for other_transport, accept_check in self._open.items()
                 if not other_transport.is_closing()
             }
-            self._tracked_max = max(TRACKED_MIN, 2 * len(self._open))
+            self._prune_threshold = max(PRUNE_THRESHOLD_MIN, 2 * len(self._open))
         self._open[transport] = is_accepted
         return True
 

@@ -39,7 +39,7 @@ class ServerProber:
 
     async def probe_servers(
         self,
-        authorities: Collection[str],
+        trusted_fingerprints: Collection[str],
         known_addresses: Collection[str] = (),
         *,
         pinned_fingerprints: Collection[str] = (),
@@ -47,7 +47,7 @@ class ServerProber:
     ) -> ProbeResult:
         """Contact the `known_addresses` servers concurrently, and classify them.
 
-        A server counts as foreign unless one of `authorities` signed its certificate or its key is
+        A server counts as foreign unless one of `trusted_fingerprints` signed its certificate or its key is
         `pinned_fingerprints`.
         """
         addresses = {parse_address(text) for text in known_addresses}
@@ -60,7 +60,7 @@ class ServerProber:
         async def greet(address: Address) -> tuple[str, ServerGreeting | ConsulError]:
             try:
                 return endpoint(*address), await self._enrollment_client.greet(
-                    *address, authorities, pinned_fingerprints
+                    *address, trusted_fingerprints, pinned_fingerprints
                 )
             except ConsulError as error:
                 return endpoint(*address), error

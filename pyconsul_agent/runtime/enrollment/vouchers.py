@@ -27,8 +27,8 @@ class Voucher(Record):
 
 def issue(trust: Trust, machine: Machine) -> str:
     """Return the voucher of an enrolled machine."""
-    terms = f"{trust.generation}:{machine.retire_after_s}:{machine.join_token}:{machine.fingerprint}"
-    return f"{terms}:{_signature(trust, machine.name, terms)}"
+    payload = f"{trust.generation}:{machine.retire_after_s}:{machine.join_token}:{machine.fingerprint}"
+    return f"{payload}:{_signature(trust, machine.name, payload)}"
 
 
 def parse_unverified(text: str) -> Voucher:
@@ -40,11 +40,11 @@ def parse_unverified(text: str) -> Voucher:
 
 def verify_voucher(trust: Trust, name: str, text: str) -> Voucher | None:
     """Return a voucher's terms, if this cluster issued it to a machine of this name."""
-    terms, _, signature = text.rpartition(":")
-    if VOUCHER_PATTERN.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, terms)):
+    payload, _, signature = text.rpartition(":")
+    if VOUCHER_PATTERN.fullmatch(text) and hmac.compare_digest(signature, _signature(trust, name, payload)):
         return parse_unverified(text)
     return None
 
 
-def _signature(trust: Trust, name: str, terms: str) -> str:
-    return hmac.digest(trust.seeds[-1].encode(), f"voucher {name.lower()} {terms}".encode(), "sha256").hex()
+def _signature(trust: Trust, name: str, payload: str) -> str:
+    return hmac.digest(trust.seeds[-1].encode(), f"voucher {name.lower()} {payload}".encode(), "sha256").hex()

@@ -21,9 +21,9 @@ class AESCipher:
 
         self._aes: AESGCM = AESGCM(key)
 
-    def seal(self, nonce: bytes, plain: bytes, aad: bytes) -> bytes:
-        """Encrypt `plain`, and return the ciphertext followed by its tag."""
-        return self._aes.encrypt(nonce, plain, aad)
+    def seal(self, nonce: bytes, plaintext: bytes, aad: bytes) -> bytes:
+        """Encrypt `plaintext`, and return the ciphertext followed by its tag."""
+        return self._aes.encrypt(nonce, plaintext, aad)
 
     def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
         """Return the plaintext, or None if authentication fails."""

@@ -36,17 +36,17 @@ class PoolFutures:
         """Complete the future of a serf intent that was sent or has timed out."""
         _settle(self.intents.get(ticket), timed_out)
 
-    def deliver_response(self, number: int, answer: tuple[str, bytes] | None) -> None:
+    def deliver_response(self, number: int, response: tuple[str, bytes] | None) -> None:
         """Deliver a response to a query. None means that no more will follow."""
         if number in self.answers:
-            self.answers[number].put_nowait(answer)
+            self.answers[number].put_nowait(response)
 
     def stop(self) -> None:
         """Release all waiters, because the pool has stopped."""
         for join in self.joins.values():
             _settle(join, POOL_STOPPED_ERROR)
-        for answers in self.answers.values():
-            answers.put_nowait(None)
+        for response_queue in self.answers.values():
+            response_queue.put_nowait(None)
         for future in (*self.broadcasts.values(), *self.intents.values()):
             if not future.done():
                 future.set_exception(NetError(POOL_STOPPED_ERROR))

@@ -49,16 +49,16 @@ class MemberConfig(Record, kw_only=True):
     """The ACL settings, or None if ACLs are disabled."""
 
 
-def pool_options(config: MemberConfig, env: Env, log: Log, stem: str, **of_pool: Any) -> GossipOptions:
-    """Return the options for one pool, whose keyring and snapshot files are named after `stem`."""
-    keys = KeyringFile(env.files, config.keyring_dir and f"{config.keyring_dir}/{stem}.keyring", log)
+def pool_options(config: MemberConfig, env: Env, log: Log, file_stem: str, **pool_fields: Any) -> GossipOptions:
+    """Return the options for one pool, whose keyring and snapshot files are named after `file_stem`."""
+    keys = KeyringFile(env.files, config.keyring_dir and f"{config.keyring_dir}/{file_stem}.keyring", log)
     return GossipOptions(
         keyring=keys.load(config.keyring),
         on_keyring=keys.save,
         verify_incoming=config.verify_incoming,
         verify_outgoing=config.verify_outgoing,
-        snapshot_path=f"{config.data_dir}/serf/{stem}.snapshot" if config.data_dir else None,
-        **of_pool,
+        snapshot_path=f"{config.data_dir}/serf/{file_stem}.snapshot" if config.data_dir else None,
+        **pool_fields,
     )
 
 
@@ -119,8 +119,8 @@ class LanMember:
     def gossip_encrypted(self) -> bool:
         return self._lan.is_encrypted
 
-    def wrong_keys(self, lasting_s: float) -> Mapping[str, str]:
-        return self._lan.wrong_keys(lasting_s)
+    def wrong_keys(self, min_duration_s: float) -> Mapping[str, str]:
+        return self._lan.wrong_keys(min_duration_s)
 
     @property
     def is_seeking_servers(self) -> bool:

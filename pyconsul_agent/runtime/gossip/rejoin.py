@@ -24,9 +24,9 @@ Contact = Callable[[str, str], Awaitable[bool]]
 
 
 async def rejoin(
-    alive: Mapping[str, str],
+    alive_members: Mapping[str, str],
     contact: Contact,
-    has_company: Callable[[], bool],
+    has_peers: Callable[[], bool],
     rng: random.Random,
     log: Log,
     *,
@@ -35,11 +35,11 @@ async def rejoin(
     interval_s: float,
 ) -> None:
     """Try the previously live members every `interval_s`, until one responds or another member contacts us."""
-    known_members = sorted((name, address) for name, address in alive.items() if name != own_name)
+    known_members = sorted((name, address) for name, address in alive_members.items() if name != own_name)
     while known_members and not await _attempt(known_members, contact, rng, log, pool):
         log.warn("Failed to re-join any previously known node")
         await sleep(interval_s)
-        if has_company():
+        if has_peers():
             return
 
 
@@ -52,29 +52,31 @@ async def _attempt(
     """
     rng.shuffle(known_members)
     untried_members = list(known_members)
-    contacts: set[asyncio.Task[bool]] = set()
+    contact_tasks: set[asyncio.Task[bool]] = set()
     member_by_task: dict[asyncio.Task[bool], tuple[str, str]] = {}
-    answer_count = 0
+    response_count = 0
     try:
-        while (untried_members or contacts) and answer_count < REJOIN_CONTACTS:
+        while (untried_members or contact_tasks) and response_count < REJOIN_CONTACTS:
             if untried_members:
                 member = untried_members.pop(0)
                 task = asyncio.get_running_loop().create_task(_contact_member(*member, contact, log, pool))
-                contacts.add(task)
+                contact_tasks.add(task)
                 member_by_task[task] = member
             timeout_s = REJOIN_STAGGER_S if untried_members else None
-            done, contacts = await asyncio.wait(contacts, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            done, contact_tasks = await asyncio.wait(
+                contact_tasks, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED
+            )
             for task in done:
                 if task.result():
-                    answer_count += 1
-                    if answer_count == 1:
+                    response_count += 1
+                    if response_count == 1:
                         name, address = member_by_task[task]
                         log.event("rejoined", pool=pool, name=name, address=address)
     finally:
-        for task in contacts:
+        for task in contact_tasks:
             task.cancel()
-        await asyncio.gather(*contacts, return_exceptions=True)
-    return answer_count > 0
+        await asyncio.gather(*contact_tasks, return_exceptions=True)
+    return response_count > 0
 
 
 async def _contact_member(name: str, address: str, contact: Contact, log: Log, pool: str) -> bool:

@@ -113,13 +113,13 @@ class Reports:
 
     async def ask(self, members: Sequence[Member]) -> None:
         """Request a report from each member, and wait until all have responded or `RESPONSE_TIMEOUT_S` has passed."""
-        stamp = self._clock.monotonic()
+        sent_at = self._clock.monotonic()
         self._request_outcomes = {
             member.name: self._request_outcomes.get(member.name) or BoundedCache(REQUEST_OUTCOMES_KEPT)
             for member in members
         }
         for outcomes in self._request_outcomes.values():
-            outcomes.put(stamp, False)
+            outcomes.put(sent_at, False)
         self._awaited_members = set(self._request_outcomes)
         self.received = {
             name: received_report for name, received_report in self.received.items() if name in self._request_outcomes
@@ -127,7 +127,7 @@ class Reports:
         if not members:
             return
         self._all_reported.clear()
-        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
+        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=sent_at))
         for member in members:
             self._send((member.address, member.port), question)
         with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `received`
@@ -136,10 +136,10 @@ class Reports:
 
     async def responds(self, member: Member) -> bool:
         """Return whether one member responds within `RESPONSE_TIMEOUT_S`. It may run at the same time as `ask`."""
-        stamp, response_event = self._clock.monotonic(), asyncio.Event()
-        self._probes[response_event] = member.name, stamp
+        sent_at, response_event = self._clock.monotonic(), asyncio.Event()
+        self._probes[response_event] = member.name, sent_at
         try:
-            question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
+            question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=sent_at))
             self._send((member.address, member.port), question)
             with suppress(TimeoutError):
                 async with timeout(RESPONSE_TIMEOUT_S):
@@ -155,8 +155,8 @@ class Reports:
 
     def lapses(self, name: str) -> int:
         """Return how often a member has resumed responding after a missed request, among the recent requests."""
-        answers = self._request_outcomes[name].values() if name in self._request_outcomes else ()
-        return sum(now and not before for before, now in pairwise(answers))
+        outcomes = self._request_outcomes[name].values() if name in self._request_outcomes else ()
+        return sum(now and not previous for previous, now in pairwise(outcomes))
 
     def receive(self, data: bytes) -> None:
         """Handle a message that starts with `REPORT_TYPE`."""
@@ -176,8 +176,8 @@ class Reports:
             return
         elif (requester := self._member(report.sender)) is not None:
             # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
-            answer = replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns())
-            self._send((requester.address, requester.port), REPORT_TYPE + msgpack.encode(answer))
+            response = replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns())
+            self._send((requester.address, requester.port), REPORT_TYPE + msgpack.encode(response))
 
     def _store_report(self, report: Report) -> None:
         for response_event, probe_key in self._probes.items():

@@ -30,7 +30,7 @@ ANY_HOST = "0.0.0.0"  # noqa: S104 -- only senders that prove cluster membership
 ROUND_TIMEOUT_S = 2.0
 """How long one round waits for responses."""
 CONTACTS_MAX = 64
-ANSWERS_PER_S_MAX = 50
+RESPONSES_PER_S_MAX = 50
 
 
 class SearchOptions(GoStruct):
@@ -164,15 +164,15 @@ class ServerSearch:
                 async with timeout(plan.pause_s):
                     await self._change_event.wait()
 
-    async def _run_round(self, missing: Sequence[KnownServer], addresses: Sequence[str]) -> None:
+    async def _run_round(self, missing_servers: Sequence[KnownServer], addresses: Sequence[str]) -> None:
         """Run one round of the search."""
         contacts = [self._contact(address) for address in (*addresses, *self._options.joins)]
-        if self._options.on_network and missing:
-            contacts += [self._contact_by_name(server.name) for server in missing]
-            self._send_query(missing)
-        tasks = [asyncio.ensure_future(work) for work in contacts[:CONTACTS_MAX]]
-        for work in contacts[CONTACTS_MAX:]:
-            work.close()
+        if self._options.on_network and missing_servers:
+            contacts += [self._contact_by_name(server.name) for server in missing_servers]
+            self._send_query(missing_servers)
+        tasks = [asyncio.ensure_future(coroutine) for coroutine in contacts[:CONTACTS_MAX]]
+        for coroutine in contacts[CONTACTS_MAX:]:
+            coroutine.close()
         try:
             if tasks:
                 await asyncio.wait(tasks, timeout=ROUND_TIMEOUT_S)
@@ -223,28 +223,28 @@ class ServerSearch:
         keyring = self._pool.keyring
         return list(keyring.keys) if keyring is not None else [server_id.encode() for server_id in server_ids]
 
-    def _send_query(self, missing: Sequence[KnownServer]) -> None:
+    def _send_query(self, missing_servers: Sequence[KnownServer]) -> None:
         if self._query_socket is not None:
             self._nonce = self._env.token_bytes(server_search.NONCE_BYTES)
-            secrets = self._membership_secrets(server.id for server in missing)
+            secrets = self._membership_secrets(server.id for server in missing_servers)
             self._query_socket.send(server_search.encode_query(secrets, self._nonce), MULTICAST_GROUP)
 
     def _on_query(self, data: bytes, from_: Address) -> None:
         """Respond to another agent's search for servers."""
         second = int(self._env.clock.monotonic())
         count = self._answers[1] if self._answers[0] == second else 0
-        if self._query_socket is None or count >= ANSWERS_PER_S_MAX or (self._nonce and self._nonce in data):
+        if self._query_socket is None or count >= RESPONSES_PER_S_MAX or (self._nonce and self._nonce in data):
             return
         self._answers = second, count + 1
         try:
-            answer = server_search.build_response(
+            response = server_search.build_response(
                 data, self._membership_secrets([self._options.own_id]), *self._options.address
             )
         except DecodeError as error:
             self._log.debug("ignored a server discovery query", from_=from_[0], error=error.reason)
             return
-        if answer is not None:
-            self._query_socket.send(answer, from_)
+        if response is not None:
+            self._query_socket.send(response, from_)
 
     def _on_response(self, data: bytes, from_: Address) -> None:
         try:

@@ -11,7 +11,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.serf.effects import AppendSnapshot, ReplaceSnapshot
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, replay
 
-WRITES_MAX = 1024
+PENDING_WRITES_MAX = 1024
 """The maximum number of queued writes (one per half second). Beyond it, the oldest are dropped and logged."""
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
 """The maximum file size. A larger file was not written by this agent, which compacts it much earlier."""
@@ -52,10 +52,10 @@ class SnapshotFile:
             return None
 
         def read() -> bytes:
-            folder = path.rpartition("/")[0]
-            if folder and not self._files.is_dir(folder):
-                self._files.make_dirs(folder)
-                self._files.sync_dir(folder.rpartition("/")[0] or "/")
+            directory = path.rpartition("/")[0]
+            if directory and not self._files.is_dir(directory):
+                self._files.make_dirs(directory)
+                self._files.sync_dir(directory.rpartition("/")[0] or "/")
             if not self._files.exists(path):
                 self._files.write_atomic(path, b"", mode=SNAPSHOT_MODE)  # so that its name survives a power failure
                 return b""
@@ -74,7 +74,7 @@ class SnapshotFile:
         """Queue a write."""
         if self._path is None:
             return
-        if len(self._pending_writes) >= WRITES_MAX:
+        if len(self._pending_writes) >= PENDING_WRITES_MAX:
             self._pending_writes.popleft()
             self._log.error("serf snapshot: the disk is too slow, a write was dropped", path=self._path)
         self._pending_writes.append(effect)

@@ -27,7 +27,7 @@ from pyconsul_agent.wire.gossip_crypto import StreamRefused
 from pyconsul_agent.wire.gossip_stream import error_reply
 
 WRONG_KEYS_MAX = 8
-WRONG_KEY_KEPT_S = 70.0
+WRONG_KEY_TTL_S = 70.0
 """How long a wrong key is remembered: long enough for two attempts by an agent that is trying to join."""
 READ_BYTES = 64 * 1024
 OUTGOING_STREAMS_MAX = 128
@@ -46,7 +46,7 @@ class GossipStreams:
         self,
         net: Net,
         log: Log,
-        seal: GossipEncryption,
+        encryption: GossipEncryption,
         *,
         timeout_s: float,
         compress: bool,
@@ -57,7 +57,7 @@ class GossipStreams:
         self._meter = meter
         self._net = net
         self._log = log
-        self._encryption = seal
+        self._encryption = encryption
         self._timeout_s = timeout_s
         self._compress = compress
         self._spawn = spawn
@@ -69,22 +69,26 @@ class GossipStreams:
         self._wrong_key_hosts = BoundedCache[str, tuple[str, float, float]](WRONG_KEYS_MAX)
         """For each host with a wrong key: the error, and the times of its first and latest consecutive rejections."""
 
-    def wrong_keys(self, lasting_s: float) -> dict[str, str]:
-        """Return the hosts that have been using a wrong gossip key for at least `lasting_s`, with their errors."""
-        oldest = asyncio.get_running_loop().time() - WRONG_KEY_KEPT_S
+    def wrong_keys(self, min_duration_s: float) -> dict[str, str]:
+        """Return the hosts that have been using a wrong gossip key for at least `min_duration_s`, with their errors."""
+        cutoff = asyncio.get_running_loop().time() - WRONG_KEY_TTL_S
         entries = sorted(self._wrong_key_hosts.items())
-        return {host: reason for host, (reason, first, last) in entries if last > oldest and last - first >= lasting_s}
+        return {
+            host: reason
+            for host, (reason, first_seen_at, last_seen_at) in entries
+            if last_seen_at > cutoff and last_seen_at - first_seen_at >= min_duration_s
+        }
 
     def forget_wrong_key(self, host: str) -> None:
         """Drop a host from `wrong_keys`, until it tries again."""
         self._wrong_key_hosts.pop(host, None)
 
     def _track_wrong_key(self, host: str, refusal: str) -> None:
-        before = self._wrong_key_hosts.pop(host, None)
+        previous_entry = self._wrong_key_hosts.pop(host, None)
         if refusal:
             now = asyncio.get_running_loop().time()
-            first = before[1] if before and now - before[2] < WRONG_KEY_KEPT_S else now
-            self._wrong_key_hosts.put(host, (refusal, first, now))
+            first_seen_at = previous_entry[1] if previous_entry and now - previous_entry[2] < WRONG_KEY_TTL_S else now
+            self._wrong_key_hosts.put(host, (refusal, first_seen_at, now))
 
     # --- streams that peers open --------------------------------------------------------------------------------
 
@@ -141,9 +145,9 @@ class GossipStreams:
             await writer.drain()
             raise
         self._track_wrong_key(peer[0], "")
-        answer = self._responder(message, peer)
-        if answer is not None:
-            self._write(writer, answer, opens=False)
+        response = self._responder(message, peer)
+        if response is not None:
+            self._write(writer, response, opens=False)
             await writer.drain()
 
     # --- streams that we open -----------------------------------------------------------------------------------

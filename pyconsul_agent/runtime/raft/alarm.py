@@ -14,9 +14,9 @@ TIMER_MIN_S = 1e-6
 class Alarm:
     """Calls `ring` once, at the earliest time requested since the previous call."""
 
-    def __init__(self, clock: Clock, ring: Callable[[], None]) -> None:
+    def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._clock = clock
-        self._callback = ring
+        self._callback = callback
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0
 

@@ -44,7 +44,7 @@ class Persister:
     async def load(self, has_peers: Callable[[], bool], own_id: str) -> InitialState:
         """Return what is stored. A damaged log is set aside if other servers can replace it. Raises StorageError."""
         try:
-            initial = await self.storage.load()
+            initial_state = await self.storage.load()
         except StorageDamaged as error:
             if not has_peers() or await self._is_last_server(own_id):
                 raise
@@ -54,19 +54,21 @@ class Persister:
                 error=str(error).partition(". ")[0],
                 directory=directory,
             )
-            initial = await self.storage.load()
-        self.stable_index = max(initial.last_index, initial.snapshot.index if initial.snapshot else 0)
-        if initial.snapshot is None:
+            initial_state = await self.storage.load()
+        self.stable_index = max(initial_state.last_index, initial_state.snapshot.index if initial_state.snapshot else 0)
+        if initial_state.snapshot is None:
             self.restored.set()
-        return initial
+        return initial_state
 
     async def _is_last_server(self, own_id: str) -> bool:
         """Return whether the damaged log shows that all other servers have left, although gossip remembers some.
 
         A first configuration proves nothing, because the damage may hide the entries that added the other servers.
         """
-        copy = await self.storage.read_intact_log()
-        return copy.configuration_index > 1 and [server.id for server in copy.configuration.servers or ()] == [own_id]
+        log_copy = await self.storage.read_intact_log()
+        return log_copy.configuration_index > 1 and [server.id for server in log_copy.configuration.servers or ()] == [
+            own_id
+        ]
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
         """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""
@@ -79,9 +81,9 @@ class Persister:
         source = await self.storage.open_snapshot(snapshot.id)
         started_at = self._now()
         try:
-            switch = await self._blocking(lambda: self._fsm.restore(source.chunks()))
-            if switch is not None:
-                switch()
+            swap_state = await self._blocking(lambda: self._fsm.restore(source.chunks()))
+            if swap_state is not None:
+                swap_state()
             self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
         except DecodeError as error:
             raise StorageError(f"failed to restore snapshot {snapshot.id}: {error}") from error
@@ -121,7 +123,7 @@ class Persister:
         name, meta = sink.meta.id, install.meta
         started_at = self._now()
         try:
-            switch = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
+            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
         except StorageError:
             raise
         except ConsulError as error:
@@ -137,8 +139,8 @@ class Persister:
         else:
             await sink.publish()
             await self.storage.commit(hard_state=ready.hard_state, clear_log=True)
-        if switch is not None:
-            switch()
+        if swap_state is not None:
+            swap_state()
         applier.skip_to_snapshot(meta.index, meta.term)
         self.stable_index = meta.index
         self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
@@ -151,15 +153,17 @@ class Persister:
         await applier.wait_drained(position)
         if ready.hard_state is not None:
             await self.storage.commit(hard_state=ready.hard_state)
-        before = await self.storage.revert()
-        index, term = (before.snapshot.index, before.snapshot.term) if before.snapshot else (0, 0)
-        if before.snapshot is not None:
-            await self._restore_stored(before.snapshot)
-        elif (switch := self._fsm.blank()) is not None:
-            switch()
+        reverted_state = await self.storage.revert()
+        index, term = (
+            (reverted_state.snapshot.index, reverted_state.snapshot.term) if reverted_state.snapshot else (0, 0)
+        )
+        if reverted_state.snapshot is not None:
+            await self._restore_stored(reverted_state.snapshot)
+        elif (swap_state := self._fsm.blank()) is not None:
+            swap_state()
         applier.skip_to_snapshot(index, term)
-        self.stable_index = max(before.last_index, index)
-        return CompletedWork(stable_index=self.stable_index, reverted=before)
+        self.stable_index = max(reverted_state.last_index, index)
+        return CompletedWork(stable_index=self.stable_index, reverted=reverted_state)
 
     async def close(self) -> None:
         """Discard the snapshots that were not installed, and close the storage."""

@@ -25,13 +25,13 @@ class LeadershipWatch:
         While `can_lead` is False, this server is not reported as the leader.
         """
         is_leader = raft.role is Role.LEADER
-        leading_in = raft.term if is_leader and can_lead else None
-        if leading_in != self._leading_term:
-            before, self._leading_term = self._leading_term, leading_in
-            for callback in self.leadership if before is not None else ():
-                callback(False, before or 0)
-            for callback in self.leadership if leading_in is not None else ():
-                callback(True, leading_in or 0)
+        leading_term = raft.term if is_leader and can_lead else None
+        if leading_term != self._leading_term:
+            previous_term, self._leading_term = self._leading_term, leading_term
+            for callback in self.leadership if previous_term is not None else ():
+                callback(False, previous_term or 0)
+            for callback in self.leadership if leading_term is not None else ():
+                callback(True, leading_term or 0)
         leader = ("", "") if is_leader and not can_lead else (raft.leader_address, raft.leader_id)
         if leader != self._leader:
             self._leader = leader
@@ -40,6 +40,6 @@ class LeadershipWatch:
 
     def end(self) -> None:
         """Report the loss of leadership on shutdown, if this server was the leader."""
-        before, self._leading_term = self._leading_term, None
-        for callback in self.leadership if before is not None else ():
-            callback(False, before or 0)
+        previous_term, self._leading_term = self._leading_term, None
+        for callback in self.leadership if previous_term is not None else ():
+            callback(False, previous_term or 0)

@@ -43,19 +43,19 @@ def describe(
 ) -> LogCopy:
     """Read the entries once, and return a description of the copy. `state` is used only if there is a snapshot."""
     base = snapshot or SnapshotMeta()
-    term, index, written_s = base.term, base.index, 0
+    term, index, written_unix_s = base.term, base.index, 0
     configuration, configuration_index = base.configuration, base.configuration_index
     for entry in entries():
         term, index = entry.term, entry.index
         if not entry.appended_at.is_zero:
-            written_s = entry.appended_at.unix_seconds
+            written_unix_s = entry.appended_at.unix_seconds
         if (new_configuration := configuration_in(entry)) is not None:
             configuration, configuration_index = new_configuration, index
     return LogCopy(
         directory=directory,
         term=term,
         index=index,
-        written_s=written_s,
+        written_s=written_unix_s,
         reached=max(reached, index),
         configuration=configuration,
         configuration_index=configuration_index,

@@ -40,8 +40,8 @@ def _is_damage(error: Exception) -> bool:
     A corrupt schema produces either a generic error or an error message that is not valid UTF-8.
     """
     primary_code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    is_content = primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-    return is_content or isinstance(error, UnicodeDecodeError)
+    is_content_error = primary_code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+    return is_content_error or isinstance(error, UnicodeDecodeError)
 
 
 def connect(path: str) -> sqlite3.Connection:
@@ -87,8 +87,11 @@ def transaction(connection: sqlite3.Connection) -> Iterator[None]:
     connection.execute("COMMIT")
 
 
-_ROW_MARKS = "(" + ", ".join("?" * len(COLUMNS.split(","))) + ")"
-_INSERTS = ["INSERT INTO log VALUES " + ", ".join([_ROW_MARKS] * count) for count in range(ROWS_PER_STATEMENT + 1)]  # noqa: S608 -- constants only
+_ROW_PLACEHOLDERS = "(" + ", ".join("?" * len(COLUMNS.split(","))) + ")"
+_INSERTS_BY_ROW_COUNT = [
+    "INSERT INTO log VALUES " + ", ".join([_ROW_PLACEHOLDERS] * count)  # noqa: S608 -- constants only
+    for count in range(ROWS_PER_STATEMENT + 1)
+]
 
 
 def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
@@ -107,7 +110,7 @@ def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
             _crc(index, term, kind, data, extensions, encoded_time),
         )
     if entries:
-        connection.execute(_INSERTS[len(entries)], values)
+        connection.execute(_INSERTS_BY_ROW_COUNT[len(entries)], values)
 
 
 _KEY_COLUMNS_LAYOUT = struct.Struct(">QQB")

@@ -79,13 +79,18 @@ class HighWaterFile:
         """The mark that was last written."""
         return self._high_water
 
-    def raise_to(self, mark: HighWater) -> None:
+    def raise_to(self, high_water: HighWater) -> None:
         """Raise the mark to newly durable values. Values below the current mark are ignored."""
-        before = self._high_water
-        vote = mark if mark.vote_term > before.vote_term else before
-        after = HighWater(max(mark.index, before.index), max(mark.term, before.term), vote.vote_term, vote.vote)
-        if after != before:
-            self._write(after)
+        old_high_water = self._high_water
+        vote = high_water if high_water.vote_term > old_high_water.vote_term else old_high_water
+        new_high_water = HighWater(
+            max(high_water.index, old_high_water.index),
+            max(high_water.term, old_high_water.term),
+            vote.vote_term,
+            vote.vote,
+        )
+        if new_high_water != old_high_water:
+            self._write(new_high_water)
 
     def lower_to(self, index: int) -> None:
         """Durably lower the mark, before the log is truncated after `index`."""
@@ -100,8 +105,8 @@ class HighWaterFile:
             os.close(self._file)
             self._file = -1
 
-    def _write(self, reached: HighWater) -> None:
-        fields = _MARK_STRUCT.pack(reached.index, reached.term, reached.vote_term, reached.vote)
+    def _write(self, high_water: HighWater) -> None:
+        fields = _MARK_STRUCT.pack(high_water.index, high_water.term, high_water.vote_term, high_water.vote)
         commit_bytes = _COMMIT_INDEX_LAYOUT.pack(self.committed)
         data = (
             fields
@@ -111,4 +116,4 @@ class HighWaterFile:
         )
         if os.pwrite(self._file, data, 0) != len(data):
             raise OSError("short write")
-        self._high_water = reached
+        self._high_water = high_water

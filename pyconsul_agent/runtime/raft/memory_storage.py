@@ -120,17 +120,17 @@ class SimRaftStorage:
                 raise StorageError("raft storage: closed")
             disk = self._disk
             disk.touch()
-            log, mark = disk.log, disk.restored
+            log, restore_marker = disk.log, disk.restored
             if clear_log:
                 log = {}
             if restored is not None:
-                mark = (restored.index, restored.id)
+                restore_marker = (restored.index, restored.id)
                 log = {index: entry for index, entry in log.items() if index < restored.index}
-            if settled and mark is not None:
-                low = mark[0]
+            if settled and restore_marker is not None:
+                low = restore_marker[0]
                 log = {index: entry for index, entry in log.items() if index > low}
             if settled or clear_log:
-                mark = None
+                restore_marker = None
             if truncate_from is not None:
                 log = {index: entry for index, entry in log.items() if index < truncate_from}
             new_entries: dict[int, LogEntry] = {}
@@ -143,7 +143,7 @@ class SimRaftStorage:
                 log = {index: entry for index, entry in log.items() if index > compact_to}
             if clear_log or restored is not None:
                 disk.committed = 0
-            disk.log, disk.restored = log, mark
+            disk.log, disk.restored = log, restore_marker
             disk.hard_state = hard_state or disk.hard_state
             disk.commits += 1
 
@@ -210,32 +210,32 @@ class SimRaftStorage:
         if disk.is_damaged:
             raise StorageDamaged("raft storage: simulated damage")
         snapshot = max((meta for meta, _ in disk.snapshots.values()), key=lambda m: (m.term, m.index), default=None)
-        unproven = self._is_revertible(snapshot)
-        log = {i: entry for i, entry in disk.log.items() if not unproven or (snapshot and i > snapshot.index)}
-        last = max(log, default=0)
-        if snapshot is not None and disk.log and not unproven:
+        is_unproven = self._is_revertible(snapshot)
+        log = {i: entry for i, entry in disk.log.items() if not is_unproven or (snapshot and i > snapshot.index)}
+        last_index = max(log, default=0)
+        if snapshot is not None and disk.log and not is_unproven:
             local_entry = disk.log.get(snapshot.index)
-            if last < snapshot.index or (local_entry is not None and local_entry.term != snapshot.term):
+            if last_index < snapshot.index or (local_entry is not None and local_entry.term != snapshot.term):
                 disk.log = log = {}
-                last = 0
+                last_index = 0
         if not log:
-            return InitialState(hard_state=disk.hard_state, snapshot=snapshot, unproven=unproven)
-        first = min(log)
-        if len(log) != last - first + 1 or first > (snapshot.index if snapshot else 0) + 1:
+            return InitialState(hard_state=disk.hard_state, snapshot=snapshot, unproven=is_unproven)
+        first_index = min(log)
+        if len(log) != last_index - first_index + 1 or first_index > (snapshot.index if snapshot else 0) + 1:
             raise StorageError("raft storage: the log has a hole")
         return InitialState(
             hard_state=disk.hard_state,
             snapshot=snapshot,
-            first_index=first,
-            last_index=last,
-            last_term=disk.log[last].term,
+            first_index=first_index,
+            last_index=last_index,
+            last_term=disk.log[last_index].term,
             configurations=tuple(
                 (index, _decode_configuration(disk.log[index]))
                 for index in sorted(log)
                 if disk.log[index].type
                 in (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
             ),
-            unproven=unproven,
+            unproven=is_unproven,
             committed=disk.committed,
         )
 
@@ -256,8 +256,8 @@ class SimRaftStorage:
 
 def _intact_log_prefix(name: str, disk: RaftDisk) -> LogCopy:
     end = disk.damaged_from if disk.is_damaged else math.inf
-    readable = disk.snapshots.values() if end else ()
-    snapshot, state = max(readable, key=lambda stored: (stored[0].term, stored[0].index), default=(None, b""))
+    readable_snapshots = disk.snapshots.values() if end else ()
+    snapshot, state = max(readable_snapshots, key=lambda stored: (stored[0].term, stored[0].index), default=(None, b""))
     entries: list[LogEntry] = []
     index = snapshot.index + 1 if snapshot else 1
     while index < end and index in disk.log:

@@ -50,11 +50,11 @@ REMOVED_GRACE_S = 2.0
 QUEUE_MAX = 1024
 """The maximum number of queued requests per connection. Any excess is reported as lost; the core sends far fewer."""
 IN_FLIGHT_MAX = 256
-BACK_OFF_MIN_S = 0.02
-BACK_OFF_MAX_S = 0.5
+BACKOFF_MIN_S = 0.02
+BACKOFF_MAX_S = 0.5
 """The longest delay before a returning peer is dialed again. It can be short because a SYN is cheap."""
 PROBE_PAUSE_S = 0.005
-PROBE_DIAL_S = 0.1
+PROBE_DIAL_TIMEOUT_S = 0.1
 """The initial probe delay and dial timeout.
 
 Both double per attempt, since the kernel takes a second to resend a SYN.
@@ -71,7 +71,7 @@ CONNECTION_ERRORS = (NetError, OSError, DecodeError, TimeoutError)
 """The errors that mean that a connection was lost."""
 
 
-class AnotherServer(ConnectionLost):
+class WrongServer(ConnectionLost):
     """A different server responds at a peer's address, so its responses must not be counted for that peer."""
 
 
@@ -109,7 +109,7 @@ class Peers:
         `answered` is called for each response with the peer, request kind, entry count and seconds.
         """
         self._was_seen_at = lives_at
-        self._knows_pre_vote = knows_pre_vote
+        self._supports_pre_vote = knows_pre_vote
         self._peers_without_id: set[str] = set()
         """IDs of peers whose responses have no ID. Their Raft predates pre-votes, whatever gossip suggests."""
         self._dialed_addresses: dict[str, tuple[str, int]] = {}
@@ -125,7 +125,7 @@ class Peers:
         self._lanes: dict[tuple[str, bool], Lane] = {}
         self._open: dict[str, int] = {}
         self._servers: dict[str, Server] = {}
-        self._probing: set[str] = set()
+        self._probing_ids: set[str] = set()
         self.encoder = RequestEncoder()
         self._closed = False
         self._members: frozenset[str] = frozenset()
@@ -141,12 +141,12 @@ class Peers:
             self.tasks.start(self._send_snapshot(request, request.message), f"raft snapshot to {request.to.id}")
             return
         if isinstance(request.message, RequestPreVoteRequest) and (
-            request.to.id in self._peers_without_id or not self._knows_pre_vote(request.to.id)
+            request.to.id in self._peers_without_id or not self._supports_pre_vote(request.to.id)
         ):
             request = presence_check(request)  # an old peer would log an error and disconnect on a pre-vote
         # A leader that cannot replicate must be able to hand over, so TimeoutNow does not queue behind entries.
-        urgent = request.heartbeat or not isinstance(request.message, AppendEntriesRequest)
-        key = (request.to.id, urgent)
+        is_urgent = request.heartbeat or not isinstance(request.message, AppendEntriesRequest)
+        key = (request.to.id, is_urgent)
         lane = self._lanes.get(key)
         if lane is None or (lane.task is not None and lane.task.done()):
             lane = self._lanes[key] = Lane(self, request.to.id)
@@ -205,8 +205,8 @@ class Peers:
             self._open[server.id] = open_count
             return
         self._open.pop(server.id, None)
-        if server.id not in self._probing and not self._closed:
-            self._probing.add(server.id)
+        if server.id not in self._probing_ids and not self._closed:
+            self._probing_ids.add(server.id)
             self.tasks.start(self._probe(server), f"raft probe of {server.id}")
 
     async def _probe(self, server: Server) -> None:
@@ -217,16 +217,16 @@ class Peers:
         """
         try:
             for attempt in range(PROBES_MAX):
-                dial_s = backoff_s(attempt, PROBE_DIAL_S, DIAL_TIMEOUT_S)
-                if self._open.get(server.id) or await self._is_reachable(server, dial_s):
+                dial_timeout_s = backoff_s(attempt, PROBE_DIAL_TIMEOUT_S, DIAL_TIMEOUT_S)
+                if self._open.get(server.id) or await self._is_reachable(server, dial_timeout_s):
                     return
                 await sleep(backoff_s(attempt, PROBE_PAUSE_S))
         finally:
-            self._probing.discard(server.id)
+            self._probing_ids.discard(server.id)
 
-    async def _is_reachable(self, server: Server, dial_s: float) -> bool:
+    async def _is_reachable(self, server: Server, dial_timeout_s: float) -> bool:
         try:
-            reader, writer = await self.connect(server, dial_s)
+            reader, writer = await self.connect(server, dial_timeout_s)
         except DialRefused as error:
             self.log.debug("raft probe failed", peer=server.id, error=str(error))
             return True  # `connect` has reported the refusal, so the probe is done
@@ -261,17 +261,17 @@ class Peers:
             self.dial_errors.pop(server.id, None)
         return streams
 
-    def is_proven(self, server: Server, answer: RaftResponse | None) -> bool:
+    def is_proven(self, server: Server, response: RaftResponse | None) -> bool:
         """Return whether this response proves that we reached the right server. Raises AnotherServer for a wrong one.
 
         An address can be reassigned while its server is down, and counting a vote or an entry for the wrong server
         could turn a minority into a quorum. Raft before 1.7 sends no ID, so gossip must have seen the server at that
         address.
         """
-        if answer is None:
+        if response is None:
             return False
         host, port = self._dialed_addresses[server.id]
-        peer_id = (answer.id or b"").decode("utf-8", "replace")
+        peer_id = (response.id or b"").decode("utf-8", "replace")
         is_right = peer_id == server.id if peer_id else self._was_seen_at(server.id, host, port)
         if is_right or server.id == server.address:  # protocol 2 uses addresses as IDs
             (self._peers_without_id.discard if peer_id else self._peers_without_id.add)(server.id)
@@ -280,7 +280,7 @@ class Peers:
                 self.dial_errors.pop(server.id, None)
             return True
         self._mismatched_peers.add(server.id)
-        error = AnotherServer(f"a different server is listening at {host}:{port}")
+        error = WrongServer(f"a different server is listening at {host}:{port}")
         self.dial_errors[server.id] = str(error)
         raise error
 
@@ -317,10 +317,10 @@ class Peers:
                 async with timeout(ROUND_TRIP_TIMEOUT_S):
                     await writer.drain()
             decoder = ReplyDecoder()
-            while (answer := decoder.next(InstallSnapshotRequest)) is None:
+            while (response := decoder.next(InstallSnapshotRequest)) is None:
                 decoder.feed(await read_some(reader))
-            self.is_proven(server, answer[1])
-            return answer[0] or answer[1]
+            self.is_proven(server, response[1])
+            return response[0] or response[1]
         finally:
             await close_writer(writer)
 
@@ -391,7 +391,7 @@ class Lane(MutableRecord, eq=False):
         if self._failures:
             self._hurry.clear()
             with suppress(TimeoutError):
-                async with timeout(backoff_s(self._failures - 1, BACK_OFF_MIN_S, BACK_OFF_MAX_S)):
+                async with timeout(backoff_s(self._failures - 1, BACKOFF_MIN_S, BACKOFF_MAX_S)):
                     await self._hurry.wait()
 
     async def _serve(self, server: Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -402,7 +402,7 @@ class Lane(MutableRecord, eq=False):
                 await run_until_first_done(self._write(writer), self._read(reader, server))
         except CONNECTION_ERRORS as error:
             self.peers.log.debug("raft connection ended", peer=server.id, error=describe_error(error))
-            if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, AnotherServer):
+            if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, WrongServer):
                 self._closed_by_peer()
         finally:
             self._deadline = None
@@ -412,11 +412,11 @@ class Lane(MutableRecord, eq=False):
 
     def _closed_by_peer(self) -> None:
         """Fall back to a presence check if a pre-vote made the peer close a new connection, as Raft before 1.7 does."""
-        first = self._in_flight[0].request if self._in_flight and not self._answered else None
-        if first is not None and isinstance(first.message, RequestPreVoteRequest):
+        first_request = self._in_flight[0].request if self._in_flight and not self._answered else None
+        if first_request is not None and isinstance(first_request.message, RequestPreVoteRequest):
             self._in_flight.popleft()
             self._answered = True
-            self._queue.appendleft(_PendingRequest(presence_check(first), repeated=True))
+            self._queue.appendleft(_PendingRequest(presence_check(first_request), repeated=True))
 
     def _on_connection_lost(self) -> None:
         """Retry the in-flight requests once if the connection had worked, and otherwise report them as lost."""
@@ -457,22 +457,22 @@ class Lane(MutableRecord, eq=False):
             await writer.drain()
 
     async def _read(self, reader: asyncio.StreamReader, server: Server) -> None:
-        decoder, proven = ReplyDecoder(), False
+        decoder, is_proven = ReplyDecoder(), False
         while True:
             decoder.feed(await read_some(reader))
             while decoder.pending:
                 if not self._in_flight:
                     raise DecodeError("received a reply with no request pending")
-                answer = decoder.next(type(self._in_flight[0].request.message))
-                if answer is None:
+                response = decoder.next(type(self._in_flight[0].request.message))
+                if response is None:
                     break
-                proven = proven or self.peers.is_proven(server, answer[1])
+                is_proven = is_proven or self.peers.is_proven(server, response[1])
                 item = self._in_flight.popleft()
                 self._answered = True
                 self._failures = 0
                 self._wake.set()
                 self._record_latency(item)
-                self.peers.events.replied(item.request.sequence, answer[0] or answer[1])
+                self.peers.events.replied(item.request.sequence, response[0] or response[1])
             self._set_reply_timeout()
 
     def _record_latency(self, item: _PendingRequest) -> None:

@@ -33,11 +33,11 @@ def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
     """Attribute commands proposed in this block, or by tasks started in it, to `actor`
     (`wire.raft.encode_journal_note`).
     """
-    before = _ATTRIBUTION.set((actor, forgets))
+    context_token = _ATTRIBUTION.set((actor, forgets))
     try:
         yield
     finally:
-        _ATTRIBUTION.reset(before)
+        _ATTRIBUTION.reset(context_token)
 
 
 def current_actor() -> str:

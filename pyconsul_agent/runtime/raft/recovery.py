@@ -98,9 +98,13 @@ async def recover(
     """
     state = await _load_or_set_aside(storage)
     snapshot, hard_state = state.snapshot, state.hard_state
-    if hard_state.log_state == LogState.LOST and (copy := await _best_damaged_log(storage, state)) is not None:
-        await _continue_from(copy, storage, state, machine, configuration, blocking)
-        log.warn("raft recovered from the good part of a damaged log", directory=copy.directory, last_index=copy.index)
+    if hard_state.log_state == LogState.LOST and (log_copy := await _best_damaged_log(storage, state)) is not None:
+        await _continue_from(log_copy, storage, state, machine, configuration, blocking)
+        log.warn(
+            "raft recovered from the good part of a damaged log",
+            directory=log_copy.directory,
+            last_index=log_copy.index,
+        )
         return
     if snapshot is None and not state.last_index and (not hard_state.term or hard_state.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
@@ -134,15 +138,15 @@ async def _load_or_set_aside(storage: RaftStorage) -> InitialState:
 
 async def _best_damaged_log(storage: RaftStorage, state: InitialState) -> LogCopy | None:
     """Return the best damaged log, unless a leader has since sent this server more."""
-    best = max(await storage.damaged_copies(), key=lambda copy: copy.position, default=None)
+    best_copy = max(await storage.damaged_copies(), key=lambda log_copy: log_copy.position, default=None)
     current = (state.last_term, state.last_index)
     if state.snapshot is not None:
         current = max(current, (state.snapshot.term, state.snapshot.index))
-    return best if best is not None and best.index and best.position >= current else None
+    return best_copy if best_copy is not None and best_copy.index and best_copy.position >= current else None
 
 
 async def _continue_from(
-    copy: LogCopy,
+    log_copy: LogCopy,
     storage: RaftStorage,
     state: InitialState,
     machine: StateMachine,
@@ -151,21 +155,24 @@ async def _continue_from(
 ) -> None:
     """Turn a copy into the recovered snapshot. The log stays LOST until the last step, so a crash repeats this."""
     meta = SnapshotMeta(
-        index=copy.index, term=copy.term, configuration=configuration, configuration_index=1, recovered=True
+        index=log_copy.index, term=log_copy.term, configuration=configuration, configuration_index=1, recovered=True
     )
-    if state.snapshot is not None and (state.snapshot.term, state.snapshot.index) == copy.position:
+    if state.snapshot is not None and (state.snapshot.term, state.snapshot.index) == log_copy.position:
         stored_meta = replace(meta, id=state.snapshot.id, size=state.snapshot.size)
         await storage.amend_snapshot(stored_meta)
     else:
-        if copy.state is not None and (switch := await blocking(partial(machine.restore, copy.state()))) is not None:
-            switch()
-        for entry in await blocking(lambda: list(copy.entries())):
+        if (
+            log_copy.state is not None
+            and (swap_state := await blocking(partial(machine.restore, log_copy.state()))) is not None
+        ):
+            swap_state()
+        for entry in await blocking(lambda: list(log_copy.entries())):
             if entry.type == EntryType.COMMAND:
                 machine.apply(entry)
         stored_meta = await storage.create_snapshot(meta, machine.snapshot())
     hard_state = state.hard_state
     hard_state = replace(
-        hard_state, log_id=hard_state.log_id or copy.log_id, log_state=LogState.COMPLETE, yielded=False
+        hard_state, log_id=hard_state.log_id or log_copy.log_id, log_state=LogState.COMPLETE, yielded=False
     )
     await storage.commit(hard_state=hard_state, restored=stored_meta)
 
@@ -178,11 +185,11 @@ async def _replay(
     if snapshot is not None:
         source = await storage.open_snapshot(snapshot.id)
         try:
-            switch = await blocking(lambda: machine.restore(source.chunks()))
+            swap_state = await blocking(lambda: machine.restore(source.chunks()))
         finally:
             await source.close()
-        if switch is not None:
-            switch()
+        if swap_state is not None:
+            swap_state()
         index, term = snapshot.index, snapshot.term
     while index < state.last_index:
         entries = storage.reader.entries(index + 1, state.last_index, READ_BYTES)

@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.raft.snapshot_files import CHUNK_BYTES, SnapshotFile
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 
 
-def intact_log_prefix(directory: str, log_path: str, mark_path: str, snapshots: SnapshotFiles) -> LogCopy:
+def intact_log_prefix(directory: str, log_path: str, high_water_path: str, snapshots: SnapshotFiles) -> LogCopy:
     """Return the newest intact snapshot and the intact entries after it.
 
     Raises StorageError if a file cannot be read for another reason than damage, such as its permissions. Treating that
@@ -30,9 +30,9 @@ def intact_log_prefix(directory: str, log_path: str, mark_path: str, snapshots: 
     snapshot_directory = os.path.join(directory, "snapshots")
     snapshot = snapshots.newest() if os.path.isdir(snapshot_directory) else None
     highest_index, log_id = max(snapshots.damaged.values(), default=0), b""
-    if os.path.exists(mark_path):
-        with storage_errors(f"read {mark_path}"), closing(HighWaterFile(mark_path)) as mark:
-            highest_index = max(highest_index, mark.reached.index)
+    if os.path.exists(high_water_path):
+        with storage_errors(f"read {high_water_path}"), closing(HighWaterFile(high_water_path)) as high_water_file:
+            highest_index = max(highest_index, high_water_file.reached.index)
     if os.path.exists(log_path):
         with (
             suppress(StorageDamaged),

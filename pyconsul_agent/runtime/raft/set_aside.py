@@ -45,26 +45,28 @@ def begin_move(raft_directory: str, term: int, prefix: str = DAMAGED_PREFIX) -> 
             "disk, then "
             f"remove {os.path.join(raft_directory, prefix)}* and restart the agent"
         )
-    marker = os.path.join(raft_directory, MARKER_FILE)
-    with open(f"{marker}.tmp", "w") as file:
+    marker_path = os.path.join(raft_directory, MARKER_FILE)
+    with open(f"{marker_path}.tmp", "w") as file:
         file.write(f"{unused_name} {term}\n")
         file.flush()
         fsync(file.fileno())
-    os.rename(f"{marker}.tmp", marker)
+    os.rename(f"{marker_path}.tmp", marker_path)
     sync_directory(raft_directory)
     return Move(unused_name, term)
 
 
 def unfinished_move(raft_directory: str) -> Move | None:
     """Return the move that the marker describes, or None without a marker."""
-    marker = os.path.join(raft_directory, MARKER_FILE)
-    if not os.path.exists(marker):
+    marker_path = os.path.join(raft_directory, MARKER_FILE)
+    if not os.path.exists(marker_path):
         return None
-    with open(marker, errors="replace") as file:
+    with open(marker_path, errors="replace") as file:
         directory, _, term = file.read().strip().partition(" ")
     number = directory.removeprefix(DAMAGED_PREFIX).removeprefix(DIVERGED_PREFIX)
     if not (number.isdecimal() and term.isdecimal()):
-        raise StorageError(f"raft storage: {marker} is unreadable: move {raft_directory} away and restart the agent")
+        raise StorageError(
+            f"raft storage: {marker_path} is unreadable: move {raft_directory} away and restart the agent"
+        )
     return Move(directory, int(term))
 
 
@@ -74,17 +76,17 @@ def move_files(raft_directory: str, move: Move, names: tuple[str, ...]) -> None:
     If a crash interrupted the creation of the new log, its files are deleted instead.
     """
     target = os.path.join(raft_directory, move.directory)
-    moved_all = os.path.join(target, "complete")
+    complete_marker_path = os.path.join(target, "complete")
     os.makedirs(target, mode=0o700, exist_ok=True)
     for name in names:
         path = os.path.join(raft_directory, name)
-        if os.path.exists(path) and not os.path.exists(moved_all):
+        if os.path.exists(path) and not os.path.exists(complete_marker_path):
             os.rename(path, os.path.join(target, name))
         elif os.path.isfile(path):
             os.remove(path)
     sync_directory(target)
     sync_directory(raft_directory)
-    os.close(os.open(moved_all, os.O_CREAT | os.O_WRONLY, 0o600))
+    os.close(os.open(complete_marker_path, os.O_CREAT | os.O_WRONLY, 0o600))
     sync_directory(target)
 
 

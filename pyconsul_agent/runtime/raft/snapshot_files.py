@@ -25,7 +25,7 @@ from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, crc64, decod
 
 SNAPSHOTS_RETAINED = 2
 CHUNK_BYTES = 256 * 1024
-FREE_SPACE_SHARE = 2
+FREE_SPACE_DIVISOR = 2
 """A received snapshot may use at most the free disk space divided by this number."""
 
 _NON_DAMAGE_ERRORS = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM)
@@ -96,7 +96,7 @@ class SnapshotFiles:
         self._blocking = blocking
         self._wall_ns = wall_ns
         self._log = log
-        self._retain = retain
+        self._retain_count = retain
         self._last_timestamp_ms = 0
         self.damaged: dict[str, int] = {}
         """The unreadable snapshots that `newest` skipped, as a mapping from name to index."""
@@ -164,16 +164,16 @@ class SnapshotFiles:
 
     async def amend(self, meta: SnapshotMeta) -> None:
         """Atomically replace the metadata of the stored snapshot `meta.id`, leaving its data unchanged."""
-        folder = os.path.join(self._directory, meta.id)
-        path = os.path.join(folder, "meta.json")
+        directory = os.path.join(self._directory, meta.id)
+        path = os.path.join(directory, "meta.json")
 
         def work() -> None:
             with _storage_errors(f"amend {meta.id}"):
                 with open(path, "rb") as file:
-                    _, sums = decode_meta(file.read(META_BYTES_MAX + 1))
-                _write_durably(f"{path}.tmp", encode_meta(meta, sums))
+                    _, checksums = decode_meta(file.read(META_BYTES_MAX + 1))
+                _write_durably(f"{path}.tmp", encode_meta(meta, checksums))
                 os.rename(f"{path}.tmp", path)
-                sync_directory(folder)
+                sync_directory(directory)
 
         await self._blocking(work)
 
@@ -203,7 +203,7 @@ class SnapshotFiles:
             with open(os.path.join(path, "meta.json"), "rb") as file:
                 text = file.read(META_BYTES_MAX + 1)
             try:
-                meta, sums = decode_meta(text)
+                meta, checksums = decode_meta(text)
             except DecodeError as error:
                 raise StorageError(f"raft snapshots: {name}: {error}") from error
             size, crc, digest = 0, 0, hashlib.sha256()
@@ -211,15 +211,17 @@ class SnapshotFiles:
                 while chunk := file.read(CHUNK_BYTES):
                     size += len(chunk)
                     digest.update(chunk)
-                    if not sums.sha256:
+                    if not checksums.sha256:
                         crc = crc64(chunk, crc)
-        is_intact = sums.sha256 == digest.digest() if sums.sha256 else sums.crc64 == crc.to_bytes(8, "big")
+        is_intact = (
+            checksums.sha256 == digest.digest() if checksums.sha256 else checksums.crc64 == crc.to_bytes(8, "big")
+        )
         if size != meta.size or not is_intact:
             raise StorageError(f"raft snapshots: {name} is damaged")
         return replace(meta, id=name)
 
     def _prune(self) -> None:
-        for name in self._list_snapshots()[self._retain :]:
+        for name in self._list_snapshots()[self._retain_count :]:
             shutil.rmtree(os.path.join(self._directory, name))
 
 
@@ -284,8 +286,8 @@ class FileSink:
             fsync(file.fileno())
             file.close()
             self._meta = replace(self._meta, size=self._size)
-            sums = Checksums(sha256=self._digest.digest())
-            _write_durably(os.path.join(self._temporary_path, "meta.json"), encode_meta(self._meta, sums))
+            checksums = Checksums(sha256=self._digest.digest())
+            _write_durably(os.path.join(self._temporary_path, "meta.json"), encode_meta(self._meta, checksums))
             sync_directory(self._temporary_path)
         return self._meta
 
@@ -308,7 +310,7 @@ class FileSink:
         if self._file is None:
             os.makedirs(self._temporary_path, mode=0o700)
             disk_stats = os.statvfs(self._directory)
-            self._bytes_allowed = disk_stats.f_bavail * disk_stats.f_frsize // FREE_SPACE_SHARE
+            self._bytes_allowed = disk_stats.f_bavail * disk_stats.f_frsize // FREE_SPACE_DIVISOR
             self._file = open(os.path.join(self._temporary_path, "state.bin"), "wb", opener=_open_private)  # noqa: SIM115
         return self._file
 

@@ -30,7 +30,7 @@ LOG_BYTES_THRESHOLD = 32 * MIB
 Both are at least as large as the last snapshot. Otherwise snapshots of a large state would take most of the disk's
 bandwidth, and a follower could fall behind again while it installs one.
 """
-FREE_SPACE_PARTS = 8
+FREE_SPACE_DIVISOR = 8
 """Neither size exceeds this fraction of the free disk space."""
 RETRY_DELAY_S = 5.0
 
@@ -75,7 +75,7 @@ class Snapshotter:
         machine: StateMachine,
         applier: Applier,
         driver: Driver,
-        all_stored: Callable[[], Awaitable[None]],
+        wait_all_stored: Callable[[], Awaitable[None]],
         *,
         clock: Clock,
         blocking: Worker,
@@ -84,7 +84,7 @@ class Snapshotter:
         policy: SnapshotPolicy,
         meter: RaftMeter,
     ) -> None:
-        """Set up the snapshotter. `all_stored` waits until no disk write is pending."""
+        """Set up the snapshotter. `wait_all_stored` waits until no disk write is pending."""
         self._meter = meter
         self._raft = raft
         self._disk = disk
@@ -96,8 +96,8 @@ class Snapshotter:
         self._random = rng
         self._log = log
         self._policy = policy
-        self._wait_all_stored = all_stored
-        self._one_at_a_time = asyncio.Lock()
+        self._wait_all_stored = wait_all_stored
+        self._snapshot_lock = asyncio.Lock()
         self.disk_free_bytes: int | None = None
         self._bytes_at_last_snapshot = 0
         """The total size of the applied commands when the last snapshot was started."""
@@ -108,11 +108,11 @@ class Snapshotter:
         return self._applier.bytes.total - self._bytes_at_last_snapshot
 
     def _log_bytes_max(self) -> int:
-        newest = self._raft.snapshot
-        threshold = max(LOG_BYTES_THRESHOLD, newest.size if newest else 0)
+        newest_snapshot = self._raft.snapshot
+        threshold = max(LOG_BYTES_THRESHOLD, newest_snapshot.size if newest_snapshot else 0)
         if self.disk_free_bytes is None:
             return threshold
-        return min(threshold, max(self.disk_free_bytes // FREE_SPACE_PARTS, MIB))
+        return min(threshold, max(self.disk_free_bytes // FREE_SPACE_DIVISOR, MIB))
 
     def set_policy(self, policy: SnapshotPolicy) -> None:
         """Use a new policy, starting with the next check."""
@@ -123,9 +123,9 @@ class Snapshotter:
         while True:
             total = self._applier.bytes.total
             await sleep(self._random.uniform(self._policy.interval_s, 2 * self._policy.interval_s))
-            newest = self._raft.snapshot
-            if self._raft.last_index - (newest.index if newest else 0) >= self._policy.threshold:
-                await self._try_to_take()
+            newest_snapshot = self._raft.snapshot
+            if self._raft.last_index - (newest_snapshot.index if newest_snapshot else 0) >= self._policy.threshold:
+                await self._try_take_snapshot()
             if self._applier.bytes.total - total < LOG_BYTES_THRESHOLD:  # a busier log is about to reuse its free pages
                 await self._disk.storage.release_space()
 
@@ -135,10 +135,10 @@ class Snapshotter:
         while True:
             await mark_reached.wait()
             mark_reached.clear()
-            if self.log_bytes >= self._log_bytes_max() and not await self._try_to_take():
+            if self.log_bytes >= self._log_bytes_max() and not await self._try_take_snapshot():
                 await sleep(RETRY_DELAY_S)
 
-    async def _try_to_take(self) -> bool:
+    async def _try_take_snapshot(self) -> bool:
         try:
             await self.take_snapshot()
         except (RaftError, StorageError) as error:
@@ -149,18 +149,18 @@ class Snapshotter:
 
     async def take_snapshot(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
-        async with self._one_at_a_time:
+        async with self._snapshot_lock:
             self._driver.check_running()
             self._check_restored("take snapshot")
             index, term = self._applier.index, self._applier.term
-            newest = self._raft.snapshot
+            newest_snapshot = self._raft.snapshot
             if index == 0:
                 raise RaftError("nothing new to snapshot")
             if self._raft.unproven:
                 raise RaftError("cannot take snapshot now, a restored one is not committed yet")
-            if newest is not None and newest.index >= index:
+            if newest_snapshot is not None and newest_snapshot.index >= index:
                 self._bytes_at_last_snapshot = self._applier.bytes.total
-                return newest
+                return newest_snapshot
             configuration_index, configuration = self._raft.committed_configuration
             if configuration_index > index:
                 raise RaftError(
@@ -179,19 +179,19 @@ class Snapshotter:
             meter.record_duration("raft.fsm.snapshot", frozen_at - started_at)
             meter.record_duration("raft.snapshot.persist", now() - frozen_at)
             meter.record_duration("raft.snapshot.takeSnapshot", now() - started_at)
-            newest = self._raft.snapshot
-            if newest is None or newest.index < stored_meta.index:
-                keep_after = self._applier.bytes.index_before(self._log_bytes_max())
-                self._raft.snapshot_taken(stored_meta, self._clock.boottime(), keep_after)
+            newest_snapshot = self._raft.snapshot
+            if newest_snapshot is None or newest_snapshot.index < stored_meta.index:
+                keep_after_index = self._applier.bytes.index_before(self._log_bytes_max())
+                self._raft.snapshot_taken(stored_meta, self._clock.boottime(), keep_after_index)
                 self._driver.kick()
             self._log.info("raft snapshot taken", id=stored_meta.id, index=stored_meta.index, bytes=stored_meta.size)
             return stored_meta
 
-    async def restore(self, chunks: Iterable[bytes], saved: SnapshotMeta) -> None:
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
         self._meter.record_restore()
         started_at = self._clock.monotonic()
-        async with self._one_at_a_time:
+        async with self._snapshot_lock:
             await self._wait_all_stored()
             self._driver.check_running()
             self._check_restored("restore")
@@ -199,7 +199,7 @@ class Snapshotter:
                 meta = self._raft.begin_restore(self._clock.boottime())
                 self._driver.kick()
                 # Restored rows keep their saved indexes, so all future writes need higher ones.
-                meta = replace(meta, index=max(meta.index, saved.index + 1))
+                meta = replace(meta, index=max(meta.index, saved_meta.index + 1))
                 await self._applier.wait_drained(self._applier.put_count)
                 await self._replace_state(meta, chunks)
             # Committing an entry proves that a quorum has the restored state.
@@ -220,7 +220,7 @@ class Snapshotter:
             while (chunk := await self._blocking(lambda: next(chunk_iter, None))) is not None:
                 await sink.write(chunk)
             stored_meta = await sink.finish()
-            switch = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
+            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
             await self._publish(sink)
             was_swapped = self._driver.running and self._raft.restored(stored_meta, self._clock.boottime())
             if not was_swapped:
@@ -232,8 +232,8 @@ class Snapshotter:
                     self._raft.restored(None, self._clock.boottime())
                 await sink.abort()
             self._driver.kick()
-        if switch is not None:
-            switch()
+        if swap_state is not None:
+            swap_state()
         self._applier.skip_to_snapshot(stored_meta.index, stored_meta.term)
         self._disk.stable_index = stored_meta.index
 

@@ -48,7 +48,7 @@ SCHEMA_VERSION = 1
 LOG_FILE = "log.sqlite"
 HIGH_WATER_FILE = "reached"
 RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, HIGH_WATER_FILE, "snapshots")
-LOGS_OF_CONSUL = ("raft.db", "wal")
+CONSUL_LOG_NAMES = ("raft.db", "wal")
 
 
 class RaftStorage(Protocol):
@@ -217,11 +217,11 @@ class SqliteRaftStorage:
     def _intact_log_prefix(self, directory: str) -> LogCopy:
         from pyconsul_agent.runtime.raft.salvage import intact_log_prefix  # a healthy server never needs this module
 
-        log_path, mark_path, snapshots = (
+        log_path, high_water_path, snapshots = (
             os.path.join(directory, name) for name in (LOG_FILE, HIGH_WATER_FILE, "snapshots")
         )
         files = SnapshotFiles(snapshots, blocking=self._blocking, wall_ns=self._wall_ns, log=self._log)
-        return intact_log_prefix(directory, log_path, mark_path, files)
+        return intact_log_prefix(directory, log_path, high_water_path, files)
 
     def note_committed(self, index: int) -> None:
         """Remember with the next commit that `index` is committed."""
@@ -242,10 +242,10 @@ class SqliteRaftStorage:
         """Store the hard state and log changes in one durable transaction (see `RaftStorage.commit`)."""
         writer, mark = self._connection(), self._high_water_file
         assert mark is not None
-        other_work = (hard_state, truncate_from, compact_to, restored) != (None,) * 4 or clear_log or settled
+        has_other_work = (hard_state, truncate_from, compact_to, restored) != (None,) * 4 or clear_log or settled
 
         def work() -> None:
-            if not other_work and len(entries) <= ROWS_PER_STATEMENT:
+            if not has_other_work and len(entries) <= ROWS_PER_STATEMENT:
                 # A single statement is its own transaction. It releases and reacquires the GIL once instead of once per
                 # row, which is expensive while the event loop is busy.
                 with storage_errors(self._commit):
@@ -277,8 +277,8 @@ class SqliteRaftStorage:
                 if compact_to is not None:
                     writer.execute("DELETE FROM log WHERE idx <= ?", (compact_to,))
             with storage_errors(self._commit):
-                last = entries[-1].index if entries else 0
-                mark.raise_to(HighWater(last) if hard_state is None else _high_water_of(last, hard_state))
+                last_index = entries[-1].index if entries else 0
+                mark.raise_to(HighWater(last_index) if hard_state is None else _high_water_of(last_index, hard_state))
 
         await self._run_exclusively(work)
 
@@ -349,12 +349,12 @@ class SqliteRaftStorage:
             raise StorageError("raft storage: closed")
         return self._writer
 
-    async def _run_exclusively(self, work: Callable[[], T]) -> T:
+    async def _run_exclusively(self, operation: Callable[[], T]) -> T:
         def first_failure_is_final() -> T:
             if self._failure:
                 raise StorageError(f"raft storage: cannot commit after an earlier commit failed: {self._failure}")
             try:
-                return work()
+                return operation()
             except StorageError as error:
                 self._failure = str(error)
                 raise
@@ -369,12 +369,12 @@ class SqliteRaftStorage:
 
     # -- on the worker ------------------------------------------------------------------------------------------
 
-    def _refuse_log_of_consul(self) -> None:
+    def _refuse_consul_log(self) -> None:
         """Raise StorageError if the directory contains a Consul raft log.
 
         Ignoring the log would let this server act as the same voter without that voter's entries and vote.
         """
-        for name in LOGS_OF_CONSUL:
+        for name in CONSUL_LOG_NAMES:
             if os.path.exists(path := os.path.join(self._directory, name)):
                 raise StorageError(
                     f"{path} is a Consul raft log, which this agent cannot read: "
@@ -390,13 +390,13 @@ class SqliteRaftStorage:
                 set_aside.move_files(self._directory, move, RAFT_FILES)
             is_new = not os.path.exists(self._path)
             if is_new:
-                self._refuse_log_of_consul()
+                self._refuse_consul_log()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-            mark = self._high_water_file = HighWaterFile(os.path.join(self._directory, HIGH_WATER_FILE))
+            high_water_file = self._high_water_file = HighWaterFile(os.path.join(self._directory, HIGH_WATER_FILE))
             try:
                 writer = connect(self._path)
             except BaseException:
-                mark.close()
+                high_water_file.close()
                 raise
             try:
                 self._prepare_schema(writer)
@@ -408,15 +408,15 @@ class SqliteRaftStorage:
                 self._snapshots.prepare()
                 snapshot = self._snapshots.newest()
                 self._check_entries(writer, snapshot)
-                state = replace(self._read_initial_state(writer, snapshot), committed=mark.committed)
-                mark.raise_to(
+                state = replace(self._read_initial_state(writer, snapshot), committed=high_water_file.committed)
+                high_water_file.raise_to(
                     _high_water_of(max(state.last_index, snapshot.index if snapshot else 0), state.hard_state)
                 )
                 if not is_new:
                     self._rebuild_if_mostly_free(writer)
             except BaseException:
                 writer.close()
-                mark.close()
+                high_water_file.close()
                 raise
             if is_new:
                 sync_directory(self._directory)
@@ -449,15 +449,15 @@ class SqliteRaftStorage:
     def _check_entries(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
         """Verify all checksums up front, and drop damaged entries that a snapshot covers. Raises StorageDamaged."""
         rows = writer.execute(f"SELECT {COLUMNS} FROM log")  # noqa: S608 -- a constant
-        last_damaged = max((row[0] for row in rows if not is_intact(row)), default=None)
-        if last_damaged is None:
+        last_damaged_index = max((row[0] for row in rows if not is_intact(row)), default=None)
+        if last_damaged_index is None:
             return
         may_be_reverted = writer.execute("SELECT idx FROM restored").fetchone() is not None
-        if snapshot is None or last_damaged > snapshot.index or may_be_reverted:
-            raise StorageDamaged(f"raft storage: log entry {last_damaged} is damaged")
-        self._log.warn("dropping damaged raft entries that a snapshot covers", last_index=last_damaged)
+        if snapshot is None or last_damaged_index > snapshot.index or may_be_reverted:
+            raise StorageDamaged(f"raft storage: log entry {last_damaged_index} is damaged")
+        self._log.warn("dropping damaged raft entries that a snapshot covers", last_index=last_damaged_index)
         with transaction(writer):
-            writer.execute("DELETE FROM log WHERE idx <= ?", (last_damaged,))
+            writer.execute("DELETE FROM log WHERE idx <= ?", (last_damaged_index,))
 
     def _read_initial_state(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> InitialState:
         hard_state = read_hard_state(writer)
@@ -465,24 +465,24 @@ class SqliteRaftStorage:
         if self._high_water_file is not None:
             (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
             self._check_high_water(self._high_water_file, end or 0, hard_state, snapshot)
-        unproven = self._is_revertible(writer, snapshot)
-        if not unproven:
+        is_unproven = self._is_revertible(writer, snapshot)
+        if not is_unproven:
             self._drop_superseded(writer, snapshot)
-        low = snapshot.index if unproven and snapshot else 0
+        low = snapshot.index if is_unproven and snapshot else 0
         count, first, last = writer.execute(
             "SELECT count(*), min(idx), max(idx) FROM log WHERE idx > ?", (low,)
         ).fetchone()
         if not count:
-            return InitialState(hard_state=hard_state, snapshot=snapshot, unproven=unproven)
+            return InitialState(hard_state=hard_state, snapshot=snapshot, unproven=is_unproven)
         if last - first + 1 != count:
             raise StorageDamaged(f"raft storage: {self._path} lacks entries between {first} and {last}")
         if first > (snapshot.index if snapshot else 0) + 1:
             raise StorageDamaged(f"raft storage: no readable snapshot covers the entries before {first}")
         # Votes depend on the last entry's term, so verify its checksum.
         last_entry = row_to_entry(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
-        marks = ",".join("?" * len(_CONFIGURATION_TYPES))
+        placeholders = ",".join("?" * len(_CONFIGURATION_TYPES))
         rows = writer.execute(
-            f"SELECT {COLUMNS} FROM log WHERE type IN ({marks}) AND idx >= ? ORDER BY idx",  # noqa: S608 -- constants
+            f"SELECT {COLUMNS} FROM log WHERE type IN ({placeholders}) AND idx >= ? ORDER BY idx",  # noqa: S608 -- constants
             (*_CONFIGURATION_TYPES, first),
         )
         return InitialState(
@@ -492,7 +492,7 @@ class SqliteRaftStorage:
             last_index=last,
             last_term=last_entry.term,
             configurations=tuple((entry.index, _entry_configuration(entry)) for entry in map(row_to_entry, rows)),
-            unproven=unproven,
+            unproven=is_unproven,
         )
 
     def _is_revertible(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> bool:
@@ -526,10 +526,10 @@ class SqliteRaftStorage:
         """
         if not self._snapshots.damaged:
             return
-        (last,) = writer.execute("SELECT max(idx) FROM log").fetchone()
+        (last_index,) = writer.execute("SELECT max(idx) FROM log").fetchone()
         row = writer.execute("SELECT snapshot FROM restored").fetchone()
         for name, index in self._snapshots.damaged.items():
-            if (last or 0) < index or (row is not None and row[0] == name):
+            if (last_index or 0) < index or (row is not None and row[0] == name):
                 raise StorageDamaged(
                     f"raft storage: snapshot {name} is damaged and the log does not cover it: this server has lost "
                     "what it had acknowledged. If it is the only server, restore a backup, or remove that snapshot "
@@ -537,7 +537,7 @@ class SqliteRaftStorage:
                 )
 
     def _check_high_water(
-        self, mark: HighWaterFile, last: int, hard_state: HardState, snapshot: SnapshotMeta | None
+        self, mark: HighWaterFile, last_index: int, hard_state: HardState, snapshot: SnapshotMeta | None
     ) -> None:
         """Raise StorageDamaged if the log ends before the high-water mark, which means that durable data was lost.
 
@@ -549,7 +549,7 @@ class SqliteRaftStorage:
             self._log.warn(
                 "cannot read the raft mark file, so lost log entries cannot be detected", file=HIGH_WATER_FILE
             )
-        high_water = _high_water_of(max(last, snapshot.index if snapshot else 0), hard_state)
+        high_water = _high_water_of(max(last_index, snapshot.index if snapshot else 0), hard_state)
         if not high_water.covers(mark.reached):
             raise StorageDamaged(
                 f"raft storage: {self._path} is at {high_water}, but had already reached {mark.reached}: "
@@ -563,10 +563,14 @@ class SqliteRaftStorage:
         """Delete entries that the snapshot replaces, left by a crash between publishing it and emptying the log."""
         if snapshot is None:
             return
-        (last,) = writer.execute("SELECT max(idx) FROM log").fetchone()
+        (last_index,) = writer.execute("SELECT max(idx) FROM log").fetchone()
         term_row = writer.execute("SELECT term FROM log WHERE idx = ?", (snapshot.index,)).fetchone()
-        if last is not None and (last < snapshot.index or (term_row is not None and term_row[0] != snapshot.term)):
-            self._log.warn("raft log ends before the newest snapshot, dropping it", last_index=last, id=snapshot.id)
+        if last_index is not None and (
+            last_index < snapshot.index or (term_row is not None and term_row[0] != snapshot.term)
+        ):
+            self._log.warn(
+                "raft log ends before the newest snapshot, dropping it", last_index=last_index, id=snapshot.id
+            )
             if self._high_water_file is not None:
                 self._high_water_file.lower_to(0)
             with transaction(writer):

@@ -49,16 +49,16 @@ class ServerDialer:
         `datacenter` is the server's, if it differs. TLS_INSECURE is net/rpc for an agent that has no certificate yet.
         """
         streams = await open_stream(self._net, host, port, local_host=self._local_host, timeout_s=timeout_s, kind=kind)
-        contexts = self._tls.now
-        if contexts.rpc_calls is not None:
+        tls_contexts = self._tls.now
+        if tls_contexts.rpc_calls is not None:
             first_byte = FirstByte.TLS_INSECURE if protocol == FirstByte.TLS_INSECURE else FirstByte.TLS
             streams[1].write(bytes([first_byte]))
-            should_verify_name = contexts.rpc_settings.verify_server_hostname
+            should_verify_name = tls_contexts.rpc_settings.verify_server_hostname
             name = self._tls.server_name(datacenter or self._datacenter) if should_verify_name else None
             try:
                 async with timeout(timeout_s):
                     streams = await upgrade_to_tls(
-                        streams, contexts.rpc_calls, server_name=name, reader=kind(limit=STREAM_BUFFER_BYTES)
+                        streams, tls_contexts.rpc_calls, server_name=name, reader=kind(limit=STREAM_BUFFER_BYTES)
                     )
             except TimeoutError as error:
                 raise dial_failure("tcp", endpoint(host, port), error) from None

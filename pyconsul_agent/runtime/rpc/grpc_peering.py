@@ -63,32 +63,36 @@ _GRPC_CALL_BY_METHOD: dict[str, tuple[str, Callable[[Any], bytes], Callable[[byt
 
 
 async def retry_over_grpc(
-    unknown: UnknownMethod, method: Method[Any, Any], request: Any, pool: GRPCPool, server: ServerAddress | None
+    unknown_method_error: UnknownMethod,
+    method: Method[Any, Any],
+    request: Any,
+    pool: GRPCPool,
+    server: ServerAddress | None,
 ) -> Any:
     """Retry over gRPC a call that the server did not recognize as an RPC.
 
-    Raises RPCError, or `unknown` if the server does not offer it over gRPC either.
+    Raises RPCError, or `unknown_method_error` if the server does not offer it over gRPC either.
     """
     if method.name not in _GRPC_CALL_BY_METHOD or server is None or request.datacenter not in ("", server.datacenter):
-        raise unknown
+        raise unknown_method_error
     path, encode, decode = _GRPC_CALL_BY_METHOD[method.name]
     headers, wait_s = [], 0.0
     if method.is_read and request.min_query_index:
         wait_s = seconds(request.max_query_time or WAIT_DEFAULT)
         headers = [("min-query-index", str(request.min_query_index)), ("max-query-time", f"{wait_s}s")]
     try:
-        calling = pool.call(server, path, encode(request), request.token, headers)
-        async with timeout(wait_s * 1.1 + CALL_TIMEOUT_S), aclosing(calling) as replies:
+        reply_stream = pool.call(server, path, encode(request), request.token, headers)
+        async with timeout(wait_s * 1.1 + CALL_TIMEOUT_S), aclosing(reply_stream) as replies:
             return decode(b"".join([reply async for reply in replies]))
     except TimeoutError:
         raise RPCError(f"{server} did not respond") from None
     except DecodeError as error:
         raise RPCError(f"{server} sent a malformed response: {error}") from None
     except NotOffered:
-        raise unknown from None
+        raise unknown_method_error from None
     except GRPCError as error:
         if error.status == Status.UNIMPLEMENTED:
-            raise unknown from None
+            raise unknown_method_error from None
         if error.text.startswith("Permission denied"):
             raise PermissionDenied from None
         raise

@@ -91,11 +91,13 @@ class GRPCPort:
             server = None
             if tls is not None:
                 async with timeout(HANDSHAKE_TIMEOUT_S):
-                    hello = await _read_first_tls_record(reader)
-                    context, server = (self.claim and self.claim(hello)) or (tls(), None)
+                    client_hello = await _read_first_tls_record(reader)
+                    context, server = (self.claim and self.claim(client_hello)) or (tls(), None)
                     if context is None:
                         raise ConnectionError("tls: no certificates configured")
-                    reader, writer = await upgrade_to_tls((reader, writer), context, server_side=True, received=hello)
+                    reader, writer = await upgrade_to_tls(
+                        (reader, writer), context, server_side=True, received=client_hello
+                    )
             if server is None:
                 server = self._server = self._server or self._make_server()
             await server.serve(reader, writer, peer)

@@ -19,14 +19,14 @@ TRANSFER_TIMEOUT_S = 30.0
 
 
 async def transfer(
-    by_rpc: Awaitable[object],
+    rpc_attempt: Awaitable[object],
     request: TransferLeaderRequest,
     pool: GRPCPool,
     server: Callable[[], ServerAddress | None],
 ) -> None:
-    """Try `by_rpc`. If a Consul server does not know that method, call `server` over gRPC. Raises RPCError."""
+    """Try `rpc_attempt`. If a Consul server does not know that method, call `server` over gRPC. Raises RPCError."""
     try:
-        await by_rpc
+        await rpc_attempt
         return
     except UnknownMethod:
         target = server()

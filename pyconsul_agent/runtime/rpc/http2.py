@@ -87,8 +87,8 @@ class HTTP2Connection:
 
     # --- reading ----------------------------------------------------------------------------------------------
 
-    async def run(self, busy: Callable[[], bool]) -> None:
-        """Read until the connection closes. A client closes it after a period of silence, unless it is `busy`.
+    async def run(self, is_busy: Callable[[], bool]) -> None:
+        """Read until the connection closes. A client closes it after a period of silence, unless it is `is_busy`.
 
         Raises DecodeError if the peer violates the protocol or a limit, and ConnectionLost if it stops responding.
         """
@@ -97,19 +97,19 @@ class HTTP2Connection:
             if self.h2.config.client_side:
                 self.h2.increment_flow_control_window(CONNECTION_WINDOW_BYTES)
             await self.flush()
-            while data := await self._read(busy):
+            while data := await self._read(is_busy):
                 await self._process_data(data)
                 # Yield, so that a peer that sends continuously cannot starve other tasks.
                 await sleep(0)
         finally:
             self._mark_closed()
 
-    async def _read(self, busy: Callable[[], bool]) -> bytes:
+    async def _read(self, is_busy: Callable[[], bool]) -> bytes:
         try:
             async with timeout(PING_AFTER_IDLE_S):
                 return await self._reader.read(READ_BYTES)
         except TimeoutError:
-            if self.h2.config.client_side and not busy():
+            if self.h2.config.client_side and not is_busy():
                 return b""
         self.h2.ping(PING_DATA)
         await self.flush()
@@ -151,8 +151,8 @@ class HTTP2Connection:
                 self._on_event(event)
 
     def _count_frames(self, events: Sequence[Event]) -> None:
-        frames = sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
-        self._frame_rate_limit.spend(frames, self._clock.monotonic())
+        frame_count = sum(1 for event in events if not (isinstance(event, DataReceived) and event.data))
+        self._frame_rate_limit.spend(frame_count, self._clock.monotonic())
 
     async def _send_goaway(self) -> None:
         """Try to send the GOAWAY frame with the reason. The peer may not be reading."""
@@ -272,8 +272,8 @@ class HTTP2Connection:
 class _FrameLengthGuard:
     """Rejects frames by their declared length. h2 checks it only after buffering the whole frame."""
 
-    def __init__(self, skip: int) -> None:
-        self._bytes_to_skip = skip
+    def __init__(self, skip_bytes: int) -> None:
+        self._bytes_to_skip = skip_bytes
         self._frame_header = bytearray()
 
     def feed(self, data: bytes) -> None:

@@ -95,12 +95,12 @@ class MuxStream:
         self._connection.send_responses()
         return has_room and self.idle
 
-    async def drain(self, stall_s: float) -> None:
-        """Wait until what was written has been sent. Raises ConnectionLost when the peer stalls for `stall_s`."""
+    async def drain(self, stall_timeout_s: float) -> None:
+        """Wait until written data is sent. Raises ConnectionLost when the peer stalls for `stall_timeout_s`."""
         session = self._connection.session
         while unsent_bytes := session.unsent(self.number):
             try:
-                async with timeout(stall_s):
+                async with timeout(stall_timeout_s):
                     while session.unsent(self.number) == unsent_bytes and self._error is None:
                         await self._wait()
             except TimeoutError:
@@ -184,12 +184,12 @@ class MuxConnection:
         """Called when `session.can_open` or `session.accepts_new_streams` may have changed."""
         self._running = False
         self._dispatching = False
-        self._sent_in_turn = False
+        self._sent_this_iteration = False
         self._batch_started_at = clock.monotonic()
 
-    def open(self, first: bytes) -> MuxStream:
+    def open(self, first_bytes: bytes) -> MuxStream:
         """Open a stream and queue its first bytes, which the next `wake` sends. Requires `session.can_open`."""
-        stream = MuxStream(self, self.session.open(first, self._clock.monotonic()))
+        stream = MuxStream(self, self.session.open(first_bytes, self._clock.monotonic()))
         self._streams[stream.number] = stream
         self._wake.set()  # there may be an earlier deadline
         return stream
@@ -205,8 +205,8 @@ class MuxConnection:
         Sequential callers get the lowest latency, while concurrent ones mostly share a system call. Output that is
         written while events are being dispatched is sent after the last event.
         """
-        if not self._dispatching and not self._sent_in_turn and self.session.has_output:
-            self._sent_in_turn = True
+        if not self._dispatching and not self._sent_this_iteration and self.session.has_output:
+            self._sent_this_iteration = True
             asyncio.get_running_loop().call_soon(self._on_iteration_end)
             self.flush()
 
@@ -221,7 +221,7 @@ class MuxConnection:
             self.wake()
 
     def _on_iteration_end(self) -> None:
-        self._sent_in_turn = False
+        self._sent_this_iteration = False
         self.flush()
 
     def flush(self) -> None:
@@ -258,7 +258,7 @@ class MuxConnection:
     async def run(self) -> str:
         """Serve the session until either side closes it, then close the connection and return the reason."""
         loop = asyncio.get_running_loop()
-        receiving = loop.create_task(self._receive_loop(), name="yamux receive")
+        receive_task = loop.create_task(self._receive_loop(), name="yamux receive")
         self._running = True
         try:
             await self._send_loop()
@@ -267,10 +267,10 @@ class MuxConnection:
             raise
         finally:
             self._running = False
-            receiving.cancel()
+            receive_task.cancel()
             self.end()
             self._writer.close()  # close before awaiting anything, because the wait may be cancelled
-            await asyncio.gather(receiving, return_exceptions=True)
+            await asyncio.gather(receive_task, return_exceptions=True)
             await close_writer(self._writer)
         return self.session.ended or ""
 

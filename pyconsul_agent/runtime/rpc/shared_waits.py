@@ -54,9 +54,9 @@ class _Waiter:
 class SharedBlockingQueries:
     """Wraps `call`, and merges identical blocking queries."""
 
-    def __init__(self, call: Call, draw: random.Random) -> None:
+    def __init__(self, call: Call, rng: random.Random) -> None:
         self._call = call
-        self._random = draw
+        self._random = rng
         self._waiters: dict[tuple[str, bytes], dict[_Waiter, None]] = {}
         """The additional callers that are waiting on each in-flight call."""
         self._deadlines = Deadlines()
@@ -72,20 +72,20 @@ class SharedBlockingQueries:
         key, now = (method.name, msgpack.encode(request)), asyncio.get_running_loop().time
         wait_s = seconds(request.max_query_time if request.max_query_time > 0 else WAIT_DEFAULT)
         deadline = now() + wait_s
-        while (followers := self._waiters.get(key)) is not None:
-            followers[follower := _Waiter()] = None
-            instant = self._deadlines.add(follower, deadline + self._random.random() * wait_s / JITTER_FRACTION)
+        while (waiters := self._waiters.get(key)) is not None:
+            waiters[waiter := _Waiter()] = None
+            deadline_slot = self._deadlines.add(waiter, deadline + self._random.random() * wait_s / JITTER_FRACTION)
             try:
-                outcome = await follower.woken
+                outcome = await waiter.woken
             finally:
-                self._deadlines.remove(follower, instant)
-                del followers[follower]
+                self._deadlines.remove(waiter, deadline_slot)
+                del waiters[waiter]
             if not isinstance(outcome, _NoReply):
                 return outcome
             if outcome is _NoReply.READ_NOW or now() >= deadline:
                 return await self._call(method, _non_blocking(request))
             request = replace(request, max_query_time=duration(deadline - now()) or Duration(1))
-        followers = self._waiters[key] = {}
+        waiters = self._waiters[key] = {}
         outcome = _NoReply.READ_NOW
         try:
             try:
@@ -93,10 +93,10 @@ class SharedBlockingQueries:
             finally:
                 del self._waiters[key]
             # A call that returns early with the same index indicates a restore, or servers with a shorter wait limit.
-            has_news = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
-            if not has_news:
+            has_changed = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
+            if not has_changed:
                 outcome = _NoReply.KEEP_WAITING
-            elif followers:
+            elif waiters:
                 # Followers must not get the first reply. The server may have computed it, a write may then have been
                 # acknowledged, and a follower may have arrived after that write while the reply was still in transit.
                 # It would miss a write that preceded its request. The second call starts after the last follower
@@ -108,11 +108,11 @@ class SharedBlockingQueries:
             outcome = _NoReply.KEEP_WAITING
             raise
         except GeneratorExit:  # the loop is gone
-            followers = {}
+            waiters = {}
             raise
         finally:
-            for follower in list(followers):
-                self._wake_queue.wake(partial(follower.woken.set, outcome))
+            for waiter in list(waiters):
+                self._wake_queue.wake(partial(waiter.woken.set, outcome))
 
 
 def _non_blocking(request: QueryOptions) -> QueryOptions:

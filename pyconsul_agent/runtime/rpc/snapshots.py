@@ -30,7 +30,7 @@ HEAD_TIMEOUT_S = 30.0
 READ_BYTES = 64 * 1024
 STALL_TIMEOUT_S = 60.0
 """How long a peer may go without sending or reading any of an archive."""
-ANSWER_TIMEOUT_S = 600.0
+RESPONSE_TIMEOUT_S = 600.0
 """How long to wait for a response. It is long because a restore is acknowledged only after it has been applied."""
 LINGER_S = 5.0
 LINGER_BYTES_MAX = 64 * 1024 * 1024
@@ -42,18 +42,18 @@ SnapshotHandler = Callable[[SnapshotRequest, Archive], Awaitable[SnapshotAnswer]
 class SnapshotPort:
     """Serves snapshot connections, whose first byte is 5."""
 
-    def __init__(self, answer: SnapshotHandler, log: Log) -> None:
-        self._handler = answer
+    def __init__(self, handler: SnapshotHandler, log: Log) -> None:
+        self._handler = handler
         self._log = log
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Serve one connection, after its first byte. Raises DecodeError, without responding, for an invalid head."""
         async with timeout(HEAD_TIMEOUT_S):
-            head, rest = await _read_head(reader)
+            head, body_start = await _read_head(reader)
         request = msgpack.decode(SnapshotRequest, head)
-        body = _read_pieces(reader, rest)
+        body = _read_pieces(reader, body_start)
         try:
-            answer = await self._handler(request, body)
+            response = await self._handler(request, body)
         except ConsulError as error:
             self._log.error("snapshot request failed", peer=f"{peer[0]}:{peer[1]}", op=request.op, error=str(error))
             await _write(writer, msgpack.encode(SnapshotResponse(error=str(error))))
@@ -62,8 +62,8 @@ class SnapshotPort:
         finally:
             await body.aclose()
         try:
-            await _write(writer, msgpack.encode(answer.response))
-            async for chunk in answer.archive:
+            await _write(writer, msgpack.encode(response.response))
+            async for chunk in response.archive:
                 await _write(writer, chunk)
         except (ConsulError, TimeoutError) as error:
             # It is too late to send an error. Abort, so that the receiver cannot mistake this for the end of the
@@ -72,7 +72,7 @@ class SnapshotPort:
             self._log.error("failed to send snapshot", peer=f"{peer[0]}:{peer[1]}", error=reason)
             writer.transport.abort()
         finally:
-            await answer.archive.aclose()
+            await response.archive.aclose()
 
 
 async def call(
@@ -87,8 +87,8 @@ async def call(
     failures: list[ConsulError] = []
     handed_over = False
     try:
-        sending = tasks.start_task(_send(writer, request, archive, failures), f"snapshot to {server}")
-        head, rest = await _read_response(reader, sending, failures)
+        send_task = tasks.start_task(_send(writer, request, archive, failures), f"snapshot to {server}")
+        head, body_start = await _read_response(reader, send_task, failures)
         response = msgpack.decode(SnapshotResponse, head)
         if response.error:
             raise RPCError(response.error)
@@ -98,7 +98,7 @@ async def call(
             await tasks.close()
             await close_writer(writer)
 
-        return SnapshotAnswer(response, ArchiveStream(_read_pieces(reader, rest), close))
+        return SnapshotAnswer(response, ArchiveStream(_read_pieces(reader, body_start), close))
     except DecodeError as error:
         raise RPCError(f"failed to decode response: {error}") from error
     except OSError as error:
@@ -131,15 +131,15 @@ async def _send(
 
 
 async def _read_response(
-    reader: asyncio.StreamReader, sending: asyncio.Task[None], failures: list[ConsulError]
+    reader: asyncio.StreamReader, send_task: asyncio.Task[None], failures: list[ConsulError]
 ) -> tuple[bytes, bytes]:
     """Read the head of the response, which may arrive before sending is done. Raises any error from sending."""
     head_task = asyncio.ensure_future(_read_head(reader))
     try:
-        await asyncio.wait({head_task, sending}, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({head_task, send_task}, return_when=asyncio.FIRST_COMPLETED)
         if failures:
             raise failures[0]
-        async with timeout(ANSWER_TIMEOUT_S):
+        async with timeout(RESPONSE_TIMEOUT_S):
             return await head_task
     except ConnectionLost as error:
         raise RPCError(f"failed to decode response: {error}") from None
@@ -163,10 +163,10 @@ async def _read_head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     return bytes(buffer[:end]), bytes(buffer[end:])
 
 
-async def _read_pieces(reader: asyncio.StreamReader, first: bytes) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(reader: asyncio.StreamReader, first_bytes: bytes) -> AsyncGenerator[bytes, None]:
     """Yield the rest of a stream, until the sender half-closes."""
-    if first:
-        yield first
+    if first_bytes:
+        yield first_bytes
     while True:
         try:
             async with timeout(STALL_TIMEOUT_S):
