@@ -58,5 +58,5 @@ class Admission:
 
 def same_identity(old_meta: bytes | None, new_meta: bytes | None) -> bool:
     """Return whether both nodes' metadata contains the same, non-empty node ID."""
-    old = node_tags(old_meta or b"").get("id", "")
-    return bool(old) and old == node_tags(new_meta or b"").get("id", "")
+    old_id = node_tags(old_meta or b"").get("id", "")
+    return bool(old_id) and old_id == node_tags(new_meta or b"").get("id", "")

@@ -20,8 +20,8 @@ class Broadcasts:
 
     def __init__(self, config: SerfConfig) -> None:
         self._config = config
-        mult = config.retransmit_mult
-        self.intents, self.queries, self.events = (TransmitLimitedQueue(mult) for _ in range(3))
+        retransmit_mult = config.retransmit_mult
+        self.intents, self.queries, self.events = (TransmitLimitedQueue(retransmit_mult) for _ in range(3))
         self._queues = (self.intents, self.queries, self.events)
         self._ticket_deadlines: dict[int, float] = {}  # ticket -> deadline for its transmissions
         self._ticket_count = 0
@@ -88,13 +88,13 @@ class Broadcasts:
     def check_depth(self, members: int) -> list[LogLine]:
         """Prune queues that are too long for the pool's size, and return the warnings to log."""
         config, lines = self._config, []
-        retain = max(config.queue_depth_min, 2 * members)
+        depth_max = max(config.queue_depth_min, 2 * members)
         for name, queue in (("Intent", self.intents), ("Event", self.events), ("Query", self.queries)):
             if len(queue) >= config.queue_depth_warning:
                 lines.append(log_line(LogLevel.WARN, "broadcast queue is backing up", queue=name, depth=len(queue)))
-            drop_count = max(len(queue) - retain, 0)
+            drop_count = max(len(queue) - depth_max, 0)
             if drop_count:
-                queue.prune(retain)
+                queue.prune(depth_max)
                 lines.append(log_line(LogLevel.WARN, "broadcast queue was pruned", queue=name, dropped=drop_count))
         return lines
 

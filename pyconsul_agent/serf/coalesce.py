@@ -106,10 +106,10 @@ class Coalescer(MutableRecord):
 
     def next_deadline(self) -> float | None:
         """Return when `flush` next has events to deliver."""
-        first, second = self._member_window.due(), self._user_window.due()
-        if first is None or second is None:
-            return first if second is None else second
-        return min(first, second)
+        member_due_at, user_due_at = self._member_window.due(), self._user_window.due()
+        if member_due_at is None or user_due_at is None:
+            return member_due_at if user_due_at is None else user_due_at
+        return min(member_due_at, user_due_at)
 
     def flush(self, now: float) -> list[MemberEvent | UserEvent]:
         """Return the events that are due: member events sorted by kind, then user events."""

@@ -41,33 +41,36 @@ class NameConflicts:
     """Tracks conflicts in which two nodes claim the same name."""
 
     def __init__(
-        self, name: str, ask_owner: Callable[[Node, float], int] | None, emit: Callable[[SerfEffect], None]
+        self, name: str, query_name_owner: Callable[[Node, float], int] | None, emit: Callable[[SerfEffect], None]
     ) -> None:
         """Set up conflict handling.
 
-        `ask_owner` sends a `_serf_conflict` query and returns its ID, or raises ValueError. If it is None, no vote is
-        held.
+        `query_name_owner` sends a `_serf_conflict` query and returns its ID, or raises ValueError. If it is None, no
+        vote is held.
         """
         self.taken_by: Address | None = None
         """The address of another node with this node's name, or None if the last join found none."""
         self._name = name
-        self._query_name_owner = ask_owner
+        self._query_name_owner = query_name_owner
         self._emit = emit
         self._vote: NameVote | None = None
 
-    def on_conflict(self, existing: Node, other: Node, now: float) -> None:
-        """Handle `other` claiming the name of `existing`."""
+    def on_conflict(self, existing: Node, other_node: Node, now: float) -> None:
+        """Handle `other_node` claiming the name of `existing`."""
         if existing.name == self._name:
             text = "Node name conflicts with another node. Names must be unique!"
-            address = f"{other.address}:{other.port}"
-            self._emit(log_line(LogLevel.ERROR, text, node=other.name, address=address))
-            if not same_identity(existing.meta, other.meta):  # otherwise it is this node at a previous address
-                self.taken_by = other.endpoint
+            address = f"{other_node.address}:{other_node.port}"
+            self._emit(log_line(LogLevel.ERROR, text, node=other_node.name, address=address))
+            if not same_identity(existing.meta, other_node.meta):  # otherwise it is this node at a previous address
+                self.taken_by = other_node.endpoint
             self._start_name_vote(existing, now)
         else:
-            pairs = {"existing": f"{existing.address}:{existing.port}", "other": f"{other.address}:{other.port}"}
+            pairs = {
+                "existing": f"{existing.address}:{existing.port}",
+                "other": f"{other_node.address}:{other_node.port}",
+            }
             self._emit(
-                log_line(LogLevel.WARN, "Name conflict: two nodes claim the same name", node=other.name, **pairs)
+                log_line(LogLevel.WARN, "Name conflict: two nodes claim the same name", node=other_node.name, **pairs)
             )
 
     def filter_effect(self, effect: SerfEffect) -> None:

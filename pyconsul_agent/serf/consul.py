@@ -23,7 +23,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
 GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
-UNIQUE_ID_BUILD = (0, 8, 5)
+UNIQUE_ID_VERSION_MIN = (0, 8, 5)
 """The first build in which two members of a joining list may not share an ID."""
 WAN_PORT = 8302
 """The default WAN port. On another port, a WAN member is indistinguishable from a server without a WAN pool."""
@@ -151,12 +151,12 @@ def parse_server(member: Member) -> ServerInfo | None:
     port, protocol = _parse_int(tags.get("port")), _parse_int(tags.get("vsn"))
     if build is None or port is None or protocol is None:
         return None
-    optional: dict[str, int] = {}
+    optional_ints: dict[str, int] = {}
     for name in ("expect", "raft_vsn", "wan_join_port"):
         number = _parse_int(tags[name]) if name in tags else 0
         if number is None:
             return None
-        optional[name] = number
+        optional_ints[name] = number
     features: dict[str, int] = {}
     for name, text in tags.items():
         if name.startswith(_FEATURE_PREFIX):
@@ -173,13 +173,13 @@ def parse_server(member: Member) -> ServerInfo | None:
         port=port,
         datacenter=tags.get("dc", ""),
         segment=tags.get("segment", ""),
-        wan_join_port=optional["wan_join_port"],
+        wan_join_port=optional_ints["wan_join_port"],
         bootstrap="bootstrap" in tags,
-        expect=optional["expect"],
+        expect=optional_ints["expect"],
         build=build,
         is_ours=is_pyconsul(tags),
         protocol=protocol,
-        raft_version=optional["raft_vsn"],
+        raft_version=optional_ints["raft_vsn"],
         acls=tags.get("acls", ""),
         is_read_replica="read_replica" in tags or "nonvoter" in tags,
         use_tls="use_tls" in tags,
@@ -252,10 +252,10 @@ class LanRules(Record):
         if node_id == self.node_id and member.name != self.name:
             return f"{text} this agent's ID"
         build = parse_version(member.tags.get("build", ""))
-        if build is None or build < UNIQUE_ID_BUILD:
+        if build is None or build < UNIQUE_ID_VERSION_MIN:
             return None
-        other = names_by_id.setdefault(node_id, member.name)
-        return f"{text} member '{other}'" if other != member.name else None
+        other_name = names_by_id.setdefault(node_id, member.name)
+        return f"{text} member '{other_name}'" if other_name != member.name else None
 
     def _placement_error(self, member: Member) -> str | None:
         server, client_dc = parse_server(member), client_datacenter(member)

@@ -62,8 +62,8 @@ def distance_ns(a: VivaldiCoordinate, b: VivaldiCoordinate) -> int:
 
 def is_valid(coordinate: VivaldiCoordinate) -> bool:
     """Return whether every component of the coordinate is finite."""
-    numbers = (*(coordinate.vec or ()), coordinate.error, coordinate.adjustment, coordinate.height)
-    return all(math.isfinite(number) for number in numbers)
+    components = (*(coordinate.vec or ()), coordinate.error, coordinate.adjustment, coordinate.height)
+    return all(math.isfinite(number) for number in components)
 
 
 def _raw_distance(a: VivaldiCoordinate, b: VivaldiCoordinate) -> float:
@@ -101,10 +101,10 @@ class CoordinateClient:
 
     def cached(self, node: str) -> VivaldiCoordinate | None:
         """Return the coordinate that `node` last reported."""
-        numbers = self._cache.get(node)
-        if numbers is None:
+        components = self._cache.get(node)
+        if components is None:
             return None
-        error, adjustment, height, *vec = numbers
+        error, adjustment, height, *vec = components
         return VivaldiCoordinate(vec=tuple(vec), error=error, adjustment=adjustment, height=height)
 
     def observe(self, node: str, other: VivaldiCoordinate, rtt_s: float) -> VivaldiCoordinate:
@@ -144,10 +144,12 @@ class CoordinateClient:
     def _update_vivaldi(self, other: VivaldiCoordinate, rtt_s: float) -> None:
         distance = distance_s(self._coordinate, other)
         rtt_s = max(rtt_s, ZERO_THRESHOLD)
-        wrongness = abs(distance - rtt_s) / rtt_s
+        relative_error = abs(distance - rtt_s) / rtt_s
         total_error = max(self._coordinate.error + other.error, ZERO_THRESHOLD)
         weight = self._coordinate.error / total_error
-        error = min(VIVALDI_CE * weight * wrongness + self._coordinate.error * (1.0 - VIVALDI_CE * weight), ERROR_MAX)
+        error = min(
+            VIVALDI_CE * weight * relative_error + self._coordinate.error * (1.0 - VIVALDI_CE * weight), ERROR_MAX
+        )
         force = VIVALDI_CC * weight * (rtt_s - distance)
         vec, height = self._apply_force(force, other)
         self._coordinate = VivaldiCoordinate(

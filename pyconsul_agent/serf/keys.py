@@ -16,8 +16,8 @@ from pyconsul_agent.wire.serf import KeyRequest, KeyResponse, decode_as, encode
 INSTALL, USE, REMOVE, LIST = "install-key", "use-key", "remove-key", "list-keys"
 KEY_QUERY_PREFIX = "_serf_"
 
-NO_KEYRING = "No keyring to modify (encryption not enabled)"
-EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
+NO_KEYRING_ERROR = "No keyring to modify (encryption not enabled)"
+EMPTY_KEYRING_ERROR = "Keyring is empty (encryption not enabled)"
 MANAGED_KEYS_ERROR = "Enrollment manages the gossip keys: use `cluster rotate gossip`"
 
 _KEYRING_OPERATIONS: Mapping[str, Callable[[Keyring, bytes], Keyring]] = {
@@ -41,11 +41,11 @@ def execute_key_query(name: str, payload: bytes, keyring: Keyring | None) -> tup
         return KeyResponse(message=f"Failed to decode key request: {error.reason}"), keyring
     if name not in _KEYRING_OPERATIONS:
         if keyring is None:
-            return KeyResponse(message=EMPTY_KEYRING), None
+            return KeyResponse(message=EMPTY_KEYRING_ERROR), None
         keys = tuple(key_to_base64(key) for key in keyring.keys)
         return KeyResponse(result=True, keys=keys, primary_key=keys[0]), keyring
     if keyring is None:
-        return KeyResponse(message=NO_KEYRING), None
+        return KeyResponse(message=NO_KEYRING_ERROR), None
     try:
         return KeyResponse(result=True), _KEYRING_OPERATIONS[name](keyring, key)
     except KeyringError as error:

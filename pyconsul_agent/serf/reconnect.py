@@ -14,7 +14,7 @@ from pyconsul_agent.serf.effects import Reconnect
 from pyconsul_agent.serf.table import MemberTable
 from pyconsul_agent.wire.gossip import Address
 
-RECONNECTS_SOON_MAX = 32
+RECENT_RECONNECTS_MAX = 32
 """The cap on the whole pool's average attempts per round to reach recently failed members."""
 
 
@@ -28,17 +28,21 @@ class Reconnector:
 
     def reconnect_any(self) -> list[Reconnect]:
         """Run a round for all missing members. On average, the pool makes one attempt per missing member."""
-        missing = self._table.missing(-math.inf)
-        return self._attempt(missing, len(missing))
+        missing_members = self._table.missing(-math.inf)
+        return self._attempt(missing_members, len(missing_members))
 
     def reconnect_recent(self, now: float) -> list[Reconnect]:
         """Run a round for the members that failed recently."""
-        missing = self._table.missing(now - self._config.reconnect_soon_s)
-        return self._attempt(missing, min(len(missing), RECONNECTS_SOON_MAX))
+        missing_members = self._table.missing(now - self._config.reconnect_soon_s)
+        return self._attempt(missing_members, min(len(missing_members), RECENT_RECONNECTS_MAX))
 
-    def _attempt(self, missing: Sequence[tuple[str, Address]], attempts: int) -> list[Reconnect]:
-        if not missing:
+    def _attempt(self, missing_members: Sequence[tuple[str, Address]], attempts: int) -> list[Reconnect]:
+        if not missing_members:
             return []
         table = self._table
         alive_count = len(table.records) - len(table.failed) - len(table.left)
-        return [Reconnect(*self._rng.choice(missing))] if self._rng.random() <= attempts / max(alive_count, 1) else []
+        return (
+            [Reconnect(*self._rng.choice(missing_members))]
+            if self._rng.random() <= attempts / max(alive_count, 1)
+            else []
+        )

@@ -37,13 +37,15 @@ class Round(Record):
 class SearchPlanner:
     """Plans the rounds of one agent's search in its LAN pool. A client that has a server does not search for more."""
 
-    def __init__(self, own_id: str, datacenter: str, memory: KnownServers, now: float, *, is_server: bool) -> None:
+    def __init__(
+        self, own_id: str, datacenter: str, known_servers: KnownServers, now: float, *, is_server: bool
+    ) -> None:
         self._own_id = own_id
         self._datacenter = datacenter
         self._is_server = is_server
         self._servers = BoundedCache[str, KnownServer](SERVERS_MAX)
-        self._servers.update((server.id, server) for server in memory.servers[-SERVERS_MAX:])
-        self._has_left = memory.left
+        self._servers.update((server.id, server) for server in known_servers.servers[-SERVERS_MAX:])
+        self._has_left = known_servers.left
         self._deadline = now + STARTUP_SEARCH_S
         self._pause_s = PAUSE_MIN_S
 
@@ -94,7 +96,7 @@ class SearchPlanner:
             for member in members:
                 if member.tags.get("id") == self._own_id:
                     self._record_server(member)
-        is_stranded = not is_settled and not any(self._is_living_peer(member) for member in members)
+        is_stranded = not is_settled and not any(self._is_alive_peer(member) for member in members)
         if not missing or self._has_left or (is_settled and (now > self._deadline or not self._is_server)):
             if is_stranded:
                 return Round((), (), self._next_pause(), is_stranded)
@@ -112,7 +114,7 @@ class SearchPlanner:
         pause_s, self._pause_s = self._pause_s, min(self._pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
         return pause_s
 
-    def _is_living_peer(self, member: Member) -> bool:
+    def _is_alive_peer(self, member: Member) -> bool:
         info = parse_server(member) if member.status is MemberStatus.ALIVE else None
         return info is not None and info.id != self._own_id
 

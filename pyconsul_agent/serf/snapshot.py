@@ -103,12 +103,12 @@ class SnapshotRecorder:
         self._pending_lines.clear()
         self._file_bytes += len(text.encode("utf-8", "surrogateescape"))
         if self._file_bytes <= self._compaction_threshold() or self._has_left:
-            sync, self._must_sync = self._must_sync or self._has_left, False
-            return AppendSnapshot(text, sync=sync)
+            must_sync, self._must_sync = self._must_sync or self._has_left, False
+            return AppendSnapshot(text, sync=must_sync)
         state = SnapshotState(self._alive_members, self._clock, self._event_clock, self._query_clock)
-        compact = render(state)
-        self._file_bytes = len(compact.encode("utf-8", "surrogateescape"))
-        return ReplaceSnapshot(compact)
+        compacted_text = render(state)
+        self._file_bytes = len(compacted_text.encode("utf-8", "surrogateescape"))
+        return ReplaceSnapshot(compacted_text)
 
     def _compaction_threshold(self) -> int:
         scaled_bytes = len(self._alive_members) * SNAPSHOT_BYTES_PER_NODE * SNAPSHOT_COMPACTION_FACTOR

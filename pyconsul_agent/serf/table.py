@@ -264,7 +264,7 @@ class MemberTable(MutableRecord):
         expired_names = []
         for name in names:
             record = self.records[name]
-            if now - record.gone_at > (_own_timeout_s(record.member) or timeout_s):
+            if now - record.gone_at > (_reconnect_timeout_s(record.member) or timeout_s):
                 expired_names.append(name)
         return expired_names
 
@@ -288,7 +288,7 @@ class MemberTable(MutableRecord):
         self.changes.append(MemberEvent(kind, record.member))
 
 
-def _own_timeout_s(member: Member) -> float:
+def _reconnect_timeout_s(member: Member) -> float:
     """Return the member's own reconnect timeout, or 0 if its tag is missing or invalid."""
     text = member.tags.get(RECONNECT_TIMEOUT_TAG)
     if not text:
