@@ -17,7 +17,7 @@ CHECK_INTERVAL_S = 1.0
 STALL_THRESHOLD_S = 5.0
 """How long a follower may wait for its disk or for entries before it forwards stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
-UNREACHABLE_S, UNREACHABLE_S_MAX = 3.0, 600.0
+UNREACHABLE_AFTER_S, UNREACHABLE_AFTER_S_MAX = 3.0, 600.0
 """How long a leader must be unreachable before it is notified.
 
 The time doubles with each consecutive unreachable leader, because the fault is then probably on this server, and
@@ -32,10 +32,10 @@ class StateWatch:
     here. Those agents then switch to another server.
     """
 
-    def __init__(self, raft: RaftNode, log: Log, cut_callers: Callable[[], None]) -> None:
+    def __init__(self, raft: RaftNode, log: Log, disconnect_callers: Callable[[], None]) -> None:
         self._raft = raft
         self._log = log
-        self._disconnect_callers = cut_callers
+        self._disconnect_callers = disconnect_callers
         self._is_stalled = False
 
     def is_usable(self) -> bool:
@@ -69,18 +69,18 @@ class LeaderPortWatch:
         """Ping the leader until cancelled."""
         raft, now = self._core.raft, self._core.env.clock.monotonic
         watched_id, reached_at, reported_id = "", 0.0, ""
-        unreachable_leaders = 0
+        unreachable_count = 0
         while True:
             await sleep(CHECK_INTERVAL_S)
             leader_id, leader = raft.leader_id, self._leader()
             if leader_id != watched_id:
-                unreachable_leaders += bool(reported_id)
+                unreachable_count += bool(reported_id)
                 watched_id, reached_at, reported_id = leader_id, now(), ""
             if leader is None:
                 reached_at, reported_id = now(), ""
             elif await self._is_reachable(leader):
-                reached_at, reported_id, unreachable_leaders = now(), "", 0
-            elif now() - reached_at >= backoff_s(unreachable_leaders, UNREACHABLE_S, UNREACHABLE_S_MAX):
+                reached_at, reported_id, unreachable_count = now(), "", 0
+            elif now() - reached_at >= backoff_s(unreachable_count, UNREACHABLE_AFTER_S, UNREACHABLE_AFTER_S_MAX):
                 reported_id = leader_id
             raft.leader_unreachable(reported_id)
 

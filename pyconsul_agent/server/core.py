@@ -69,10 +69,10 @@ def make_core(
     log: Log,
     meters: Instruments,
     tls: AgentTLS,
-    fatal: Callable[[BaseException], None],
+    on_fatal: Callable[[BaseException], None],
     tokens: OwnTokens,
 ) -> Core:
-    """Build the core without starting anything. `fatal` is called with the error if the server cannot continue."""
+    """Build the core without starting anything. `on_fatal` is called with the error if the server cannot continue."""
     store = Store()
     machine = StateMachine(store, env.clock.monotonic, warn=lambda text: log.warn(text), measure=meters.fsm)
     directory = ServerDirectory(config.datacenter, config.node_name)
@@ -93,7 +93,7 @@ def make_core(
         resolve=directory.dial_address,
         lives_at=directory.is_at_address,
         knows_pre_vote=directory.supports_pre_vote,
-        fatal=fatal,
+        fatal=on_fatal,
         policy=SnapshotPolicy(interval_s=config.snapshot_interval_s, threshold=config.snapshot_threshold),
         meter=meters.raft,
     )

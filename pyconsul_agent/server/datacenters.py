@@ -14,10 +14,10 @@ class Datacenters:
     """All datacenters, as seen from this one. An empty `primary` means that this datacenter is the primary."""
 
     def __init__(
-        self, local: str, primary: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
+        self, local: str, primary_datacenter: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
     ) -> None:
         self.own = local
-        self.primary = primary or local
+        self.primary = primary_datacenter or local
         self._directory = directory
         self._lan = lan
         self._wan = wan
@@ -48,13 +48,13 @@ class Datacenters:
         """Return the WAN coordinates of each datacenter's live servers, for those that have reported one."""
         if self._wan is None:
             return []
-        by_datacenter: dict[str, list[Coordinate]] = {}
+        coordinates_by_dc: dict[str, list[Coordinate]] = {}
         for member in self._wan.members():
             coordinate = self._wan.cached_coordinate(member.name)
             name, _, datacenter = member.name.rpartition(".")
             if coordinate is not None and member.status is MemberStatus.ALIVE:
-                by_datacenter.setdefault(datacenter, []).append(Coordinate(node=name, coord=coordinate))
+                coordinates_by_dc.setdefault(datacenter, []).append(Coordinate(node=name, coord=coordinate))
         return [
             DatacenterMap(datacenter=datacenter, area_id="wan", coordinates=tuple(rows))
-            for datacenter, rows in sorted(by_datacenter.items())
+            for datacenter, rows in sorted(coordinates_by_dc.items())
         ]

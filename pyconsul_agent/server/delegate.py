@@ -61,7 +61,7 @@ class ServerDelegate(LanMember):
         dispatcher: Dispatcher,
         service: MeteredDispatch,
         snapshots: Snapshots,
-        measures: ServerGauges,
+        gauges: ServerGauges,
         leader_watch: LeaderWatch,
         tokens: TokenResolver,
         quota: Quota,
@@ -82,13 +82,13 @@ class ServerDelegate(LanMember):
         self._service = service
         self._shared_queries = SharedBlockingQueries(service.call, core.env.random)
         self._snapshots = snapshots
-        self._gauges = measures
+        self._gauges = gauges
         self._leader_watch = leader_watch
 
     def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
         """Serve or forward a call from this server's own agent."""
-        is_own = self._raft.is_leader or not method.is_read or getattr(request, "allow_stale", False)
-        if is_own and method.name != HISTORY_CHANGES.name:  # thousands of clients may follow the journal
+        is_served_locally = self._raft.is_leader or not method.is_read or getattr(request, "allow_stale", False)
+        if is_served_locally and method.name != HISTORY_CHANGES.name:  # thousands of clients may follow the journal
             return self._service.call(method, request)
         return self._shared_queries.call(method, request)
 
@@ -116,8 +116,8 @@ class ServerDelegate(LanMember):
         With `wan`, only the WAN pool is affected, and `node` must be the WAN name.
         """
         wan_node = node if wan else wan_name(node, self._config.datacenter)
-        places = [(self._wan, wan_node)] if wan else [(self._lan, node), (self._wan, wan_node)]
-        matches = [(pool, name) for pool, name in places if pool is not None and pool.member(name) is not None]
+        pools_and_names = [(self._wan, wan_node)] if wan else [(self._lan, node), (self._wan, wan_node)]
+        matches = [(pool, name) for pool, name in pools_and_names if pool is not None and pool.member(name) is not None]
         if not matches:
             raise UnknownMember(f"agent: No node found with name '{node}'")
         for pool, name in matches:

@@ -22,7 +22,7 @@ REMOVAL_GRACE_S = 5.0
 REMOVAL_TIMEOUT_S = 8.0
 """The upper limit on the wait for that removal, measured from the start of the leave."""
 REMOVAL_POLL_S = 0.05
-HEAD_START_S = 1.0
+LEAVE_STAGGER_S = 1.0
 """How long to wait for the leave announcement in one pool before starting it in the next."""
 
 
@@ -66,24 +66,26 @@ class GracefulLeave:
         drain, which halves the time that Consul takes. The wait for removal also overlaps the drain, because it can be
         futile if the remaining servers have no quorum, and `docker stop` allows only 10 s in total.
         """
-        patience_ends = self._clock.monotonic() + REMOVAL_TIMEOUT_S
+        removal_deadline = self._clock.monotonic() + REMOVAL_TIMEOUT_S
         self._consensus.leave()
         if self._consensus.is_leader and self._voter_count() > 1:
             await self._transfer_leadership()
         tasks = TaskOwner(self._log)
         tasks.start(self._keep_transferring_leadership(), "leadership transfer while leaving")
         try:
-            await self._leave_and_drain(pools, on_left, patience_ends)
+            await self._leave_and_drain(pools, on_left, removal_deadline)
         finally:
             await tasks.close()
 
-    async def _leave_and_drain(self, pools: Sequence[Pool], on_left: Callable[[], None], patience_ends: float) -> None:
+    async def _leave_and_drain(
+        self, pools: Sequence[Pool], on_left: Callable[[], None], removal_deadline: float
+    ) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
-        were_in = await self._announce_leave(pools)
+        was_member_flags = await self._announce_leave(pools)
         on_left()
-        steps = [pool.finish_leave() for pool, was_in in zip(pools, were_in, strict=True) if was_in]
+        steps = [pool.finish_leave() for pool, was_member in zip(pools, was_member_flags, strict=True) if was_member]
         if not self._consensus.is_leader:
-            steps.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, patience_ends)))
+            steps.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, removal_deadline)))
         await asyncio.gather(sleep(drained_at - self._clock.monotonic()), *steps)
 
     async def _announce_leave(self, pools: Sequence[Pool]) -> list[bool]:
@@ -95,7 +97,7 @@ class GracefulLeave:
             tasks: list[asyncio.Task[bool]] = []
             for pool in pools:
                 tasks.append(group.create_task(pool.begin_leave()))
-                await asyncio.wait(tasks[-1:], timeout=HEAD_START_S)
+                await asyncio.wait(tasks[-1:], timeout=LEAVE_STAGGER_S)
         return [task.result() for task in tasks]
 
     async def _transfer_leadership(self) -> None:

@@ -46,9 +46,9 @@ class DiagnosisInputs(Record, kw_only=True):
 
 
 def collect_inputs(
-    raft: RaftNode, lan: GossipPool, config: ServerConfig, expect: int, remembered_names: Mapping[str, str]
+    raft: RaftNode, lan: GossipPool, config: ServerConfig, bootstrap_expect: int, remembered_names: Mapping[str, str]
 ) -> DiagnosisInputs:
-    """Collect the current state of raft and gossip. See `DiagnosisInputs` for `expect` and `remembered_names`."""
+    """Collect the state of raft and gossip. See `DiagnosisInputs` for `bootstrap_expect` and `remembered_names`."""
     return DiagnosisInputs(
         own_id=config.node_id,
         leader=raft.leader_address,
@@ -57,7 +57,7 @@ def collect_inputs(
         last_index=raft.last_index,
         configuration=raft.configuration()[0],
         known=servers_by_id(lan.members(), config.datacenter),
-        expect=expect,
+        expect=bootstrap_expect,
         refusals=raft.refusals,
         dial_errors=raft.dial_errors,
         remembered=remembered_names,
@@ -67,49 +67,49 @@ def collect_inputs(
     )
 
 
-def diagnose(facts: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
+def diagnose(inputs: DiagnosisInputs, leaderless_s: float) -> Diagnosis:
     """Build the diagnosis. `leaderless_s` is how long there has been no leader."""
-    raft_servers = facts.configuration.servers or ()
+    raft_servers = inputs.configuration.servers or ()
     voters = [server for server in raft_servers if server.suffrage == Suffrage.VOTER]
-    rows = _rows(facts, raft_servers)
+    rows = _rows(inputs, raft_servers)
     return Diagnosis(
-        leader=facts.leader,
-        reason="" if facts.leader else _no_leader_reason(facts, voters, rows),
-        leaderless_s=0.0 if facts.leader else round(leaderless_s, 3),
-        role=facts.role,
-        term=facts.term,
-        last_index=facts.last_index,
-        expect=facts.expect,
+        leader=inputs.leader,
+        reason="" if inputs.leader else _no_leader_reason(inputs, voters, rows),
+        leaderless_s=0.0 if inputs.leader else round(leaderless_s, 3),
+        role=inputs.role,
+        term=inputs.term,
+        last_index=inputs.last_index,
+        expect=inputs.expect,
         bootstrapped=bool(raft_servers),
         quorum=len(voters) // 2 + 1 if voters else 0,
         servers=tuple(rows),
     )
 
 
-def _rows(facts: DiagnosisInputs, servers: Sequence[Server]) -> list[DiagnosedServer]:
+def _rows(inputs: DiagnosisInputs, servers: Sequence[Server]) -> list[DiagnosedServer]:
     """Return a row for each server: first those in the raft configuration, then those that only gossip knows."""
-    rows = [_server_row(facts, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in servers]
+    rows = [_server_row(inputs, server.id, server.address, server.suffrage == Suffrage.VOTER) for server in servers]
     configured_ids = {server.id for server in servers}
-    known_servers = sorted(facts.known.items(), key=lambda item: item[1].name)
+    known_servers = sorted(inputs.known.items(), key=lambda item: item[1].name)
     return rows + [
-        _server_row(facts, id_, rpc_address(info), voter=False)
+        _server_row(inputs, id_, rpc_address(info), voter=False)
         for id_, info in known_servers
         if id_ not in configured_ids
     ]
 
 
-def _server_row(facts: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:
-    info = facts.known.get(server_id)
-    refusal = facts.refusals.get(server_id)
+def _server_row(inputs: DiagnosisInputs, server_id: str, address: str, voter: bool) -> DiagnosedServer:
+    info = inputs.known.get(server_id)
+    refusal = inputs.refusals.get(server_id)
     return DiagnosedServer(
-        name=info.name if info is not None else facts.remembered.get(server_id, ""),
+        name=info.name if info is not None else inputs.remembered.get(server_id, ""),
         id=server_id,
         address=address,
         voter=voter,
         gossip=info.status.label if info is not None else "unknown",
         expect=info.expect if info is not None else 0,
         vote=_describe_vote_refusal(refusal) if refusal is not None else "",
-        dial=facts.dial_errors.get(server_id, ""),
+        dial=inputs.dial_errors.get(server_id, ""),
     )
 
 
@@ -124,61 +124,62 @@ def _describe_vote_refusal(refusal: VoteRejection) -> str:
     )
 
 
-def _no_leader_reason(facts: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
-    if facts.is_stray:
+def _no_leader_reason(inputs: DiagnosisInputs, voters: Sequence[Server], rows: Sequence[DiagnosedServer]) -> str:
+    if inputs.is_stray:
         return "this server's Raft log belongs to another cluster, not the one it joined"
-    if facts.has_lost_log:
+    if inputs.has_lost_log:
         return "this server has set a damaged log aside, and is waiting for the other servers to elect a leader"
-    if not (facts.configuration.servers or ()):
-        return _not_bootstrapped_reason(facts)
-    if facts.recovering and (survivors := _awaited_survivors(facts, rows)):
+    if not (inputs.configuration.servers or ()):
+        return _not_bootstrapped_reason(inputs)
+    if inputs.recovering and (survivors := _awaited_survivors(inputs, rows)):
         return (
             "the recovery is waiting for every surviving server, because each may hold writes that the others lack; "
-            f"missing: {_list(map(_absence, survivors))}. Start them, or stop the others and run `operator recover` "
+            f"missing: {_list(map(_describe_absence, survivors))}. Start them, "
+            "or stop the others and run `operator recover` "
             "without them"
         )
     names = {row.id: row.name or row.address for row in rows}
-    if not any(server.id == facts.own_id for server in voters):
-        unseen = [row for row in rows if row.voter and _is_absent(row)]
-        suffix = f"; missing: {_list(_absence(row) for row in unseen)}" if unseen else ""
+    if not any(server.id == inputs.own_id for server in voters):
+        missing_voters = [row for row in rows if row.voter and _is_absent(row)]
+        suffix = f"; missing: {_list(_describe_absence(row) for row in missing_voters)}" if missing_voters else ""
         return f"this server is not a voter; the voters are {_list(names[server.id] for server in voters)}{suffix}"
     quorum = len(voters) // 2 + 1
-    absent_voters = [row for row in rows if row.voter and row.id != facts.own_id and _is_absent(row)]
+    absent_voters = [row for row in rows if row.voter and row.id != inputs.own_id and _is_absent(row)]
     if len(voters) - len(absent_voters) < quorum:
         return (
             f"no quorum: {quorum} of {len(voters)} voters are needed, "
             f"{len(voters) - len(absent_voters)} can be reached; missing: "
-            f"{_list(_absence(row) for row in absent_voters)}"
+            f"{_list(_describe_absence(row) for row in absent_voters)}"
         )
-    refusing = [row for row in rows if (row.voter or facts.recovering) and row.vote]
-    if refusing:
-        return f"votes refused: {_list(f'{row.name or row.address} ({row.vote})' for row in refusing)}"
+    refusing_servers = [row for row in rows if (row.voter or inputs.recovering) and row.vote]
+    if refusing_servers:
+        return f"votes refused: {_list(f'{row.name or row.address} ({row.vote})' for row in refusing_servers)}"
     return "no cause is known yet: an election starts soon if a quorum of voters can be reached"
 
 
-def _awaited_survivors(facts: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
-    peer_ids = {server.id for server in facts.configuration.servers or ()} - {facts.own_id}
+def _awaited_survivors(inputs: DiagnosisInputs, rows: Sequence[DiagnosedServer]) -> list[DiagnosedServer]:
+    peer_ids = {server.id for server in inputs.configuration.servers or ()} - {inputs.own_id}
     return [row for row in rows if row.id in peer_ids and _is_absent(row)]
 
 
-def _not_bootstrapped_reason(facts: DiagnosisInputs) -> str:
-    if not facts.expect:
+def _not_bootstrapped_reason(inputs: DiagnosisInputs) -> str:
+    if not inputs.expect:
         return (
             "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or the "
             "other servers already have a cluster, and no leader has added it yet"
         )
-    mismatched_names = [info.name for info in facts.known.values() if info.expect not in (0, facts.expect)]
+    mismatched_names = [info.name for info in inputs.known.values() if info.expect not in (0, inputs.expect)]
     if mismatched_names:
         return (
-            f"-bootstrap-expect is {facts.expect} here, but has a different value on {_list(sorted(mismatched_names))}"
+            f"-bootstrap-expect is {inputs.expect} here, but has a different value on {_list(sorted(mismatched_names))}"
         )
-    bootstrap_names = [info.name for info in facts.known.values() if info.bootstrap]
+    bootstrap_names = [info.name for info in inputs.known.values() if info.bootstrap]
     if bootstrap_names:
         return f"-bootstrap-expect is set here, but {_list(sorted(bootstrap_names))} runs in bootstrap mode"
     alive_names = sorted(
-        info.name for info in facts.known.values() if info.status in ALIVE_STATUSES and not info.is_read_replica
+        info.name for info in inputs.known.values() if info.status in ALIVE_STATUSES and not info.is_read_replica
     )
-    return f"-bootstrap-expect is waiting for {facts.expect} servers, {len(alive_names)} known: {_list(alive_names)}"
+    return f"-bootstrap-expect is waiting for {inputs.expect} servers, {len(alive_names)} known: {_list(alive_names)}"
 
 
 def _is_absent(row: DiagnosedServer) -> bool:
@@ -190,7 +191,7 @@ def _is_absent(row: DiagnosedServer) -> bool:
     return bool(row.dial) or row.gossip in ("failed", "left") or (row.gossip == "unknown" and not row.vote)
 
 
-def _absence(row: DiagnosedServer) -> str:
+def _describe_absence(row: DiagnosedServer) -> str:
     return f"{row.name or row.address} ({row.dial or row.gossip})"
 
 
@@ -203,13 +204,13 @@ class LeaderWatch:
 
     def __init__(
         self,
-        facts: Callable[[], DiagnosisInputs],
+        read_inputs: Callable[[], DiagnosisInputs],
         clock: Clock,
         log: Log,
         divergence: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._divergence = divergence
-        self._collect_inputs = facts
+        self._collect_inputs = read_inputs
         self._clock = clock
         self._log = log
         self._leaderless_since = clock.monotonic()

@@ -83,10 +83,10 @@ class EncodedReplies:
                 parts[-1] += packer.pack(value)
             elif is_long_list(value):
                 parts[-1] += packer.pack_array_header(len(value))
-                encoded = template.lists[name] = previous_lists.get(name) or EncodedList(
+                encoded_list = template.lists[name] = previous_lists.get(name) or EncodedList(
                     _encode_rows, CACHE_BYTES_MAX // 2
                 )
-                for batch in encoded.batches(value):
+                for batch in encoded_list.batches(value):
                     parts += batch
                     if is_large:
                         yield

@@ -17,7 +17,7 @@ Gauge = tuple[str, float, Mapping[str, str]]
 """A gauge sample: its name, value and labels."""
 
 
-class RaftFacts(Protocol):
+class RaftGaugeSource(Protocol):
     """The part of the raft node that the gauges read."""
 
     @property
@@ -36,11 +36,11 @@ class ServerGauges:
 
     def __init__(
         self,
-        raft: RaftFacts,
+        raft: RaftGaugeSource,
         store: Callable[[], Store],
         members: Callable[[], Iterable[Member]],
         server_states: Callable[[], Mapping[str, ServerState]],
-        sessions: Callable[[], int],
+        session_count: Callable[[], int],
         *,
         datacenter: str,
         journal: Journal | None = None,
@@ -52,7 +52,7 @@ class ServerGauges:
         self._store = store
         self._members = members
         self._server_states = server_states
-        self._sessions = sessions
+        self._sessions = session_count
         self._datacenter = datacenter
         self._last_commit_index = 0
         self._service_gauges = ServiceGauges(store)
@@ -68,19 +68,19 @@ class ServerGauges:
             yield "history.value_bytes", value_bytes, {}
         yield from self._service_gauges.read()
         yield from self._extra_gauges()
-        watchers = len(self._store().watchers)
-        yield "rpc.queries_blocking", watchers, {}
-        yield "runtime.watchers", watchers, {}
+        watcher_count = len(self._store().watchers)
+        yield "rpc.queries_blocking", watcher_count, {}
+        yield "runtime.watchers", watcher_count, {}
         for name, value, labels in (*self._member_gauges(), *self._state_gauges()):
             yield name, value, labels
             yield f"consul.{name}", value, labels  # compat: the metric's name in Consul 1.10
 
     def _member_gauges(self) -> Iterator[Gauge]:
         labels = {"datacenter": self._datacenter}
-        alive = [member for member in self._members() if member.status is MemberStatus.ALIVE]
-        servers = sum(member.tags.get("role") == "consul" for member in alive)
+        alive_members = [member for member in self._members() if member.status is MemberStatus.ALIVE]
+        servers = sum(member.tags.get("role") == "consul" for member in alive_members)
         yield "members.servers", servers, labels
-        yield "members.clients", len(alive) - servers, labels
+        yield "members.clients", len(alive_members) - servers, labels
 
     def _raft_gauges(self) -> Iterator[Gauge]:
         raft = self._raft

@@ -61,12 +61,12 @@ async def _call(call: RemoteCaller, method: Method[Any, ReplyT], request: Any) -
 
 async def _write(
     method: Method[PeeringRequest, Any],
-    form: Message[PeeringRequest],
+    message_type: Message[PeeringRequest],
     call: RemoteCaller,
     body: bytes,
     metadata: Metadata,
 ) -> Reply:
-    result = await _call(call, method, replace(form.decode(body), token=metadata.get("x-consul-token", "")))
+    result = await _call(call, method, replace(message_type.decode(body), token=metadata.get("x-consul-token", "")))
     return bytes_field(1, exact_key(result)) if isinstance(result, str) else b"", {}
 
 

@@ -90,13 +90,13 @@ class MetadataTable(Generic[ValueT]):
         entry = SystemMetadataEntry(key=self.prefix + row_id)
         await propose(proposer, self._command_type, SystemMetadataRequest(op="delete", entry=entry))
 
-    async def write_back(self, proposer: Proposer, previous: Tables, restored: Tables, *, prune: bool) -> None:
+    async def write_back(self, proposer: Proposer, previous: Tables, restored_tables: Tables, *, prune: bool) -> None:
         """Rewrite the rows that a restore has changed. `prune` also deletes those that it added. Raises RPCError."""
         for row_id in self.ids(previous):
             value = self.get(previous, row_id)
-            if value is not None and value != self.get(restored, row_id):
+            if value is not None and value != self.get(restored_tables, row_id):
                 await self.put(proposer, value, row_id)
-        for row_id in self.ids(restored) if prune else ():
+        for row_id in self.ids(restored_tables) if prune else ():
             if self.entry(previous, row_id) is None:
                 await self.delete(proposer, row_id)
 
@@ -167,9 +167,9 @@ def written_entry(tables: Tables, replaced_rows: Sequence[ReplacedRow]) -> Syste
 
 def deleted_entry(tables: Tables, replaced_rows: Sequence[ReplacedRow]) -> SystemMetadataEntry | None:
     """Return the row that a commit has just deleted, or None."""
-    for table, key, old in replaced_rows:
+    for table, key, old_row in replaced_rows:
         if table is tables.system_metadata:
-            return None if table.get(key) else old
+            return None if table.get(key) else old_row
     return None
 
 

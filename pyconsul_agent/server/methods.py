@@ -69,7 +69,7 @@ class ServerMethods(Record):
 def build_endpoints(
     core: Core,
     consistency: Consistency,
-    timers: SessionTimers,
+    session_timers: SessionTimers,
     server_states: Callable[[], Mapping[str, ServerState]],
     forwarder: Forwarder,
     remote: RemoteCaller,
@@ -106,26 +106,26 @@ def build_endpoints(
         caches_replies=has_shortcuts(env.environ),
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
-    connect = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
+    connect_switch = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, sorter, datacenters.names, gate)
     request_cache = core.machine.proposed
     keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed_requests=request_cache)
-    lists = config.acl is not None and config.acl.key_list_policy
-    history = _make_history_service(core, blocking, consistency, lists=lists)
-    families: Sequence[EndpointProvider] = (
+    key_list_policy = config.acl is not None and config.acl.key_list_policy
+    history = _make_history_service(core, blocking, consistency, lists=key_list_policy)
+    providers: Sequence[EndpointProvider] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
         NodeOperations(store, catalog, core.lan, env.uuid),
         Health(store, blocking, sorter),
         keys,
-        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=lists),
+        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=key_list_policy),
         history,
         KeptValuesSetting(store, raft, blocking, config.history, log, history.unconfirmed_prefixes),
         Sessions(
             store,
             raft,
             blocking,
-            timers,
+            session_timers,
             now=now,
             uuid=env.uuid,
             ttl_min_s=config.session_ttl_min_s,
@@ -175,7 +175,7 @@ def build_endpoints(
         ),
         RaftOperator(raft, raft, core.lan, server_states, config.presented),
         UsageOperator(store, blocking, datacenter, datacenters.others, remote),
-        *_mesh_services(core, blocking, consistency, connect, gate, access),
+        *_mesh_services(core, blocking, consistency, connect_switch, gate, access),
         *access.families(blocking),
     )
     federation = Federation(
@@ -184,8 +184,8 @@ def build_endpoints(
     replication = None
     if (config.connect_enabled or config.connect_follows_state) and not config.is_primary:
         replication = EntryReplication(store, raft, remote, config, log, lambda: core.tokens.replication, gate)
-    endpoints = [endpoint for family in families for endpoint in family.endpoints()]
-    return ServerMethods(endpoints, coordinates, federation, connect, replication, blocking)
+    endpoints = [endpoint for family in providers for endpoint in family.endpoints()]
+    return ServerMethods(endpoints, coordinates, federation, connect_switch, replication, blocking)
 
 
 def _make_history_service(core: Core, blocking: BlockingQueries, consistency: Consistency, *, lists: bool) -> History:

@@ -21,8 +21,8 @@ from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lif
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, PROBLEM_MESSAGES, is_external
 
-CA_WARNED_S = 28 * 86_400.0
-CA_WARNED_SHARE = 0.25
+CA_EXPIRY_WARNING_S = 28 * 86_400.0
+CA_EXPIRY_WARNING_FRACTION = 0.25
 """The expiry warning for a short-lived certificate starts when this fraction of its lifetime remains.
 
 An intermediate is normally renewed at the halfway point.
@@ -38,8 +38,8 @@ class ServerObserver:
         self,
         core: Core,
         server_states: Callable[[], Mapping[str, ServerState]],
-        divergence: Callable[[], tuple[str, ...]],
-        enrolling: ServerEnrollment | None,
+        find_divergence: Callable[[], tuple[str, ...]],
+        enrollment: ServerEnrollment | None,
         peering: PeeringSwitch,
         quota_status: Callable[[], QuotaStatus | None],
         ca_error: Callable[[], str],
@@ -47,10 +47,10 @@ class ServerObserver:
         self._ca_error = ca_error
         self._quota_status = quota_status
         self._peering = peering
-        self._enrolling = enrolling
+        self._enrolling = enrollment
         self._core = core
         self._server_states = server_states
-        self._find_divergence = divergence
+        self._find_divergence = find_divergence
         self._next_scan_at = 0.0
         self._scanned_index = -1
         self._enrolled_names: tuple[str, ...] = ()
@@ -151,16 +151,18 @@ def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
     root = next((root for root in store.tables.ca_roots.scan() if root.active), None)
     if root is None or root.not_after.is_zero:
         return
-    spans: dict[str, tuple[float, float]] = {"root": (root.not_before.unix_seconds, root.not_after.unix_seconds)}
+    validity_periods: dict[str, tuple[float, float]] = {
+        "root": (root.not_before.unix_seconds, root.not_after.unix_seconds)
+    }
     if root.intermediate_certs:
         from pyconsul_agent.server.ca.certificates import intermediate_validity, key_id
 
         # If the root signs directly, this list holds only its cross-signed copies, which are meant to expire.
-        if key_id(root.root_cert) != root.signing_key_id and any(span := intermediate_validity(root)):
-            spans["intermediate"] = span
-    for name, (valid_from, valid_until) in spans.items():
-        warned_s = min(CA_WARNED_S, CA_WARNED_SHARE * (valid_until - valid_from))
-        yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", valid_from, valid_until, warned_s)
+        if key_id(root.root_cert) != root.signing_key_id and any(validity_period := intermediate_validity(root)):
+            validity_periods["intermediate"] = validity_period
+    for name, (valid_from, valid_until) in validity_periods.items():
+        warning_period_s = min(CA_EXPIRY_WARNING_S, CA_EXPIRY_WARNING_FRACTION * (valid_until - valid_from))
+        yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", valid_from, valid_until, warning_period_s)
 
 
 def unattended_nodes(store: Store) -> Steps[dict[str, str]]:

@@ -58,7 +58,7 @@ class QueryCache:
         """Shared results by `query_key`, and the others by that key and the caller's permissions."""
 
     def wrap(
-        self, method: Method[Any, Any], request: Any, rights: Authorizer, query: Query, view: type[View] = View
+        self, method: Method[Any, Any], request: Any, authorizer: Authorizer, query: Query, view: type[View] = View
     ) -> Callable[[WatchSet], Any]:
         """Prepare a query for `Blocking.run`, like `on_frozen_view`.
 
@@ -69,36 +69,38 @@ class QueryCache:
         source = getattr(request, "source", None)
         is_sorted = source is not None and source.node
         if peer or is_sorted or not self._is_enabled or (key := query_key(method, request)) is None:
-            return on_frozen_view(self._store, rights, query, view, peer=peer)
-        return partial(self._run, key, rights, query, view)
+            return on_frozen_view(self._store, authorizer, query, view, peer=peer)
+        return partial(self._run, key, authorizer, query, view)
 
     def clear(self) -> None:
         """Release all entries."""
         self._results.clear()
 
-    def _run(self, key: Hashable, rights: Authorizer, query: Query, view: type[View], watch: WatchSet) -> Any:
+    def _run(self, key: Hashable, authorizer: Authorizer, query: Query, view: type[View], watch: WatchSet) -> Any:
         store = self._store
         cached_result = self._results.get(key)
         if (
             cached_result is not None
             and cached_result.log.is_current(store)
-            and self._sees_all(rights, view, cached_result)
+            and self._sees_all(authorizer, view, cached_result)
         ):
             return cached_result.serve(watch)
-        private = self._results.get((key, rights))
-        if private is not None and private.log.is_current(store):
-            return private.serve(watch)
-        if cached_result is None and private is None and not self._results.admits(key):
-            return on_frozen_view(store, rights, query, view)(watch)
+        private_result = self._results.get((key, authorizer))
+        if private_result is not None and private_result.log.is_current(store):
+            return private_result.serve(watch)
+        if cached_result is None and private_result is None and not self._results.admits(key):
+            return on_frozen_view(store, authorizer, query, view)(watch)
         log, query_watch = ReadLog(store), WatchSet()
-        reply = on_frozen_view(cast(Store, RecordingStore(store, log)), rights, query, view)(query_watch)
+        reply = on_frozen_view(cast(Store, RecordingStore(store, log)), authorizer, query, view)(query_watch)
 
         def keep(reply: QueryMeta) -> QueryMeta:
             result = _CachedResult(reply, log, query_watch)
             # A query in slices reads frozen tables. If a commit or a restore has changed its rows in the meantime, the
             # reply is right for this request, but for no later one.
             if log.is_current(store):
-                self._results.put(key if self._sees_all(rights, view, result) else (key, rights), result, log.size)
+                self._results.put(
+                    key if self._sees_all(authorizer, view, result) else (key, authorizer), result, log.size
+                )
             return result.serve(watch)
 
         def keep_when_finished(steps: Steps[QueryMeta]) -> Steps[QueryMeta]:
@@ -106,19 +108,19 @@ class QueryCache:
 
         return keep(reply) if isinstance(reply, QueryMeta) else keep_when_finished(reply)
 
-    def _sees_all(self, rights: Authorizer, view: type[View], result: _CachedResult) -> bool:
+    def _sees_all(self, authorizer: Authorizer, view: type[View], result: _CachedResult) -> bool:
         """Return whether the reads of a current result have the same results in this caller's view of the store."""
-        filtered_names = filtered_tables(rights, cast(Hashable, view))
+        filtered_names = filtered_tables(authorizer, cast(Hashable, view))
         if filtered_names.isdisjoint(result.log.tables):
             return True
-        sees_all = result.viewers.get(rights)
+        sees_all = result.viewers.get(authorizer)
         if sees_all is None:
             sees_all = all(
-                sees_same_results(self._store, rights, view, name, table_reads)
+                sees_same_results(self._store, authorizer, view, name, table_reads)
                 for name, table_reads in result.log.tables.items()
                 if name in filtered_names
             )
             if len(result.viewers) >= PERMISSION_SETS_MAX:
                 result.viewers.clear()
-            result.viewers[rights] = sees_all
+            result.viewers[authorizer] = sees_all
         return sees_all

@@ -27,13 +27,13 @@ class RestoreRecord:
         core: Core,
         tokens: TokenResolver,
         enrollment: ServerEnrollment | None,
-        prove: Callable[[], Awaitable[None]],
+        wait_until_current: Callable[[], Awaitable[None]],
         problems: ProblemMonitor,
     ) -> None:
         self._core = core
         self._tokens = tokens
         self._enrollment = enrollment
-        self._wait_until_current = prove
+        self._wait_until_current = wait_until_current
         self._problem_monitor = problems
         self._log = core.log.named("snapshot")
 

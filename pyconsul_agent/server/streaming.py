@@ -79,10 +79,12 @@ class Streaming:
             subscriptions = Subscriptions(
                 self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._is_settled, self._store
             )
-            unary = peering_methods(self.call_peering) if self._call else {}
+            unary_methods = peering_methods(self.call_peering) if self._call else {}
             if self._call:
-                unary[PATH] = partial(transfer_leader, self.transfer_leader, self._datacenter)
-            self._server = GRPCServer(self._clock, self._log, {subscribe.PATH: subscriptions.serve}, unary=unary)
+                unary_methods[PATH] = partial(transfer_leader, self.transfer_leader, self._datacenter)
+            self._server = GRPCServer(
+                self._clock, self._log, {subscribe.PATH: subscriptions.serve}, unary=unary_methods
+            )
         await self._server.serve(reader, writer, peer)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
@@ -90,8 +92,8 @@ class Streaming:
         from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
         assert self._call is not None, "operator requests require an RPC dispatcher"
-        by_rpc = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
-        await transfer(by_rpc, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
+        rpc_call = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
+        await transfer(rpc_call, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a peering method on the leader, whether pyconsul or Consul. Raises RPCError."""

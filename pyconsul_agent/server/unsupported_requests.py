@@ -28,8 +28,8 @@ def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     """
     if method.name == methods.KVS_APPLY.name or not (method.write or _SELECTOR_PATTERN(body)):
         return decode(method.request, body)  # KV writes have the same fields in every version
-    request, unknown = build_noting_unknown(method.request, unpack(body))
-    names = [name for name in unknown if method.write or name.endswith(SELECTOR_FIELDS)]
+    request, unknown_fields = build_noting_unknown(method.request, unpack(body))
+    names = [name for name in unknown_fields if method.write or name.endswith(SELECTOR_FIELDS)]
     if names:
         raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_FIELDS_MAX])}")
     return request

@@ -24,10 +24,12 @@ from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 
 
-def authorize_stored_service(authorizer: Authorizer, service: str, asked_as: str = "") -> None:
-    """Require write access to a stored service. If the caller may not read its name, the error shows `asked_as`."""
+def authorize_stored_service(authorizer: Authorizer, service: str, requested_name: str = "") -> None:
+    """Require write access to a stored service. If its name is not readable, the error shows `requested_name`."""
     require_allowed(
-        authorizer.service_write(service), "service:write", service if authorizer.service_read(service) else asked_as
+        authorizer.service_write(service),
+        "service:write",
+        service if authorizer.service_read(service) else requested_name,
     )
 
 
@@ -101,8 +103,8 @@ def _can_write_service(store: Store, authorizer: Authorizer, name: str) -> bool:
     """
     if not authorizer.service_write(name):
         return False
-    first = store.tables.services.first("name", fold(name))
-    if first is None or first.service.service == name:
+    first_row = store.tables.services.first("name", fold(name))
+    if first_row is None or first_row.service.service == name:
         return True
     stored_names = {row.service.service for row in store.tables.services.lookup("name", fold(name))}
     return name in stored_names or all(map(authorizer.service_write, stored_names))

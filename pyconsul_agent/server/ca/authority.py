@@ -43,7 +43,7 @@ from pyconsul_agent.server.protocols import HTTPCall
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime, seconds
 from pyconsul_agent.structs.connect_ca import CAConfiguration, CAConsulProviderState, CARequest, CARoot, trust_domain
 
-FAILURE_KEPT_S = 1.5
+FAILURE_CACHE_S = 1.5
 
 
 class Authority:
@@ -53,17 +53,17 @@ class Authority:
         self,
         tables: CATables,
         primary: PrimaryCA | None,
-        http: HTTPCall | None,
+        http_call: HTTPCall | None,
         config: ServerConfig,
         env: Env,
         log: Log,
-        agreed_ns: Callable[[], int],
+        agreed_time_ns: Callable[[], int],
     ) -> None:
-        """Create the authority. `agreed_ns` returns the time that decides when old roots are pruned."""
-        self._agreed_time_ns = agreed_ns
+        """Create the authority. `agreed_time_ns` returns the time that decides when old roots are pruned."""
+        self._agreed_time_ns = agreed_time_ns
         self._tables = tables
         self._primary = primary
-        self._http = http
+        self._http = http_call
         defaults = NEWER_DEFAULTS if config.presented.extended_ca_defaults else {}
         self._initial_config = lambda: initial_configuration(
             config.ca_provider, {**defaults, **config.ca_config}, env.files
@@ -111,12 +111,12 @@ class Authority:
                 )
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
-                self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_KEPT_S
+                self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_CACHE_S
                 raise
             kind = "secondary" if self._primary else "primary"
             self._log.info(f"initialized {kind} datacenter CA with provider", provider=config.provider)
 
-    async def configure(self, wanted: CAConfiguration) -> None:
+    async def configure(self, new_config: CAConfiguration) -> None:
         """Replace the configuration, and also the signing key if the key, key type or provider changes."""
         async with self._lock_for_change():
             await self._tables.barrier()
@@ -127,13 +127,13 @@ class Authority:
                     stored_config, config={**(stored_config.config or {}), name: DEFAULT_CONFIG[name]}
                 )
                 await self._tables.apply(CARequest(op="set-config", config=full_config))
-            if wanted.state and wanted.state != (stored_config.state if stored_config else None):
+            if new_config.state and new_config.state != (stored_config.state if stored_config else None):
                 raise RPCError("Provider State is read-only. It must be omitted or identical to the current value")
-            if await self._keeps_key(wanted):
-                await self._tables.apply(CARequest(op="set-config", config=self._prepare_check_and_set(wanted)))
+            if await self._keeps_key(new_config):
+                await self._tables.apply(CARequest(op="set-config", config=self._prepare_check_and_set(new_config)))
                 self._log.info("CA provider config updated")
             else:
-                await self._replace_signing_key(wanted)
+                await self._replace_signing_key(new_config)
 
     async def maintain(self) -> None:
         """Do any maintenance that is due: prune old roots, renew the intermediate, and follow the primary's root."""
@@ -181,11 +181,11 @@ class Authority:
     async def _prune_old_roots(self) -> None:
         """Delete roots that have been inactive for twice the leaf certificate TTL."""
         (index, roots), (_, _, provider) = self._tables.roots(), self.active()
-        before = self._agreed_time_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
+        cutoff = self._agreed_time_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
         retained_roots = tuple(
             root
             for root in roots
-            if root.active or root.rotated_out_at.is_zero or root.rotated_out_at.unix_seconds > before
+            if root.active or root.rotated_out_at.is_zero or root.rotated_out_at.unix_seconds > cutoff
         )
         if len(retained_roots) < len(roots):
             await self._tables.apply(CARequest(op="set-roots", index=index, roots=retained_roots))
@@ -198,20 +198,26 @@ class Authority:
         )
         if stored_config is None or root is None or stored_config.provider != new_config.provider:
             return False
-        before, after = decode_settings(stored_config), provider.settings
+        old_settings, new_settings = decode_settings(stored_config), provider.settings
         # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
-        same_kind = after.key_kind == before.key_kind
+        same_kind = new_settings.key_kind == old_settings.key_kind
         if self._primary is None and provider.root_signs_leaves:
-            same_kind |= bool(after.private_key) or after.key_kind == (root.private_key_type, root.private_key_bits)
-        same_key = (before.private_key, before.root_cert) == (after.private_key, after.root_cert)
+            same_kind |= bool(new_settings.private_key) or new_settings.key_kind == (
+                root.private_key_type,
+                root.private_key_bits,
+            )
+        same_key = (old_settings.private_key, old_settings.root_cert) == (
+            new_settings.private_key,
+            new_settings.root_cert,
+        )
         return same_key and same_kind and await provider.can_sign(root)
 
     async def _replace_signing_key(self, new_config: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
         provider, config = self._provider_for(new_config), self._prepare_check_and_set(new_config)
-        (index, known_roots), old = self._tables.roots(), self._tables.active_root()
+        (index, known_roots), old_root = self._tables.roots(), self._tables.active_root()
         if self._primary is None:
-            root, pair = await self._root_from_provider(provider, config, old)
+            root, pair = await self._root_from_provider(provider, config, old_root)
         else:
             primary_roots = await self._primary.roots()
             config = replace(config, cluster_id=primary_roots.trust_domain.removesuffix(".consul"))
@@ -229,28 +235,28 @@ class Authority:
         )
         retired_roots = [self._retire_root(other_root) for other_root in known_roots if other_root.id != root.id]
         await self._tables.replace_ca(index, (*retired_roots, with_intermediate(root, intermediate)), config, key)
-        if old is not None:
-            done = "CA signing key renewed" if old.id == root.id else "CA rotated to new root"
-            self._log.info(f"{done} under provider", provider=config.provider)
+        if old_root is not None:
+            message = "CA signing key renewed" if old_root.id == root.id else "CA rotated to new root"
+            self._log.info(f"{message} under provider", provider=config.provider)
 
     async def _root_from_provider(
-        self, provider: Provider, config: CAConfiguration, old: CARoot | None
+        self, provider: Provider, config: CAConfiguration, old_root: CARoot | None
     ) -> tuple[CARoot, KeyPair]:
         pair = await provider.root(trust_domain(config.cluster_id))
         root = root_row(pair.certificate, config.provider, config.cluster_id, self.now())
-        if old is not None and old.id == root.id:
-            return replace(old, root_cert=root.root_cert + pair.issuers) if pair.issuers else old, pair
+        if old_root is not None and old_root.id == root.id:
+            return replace(old_root, root_cert=root.root_cert + pair.issuers) if pair.issuers else old_root, pair
         root_pem, root = root.root_cert, replace(root, root_cert=root.root_cert + pair.issuers)
         check_new_root(root.root_cert, trust_domain(config.cluster_id))
-        if old is None or config.force_without_cross_signing:
+        if old_root is None or config.force_without_cross_signing:
             return root, pair
         # Both roots chain to the same external CA, so no cross-signing is needed.
-        if pair.issuers and is_issued_under(root_pem, old):
+        if pair.issuers and is_issued_under(root_pem, old_root):
             return replace(root, intermediate_certs=(root_pem,)), pair
         try:
             _, _, current = self.active()
-            cross_signed_cert = await current.cross_sign(old, root_pem)
-            check_intermediate(cross_signed_cert, old, self.now())
+            cross_signed_cert = await current.cross_sign(old_root, root_pem)
+            check_intermediate(cross_signed_cert, old_root, self.now())
         except (RPCError, ValueError) as error:
             raise RPCError(
                 f"the current CA cannot cross-sign ({error}); set ForceWithoutCrossSigning to skip it"

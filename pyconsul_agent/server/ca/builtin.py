@@ -18,7 +18,7 @@ from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
 
-CROSS_SIGNED_S = 7 * 24 * 3600
+CROSS_SIGNED_TTL_S = 7 * 24 * 3600
 
 Signer = tuple[issuing.Key, x509.Certificate]
 
@@ -103,10 +103,10 @@ class BuiltinProvider:
         )
         return issuing.issue(template, *signer)
 
-    async def cross_sign(self, root: CARoot, successor: str) -> str:
+    async def cross_sign(self, root: CARoot, successor_pem: str) -> str:
         signer, serial = await self._load_signer(root), await self._tables.next_serial()
         return issuing.cross_sign(
-            issuing.load_certificate(successor), serial, self._validity_period(CROSS_SIGNED_S), *signer
+            issuing.load_certificate(successor_pem), serial, self._validity_period(CROSS_SIGNED_TTL_S), *signer
         )
 
     async def refresh(self) -> float:
@@ -133,8 +133,8 @@ class BuiltinProvider:
         return await self._worker_thread(lambda: issuing.make_key(*self.settings.key_kind))
 
     def _validity_period(self, span_s: float) -> tuple[datetime, datetime]:
-        begin = self._now() - CLOCK_SKEW_S
-        return datetime.fromtimestamp(begin, UTC), datetime.fromtimestamp(begin + int(span_s), UTC)
+        not_before = self._now() - CLOCK_SKEW_S
+        return datetime.fromtimestamp(not_before, UTC), datetime.fromtimestamp(not_before + int(span_s), UTC)
 
     def _now(self) -> int:
         return self._clock.wall_ns() // NANOSECONDS_PER_SECOND

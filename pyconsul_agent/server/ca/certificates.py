@@ -36,9 +36,9 @@ def leaf_name(identity: Identity) -> str:
     return re.sub("[^a-z0-9]", "", identity.name.lower())[: COMMON_NAME_MAX - len(suffix)] + suffix
 
 
-def ca_name(provider: str, trust_domain: str, uuid: str, *, is_root: bool) -> str:
-    """Return the common name for a CA certificate. `uuid` distinguishes it from earlier ones."""
-    return f"{'pri' if is_root else 'sec'}-{uuid[:8]}.{provider}.ca.{trust_domain[:8]}.consul"
+def ca_name(provider: str, trust_domain: str, new_uuid: str, *, is_root: bool) -> str:
+    """Return the common name for a CA certificate. `new_uuid` distinguishes it from earlier ones."""
+    return f"{'pri' if is_root else 'sec'}-{new_uuid[:8]}.{provider}.ca.{trust_domain[:8]}.consul"
 
 
 def check_key_strength(key: CertificatePublicKeyTypes) -> None:
@@ -77,11 +77,11 @@ def check_new_root(text: str, trust_domain: str) -> None:
         raise ValueError("the extended key usage of the root certificate must include serverAuth and clientAuth")
     if (constraints := issuing.find_extension(root, x509.NameConstraints)) is None:
         return
-    common = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL treats this as a DNS name
+    common_name = leaf_name(Identity(trust_domain, "", "service"))  # OpenSSL treats this as a DNS name
     for kind, label, name in (
         (x509.UniformResourceIdentifier, "URI host", trust_domain),
-        (x509.DNSName, "DNS name", common),
-        (x509.DirectoryName, "subject", f"CN={common}"),
+        (x509.DNSName, "DNS name", common_name),
+        (x509.DirectoryName, "subject", f"CN={common_name}"),
     ):
         permitted_matches, excluded_matches = (
             [_is_in_subtree(name, subtree) for subtree in subtrees or () if isinstance(subtree, kind)]
@@ -115,9 +115,9 @@ def check_intermediate(text: str, root: CARoot, now: int) -> None:
 
 def issuers_in(chain: str, leaf_pem: str) -> str:
     """Return the certificates in `chain` other than `leaf_pem`."""
-    first = issuing.load_certificate(leaf_pem)
+    leaf = issuing.load_certificate(leaf_pem)
     return "".join(
-        issuing.certificate_pem(certificate) for certificate in _load_certificates(chain) if certificate != first
+        issuing.certificate_pem(certificate) for certificate in _load_certificates(chain) if certificate != leaf
     )
 
 

@@ -36,10 +36,10 @@ def parse_leaf_csr(text: str, server_name: Callable[[str], str]) -> SigningReque
         if not HOST_PATTERN.fullmatch(host):
             raise ValueError(f"CSR SAN contains an invalid name: {quote(host)}")
         # compat: agents with auto_encrypt trust this CA, and would mistake the holder of such a name for a server.
-        first, _, rest = host.lower().rstrip(".").partition(".")
-        second = rest.partition(".")[0]
-        has_server_label = first == "server" or (first == "*" and second != "ingress")
-        if has_server_label and f"server.{rest}" == server_name(second).lower():
+        first_label, _, other_labels = host.lower().rstrip(".").partition(".")
+        second_label = other_labels.partition(".")[0]
+        has_server_label = first_label == "server" or (first_label == "*" and second_label != "ingress")
+        if has_server_label and f"server.{other_labels}" == server_name(second_label).lower():
             raise ValueError(f"CSR SAN contains a name that is reserved for servers: {host}")
     return SigningRequest(parse_csr_identity(uri), key, hosts, text)
 

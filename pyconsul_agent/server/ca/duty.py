@@ -89,8 +89,10 @@ class CADuty:
             return
         # This is a stale read on a follower. Ask the leader to create the CA, and wait for it to be replicated.
         await self._remote(CONNECT_CA_ROOTS, DCSpecificRequest(datacenter=core.config.datacenter))
-        arrival = DCSpecificRequest(allow_stale=True, min_query_index=1, max_query_time=duration(REPLICATION_WAIT_S))
-        await self._blocking.run(arrival, lambda watch: QueryMeta(index=connect_ca.roots(core.store, watch)[0]))
+        wait_request = DCSpecificRequest(
+            allow_stale=True, min_query_index=1, max_query_time=duration(REPLICATION_WAIT_S)
+        )
+        await self._blocking.run(wait_request, lambda watch: QueryMeta(index=connect_ca.roots(core.store, watch)[0]))
 
     async def establish(self) -> None:
         """Try once to create the CA, if that needs no external service. A failure does not prevent leadership."""
@@ -152,14 +154,14 @@ class CADuty:
 
     async def _attempt(self) -> bool:
         """Create or maintain the CA, and return whether that succeeded."""
-        exists = self._has_active_root()
+        has_root = self._has_active_root()
         try:
-            if exists and (not self._is_self_contained() or len(self._core.store.tables.ca_roots) > 1):
+            if has_root and (not self._is_self_contained() or len(self._core.store.tables.ca_roots) > 1):
                 await self.authority.maintain()
-            elif not exists and (not self._core.config.ca_on_demand or self._tables.config() is not None):
+            elif not has_root and (not self._core.config.ca_on_demand or self._tables.config() is not None):
                 await self.authority.initialize()
         except Exception as error:  # no error may stop the maintenance loop
-            self._log_failure_change(MAINTENANCE_FAILED if exists else CREATION_FAILED, error)
+            self._log_failure_change(MAINTENANCE_FAILED if has_root else CREATION_FAILED, error)
             return False
         self._log_failure_change(CREATION_FAILED, None)
         self._log_failure_change(MAINTENANCE_FAILED, None)
@@ -173,14 +175,14 @@ class CADuty:
         root = self._tables.active_root()
         if root is None or root.not_after.is_zero:
             return
-        days = (root.not_after.unix_seconds - self._core.env.clock.wall_ns() // NANOSECONDS_PER_SECOND) // DAY_S
-        if days >= EXPIRY_WARNING_DAYS or self._last_expiry_warning == (root.id, days):
+        days_left = (root.not_after.unix_seconds - self._core.env.clock.wall_ns() // NANOSECONDS_PER_SECOND) // DAY_S
+        if days_left >= EXPIRY_WARNING_DAYS or self._last_expiry_warning == (root.id, days_left):
             return
-        self._last_expiry_warning = root.id, days
-        if days < 0:
+        self._last_expiry_warning = root.id, days_left
+        if days_left < 0:
             self._log.error("The Connect CA root has expired: rotate it with -force-without-cross-signing")
         else:
-            self._log.warn("The Connect CA root expires soon: rotate it", days=days)
+            self._log.warn("The Connect CA root expires soon: rotate it", days=days_left)
 
     async def _wait_for_maintenance(self, index: int) -> int:
         """Wait for the maintenance interval, or until the primary's roots pass `index`. Return their index."""

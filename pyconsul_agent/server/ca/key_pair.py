@@ -22,8 +22,8 @@ def check_key_pair(certificate: str, private_key: str) -> None:
     if isinstance(key, RSAPrivateKey) and key.key_size < RSA_BITS_MIN:
         raise RPCError(f"key length must be at least {RSA_BITS_MIN} bits")
     try:
-        public = x509.load_pem_x509_certificate(certificate.encode()).public_key()
+        public_key = x509.load_pem_x509_certificate(certificate.encode()).public_key()
     except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
         raise RPCError("failed to parse certificate PEM") from None
-    if public != key.public_key():
+    if public_key != key.public_key():
         raise RPCError("tls: private key does not match public key")

@@ -22,15 +22,15 @@ class SigningLimiter:
         self._slot_freed = asyncio.Event()
 
     @asynccontextmanager
-    async def wait_turn(self, per_second: float, concurrent: int) -> AsyncIterator[None]:
+    async def wait_turn(self, per_second: float, concurrent_max: int) -> AsyncIterator[None]:
         """Wait for a turn to sign. A limit of 0 is disabled.
 
         Raises RPCError if the wait would exceed `SIGNING_WAIT_MAX_S`.
         """
         if per_second > 0:
             await self._pace(1 / per_second)
-        elif concurrent > 0:
-            await self._wait_for_slot(concurrent)
+        elif concurrent_max > 0:
+            await self._wait_for_slot(concurrent_max)
         self._running_count += 1
         try:
             yield

@@ -44,7 +44,7 @@ class Provider(Protocol):
     async def sign_intermediate(self, root: CARoot, trust_domain: str, csr: str) -> str:
         """Sign an intermediate CA certificate that may issue only leaves."""
 
-    async def cross_sign(self, root: CARoot, successor: str) -> str:
+    async def cross_sign(self, root: CARoot, successor_pem: str) -> str:
         """Sign the next root as an intermediate of this one, for peers that trust only this one."""
 
     async def refresh(self) -> float:

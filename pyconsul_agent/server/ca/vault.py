@@ -25,7 +25,7 @@ from pyconsul_agent.structs.connect_ca import CARoot
 
 LEAF_ROLE = "pyconsul-leaf"
 """The Vault role for leaf certificates. Unlike Consul's `leaf-cert` role, it uses only the public key from a CSR."""
-NO_ISSUER, NO_MOUNT = 400, 404
+NO_ISSUER_STATUS, NO_MOUNT_STATUS = 400, 404
 
 
 class VaultProvider:
@@ -34,11 +34,17 @@ class VaultProvider:
     root_signs_leaves = False
 
     def __init__(
-        self, settings: CASettings, api: VaultAPI, uuid: Callable[[], str], now: Callable[[], int], *, is_primary: bool
+        self,
+        settings: CASettings,
+        api: VaultAPI,
+        new_uuid: Callable[[], str],
+        now: Callable[[], int],
+        *,
+        is_primary: bool,
     ) -> None:
         self.settings = settings
         self._api = api
-        self._new_uuid = uuid
+        self._new_uuid = new_uuid
         self._now = now
         self._is_primary = is_primary
         self._root, self._intermediate = settings.root_path.strip("/"), settings.intermediate_path.strip("/")
@@ -46,7 +52,7 @@ class VaultProvider:
 
     async def root(self, trust_domain: str) -> KeyPair:
         if root_pem := await self._ensure_mount(self._root, self.settings.root_ttl):
-            _, chain = await self._api.read(f"{self._root}/ca_chain", absent=(NO_ISSUER, NO_MOUNT))
+            _, chain = await self._api.read(f"{self._root}/ca_chain", absent=(NO_ISSUER_STATUS, NO_MOUNT_STATUS))
             return KeyPair(root_pem, issuers=issuers_in(chain, root_pem))
         fields = (
             self._ca_name_params(trust_domain, is_root=True)
@@ -66,8 +72,8 @@ class VaultProvider:
         await self._write_role()
         fields = self._ca_name_params(trust_domain, is_root=False) | self._key_params()
         signed_pem = await sign(await self._api.pem(f"{mount}/intermediate/generate/internal", "csr", **fields))
-        answer = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed_pem)
-        match answer.get("imported_issuers"):
+        response = await self._api.write(f"{mount}/intermediate/set-signed", certificate=signed_pem)
+        match response.get("imported_issuers"):
             # Since Vault 1.11, a mount can have several issuers, and keeps using the first by default.
             case [issuer, *_]:
                 await self._api.write(f"{mount}/config/issuers", default=issuer)
@@ -111,9 +117,9 @@ class VaultProvider:
         path = f"{await self._issuer_path(root)}/sign-intermediate"
         return await self._api.pem(path, "certificate", csr=csr, max_path_length=0, **fields)
 
-    async def cross_sign(self, root: CARoot, successor: str) -> str:
+    async def cross_sign(self, root: CARoot, successor_pem: str) -> str:
         path = f"{await self._issuer_path(root)}/sign-self-issued"
-        return await self._api.pem(path, "certificate", certificate=successor)
+        return await self._api.pem(path, "certificate", certificate=successor_pem)
 
     async def refresh(self) -> float:
         return await self._api.refresh()
@@ -138,13 +144,13 @@ class VaultProvider:
         return min(self.settings.leaf_ttl, duration(left_s)) if left_s > 0 else self.settings.leaf_ttl
 
     async def _mount_has_key(self, mount: str, wanted_key_id: str) -> bool:
-        _, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
+        _, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER_STATUS, NO_MOUNT_STATUS))
         return bool(ca_pem) and key_id(ca_pem) == wanted_key_id
 
     async def _ensure_mount(self, mount: str, ttl: Duration) -> str:
         """Create the mount if it is missing. Return its certificate, or an empty string if it has none."""
-        status, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER, NO_MOUNT))
-        if status == NO_MOUNT:
+        status, ca_pem = await self._api.read(f"{mount}/ca/pem", absent=(NO_ISSUER_STATUS, NO_MOUNT_STATUS))
+        if status == NO_MOUNT_STATUS:
             await self._api.write(f"sys/mounts/{mount}", type="pki", config={"max_lease_ttl": _format_ttl(ttl)})
         return ca_pem
 
@@ -154,8 +160,8 @@ class VaultProvider:
         It keeps Vault's default backdating, because Vault rejects a leaf that predates the intermediate.
         """
         # Vault rejects this if its operator manages the mount, in which case the mount's own limit applies.
-        tune = f"sys/mounts/{self._intermediate}/tune"
-        await self._api.write(tune, absent=(FORBIDDEN,), max_lease_ttl=_format_ttl(self.settings.intermediate_ttl))
+        tune_path = f"sys/mounts/{self._intermediate}/tune"
+        await self._api.write(tune_path, absent=(FORBIDDEN,), max_lease_ttl=_format_ttl(self.settings.intermediate_ttl))
         await self._api.write(
             f"{self._intermediate}/roles/{LEAF_ROLE}",
             allow_any_name=True,
@@ -177,5 +183,5 @@ class VaultProvider:
         return {"key_type": kind, "key_bits": bits}
 
 
-def _format_ttl(span: Duration) -> str:
-    return f"{int(seconds(span))}s"
+def _format_ttl(ttl: Duration) -> str:
+    return f"{int(seconds(ttl))}s"

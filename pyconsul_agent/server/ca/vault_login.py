@@ -11,9 +11,9 @@ from urllib.parse import quote
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.unsupported import Unsupported
 
-SECRET_FOLDERS = ("/var/run/secrets/", "/run/secrets/")
+SECRET_DIRECTORIES = ("/var/run/secrets/", "/run/secrets/")
 """The directories in which Kubernetes and Docker mount credentials."""
-KUBERNETES_TOKEN = "/var/run/secrets/kubernetes.io/serviceaccount/token"  # noqa: S105 -- a path
+KUBERNETES_TOKEN_PATH = "/var/run/secrets/kubernetes.io/serviceaccount/token"  # noqa: S105 -- a path
 FILE_PARAMETERS = {
     "approle": {"role_id_file_path": "role_id", "secret_id_file_path": "secret_id"},
     "jwt": {"path": "jwt"},
@@ -57,7 +57,7 @@ class AuthMethod(Record):
     @property
     def files(self) -> dict[str, str]:
         """The paths of the files to read, keyed by the login field that each one fills."""
-        params = {"token_path": KUBERNETES_TOKEN} | {key: value for key, value in self.params.items() if value}
+        params = {"token_path": KUBERNETES_TOKEN_PATH} | {key: value for key, value in self.params.items() if value}
         return {
             name: str(params[parameter])
             for parameter, name in FILE_PARAMETERS.get(self.type, {}).items()
@@ -71,17 +71,19 @@ class AuthMethod(Record):
         """
         body = {key: value for key, value in self.params.items() if key not in FILE_PARAMETERS.get(self.type, ())}
         body |= {name: text for name, path in self.files.items() if (text := read(path).strip())}
-        user = f"/{quote(str(body['username']), safe='')}" if "username" in REQUIRED_PARAMS[self.type] else ""
-        return f"auth/{self.mount_path}/login{user}", body
+        user_path = f"/{quote(str(body['username']), safe='')}" if "username" in REQUIRED_PARAMS[self.type] else ""
+        return f"auth/{self.mount_path}/login{user_path}", body
 
 
-def auth_method(given: object) -> AuthMethod | None:
+def auth_method(raw_method: object) -> AuthMethod | None:
     """Read the value of `AuthMethod`, from HCL or JSON; None if it is empty. Raises ValueError."""
-    if not given:
+    if not raw_method:
         return None
-    fields = {str(key).replace("_", "").lower(): value for key, value in _unwrap_hcl_block(given, "AuthMethod").items()}
-    if unknown := fields.keys() - {"type", "mountpath", "params"}:
-        raise ValueError(f"AuthMethod has an unknown key {min(unknown)}")
+    fields = {
+        str(key).replace("_", "").lower(): value for key, value in _unwrap_hcl_block(raw_method, "AuthMethod").items()
+    }
+    if unknown_keys := fields.keys() - {"type", "mountpath", "params"}:
+        raise ValueError(f"AuthMethod has an unknown key {min(unknown_keys)}")
     kind = str(fields.get("type") or "")
     if kind not in REQUIRED_PARAMS:
         raise ValueError(Unsupported.VAULT_LOGIN.refusal(kind))
@@ -102,10 +104,10 @@ def check_files(method: AuthMethod, allowed_paths: Collection[str]) -> None:
     An API caller can also set Vault's address, and could otherwise send any file on the server to any host.
     """
     for path in method.files.values():
-        if path not in allowed_paths and not posixpath.normpath(path).startswith(SECRET_FOLDERS):
+        if path not in allowed_paths and not posixpath.normpath(path).startswith(SECRET_DIRECTORIES):
             raise ValueError(
                 f"the auth method may not read {path}: name it in connect.ca_config of every server, "
-                f"or put it below {' or '.join(SECRET_FOLDERS)}"
+                f"or put it below {' or '.join(SECRET_DIRECTORIES)}"
             )
 
 

@@ -100,12 +100,12 @@ def check_service_meta(store: Store, node: str, service: NodeService, prefix: st
             raise RPCError(f"{prefix}Invalid Service Meta for node {node} and serviceID {service.id}: {problem}")
 
 
-def check_native_port(store: Store, gate: VersionGate, node: str, service: NodeService) -> None:
+def check_native_port(store: Store, version_gate: VersionGate, node: str, service: NodeService) -> None:
     """Reject a Connect-native service without a port, as newer Consul versions do.
 
     Raises RPCError, unless the service is already stored without a port.
     """
-    if gate.presented.native_service_needs_port and (problem := connect_native_problem(service)):
+    if version_gate.presented.native_service_needs_port and (problem := connect_native_problem(service)):
         stored_row = store.tables.services.get(service_key(node, service.id))
         if stored_row is None or not connect_native_problem(stored_row.service):
             raise RPCError(problem)
@@ -159,11 +159,13 @@ def validate_registration(request: RegisterRequest, *, newer_wording: bool = Fal
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
     service = None if request.service is None else validate_service(request.service, newer_wording=newer_wording)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
-    done = tuple(validate_check(check if check.node else replace(check, node=request.node)) for check in checks)
-    for check in done:
+    validated_checks = tuple(
+        validate_check(check if check.node else replace(check, node=request.node)) for check in checks
+    )
+    for check in validated_checks:
         if check.node != request.node and fold(check.node) == fold(request.node):  # later versions would apply it
             raise RPCError(f'check node "{check.node}" does not match node "{request.node}"')
-    return replace(request, service=service, check=None, checks=done or request.checks)
+    return replace(request, service=service, check=None, checks=validated_checks or request.checks)
 
 
 def _check_service_id_case(store: Store, request: RegisterRequest) -> None:
@@ -175,11 +177,11 @@ def _check_service_id_case(store: Store, request: RegisterRequest) -> None:
                 raise RPCError(f"Unknown service ID '{check.service_id}' for check ID '{check.check_id}'")
 
 
-def checks_to_delete_first(store: Store, gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
+def checks_to_delete_first(store: Store, version_gate: VersionGate, node: str, service_id: str) -> list[HealthCheck]:
     """Return the checks to delete before their instance, because a Consul server could not delete them together."""
     row = store.tables.services.get(service_key(node, service_id)) if service_id else None
     checks = [] if row is None else mixed_servers.case_mismatched_checks(store.tables, row)
-    return checks if checks and gate.own_refusal("") else []
+    return checks if checks and version_gate.own_refusal("") else []
 
 
 class Catalog(StoreService):
@@ -236,8 +238,8 @@ class Catalog(StoreService):
             later_wording=self._version_gate.presented.reworded_registration_errors,
         )
         for check in checks_to_delete_first(self._store, self._version_gate, request.node, request.service_id):
-            first = replace(request, service_id="", check_id=check.check_id)
-            await propose(self._proposer, CommandType.DEREGISTER, first)
+            check_request = replace(request, service_id="", check_id=check.check_id)
+            await propose(self._proposer, CommandType.DEREGISTER, check_request)
         await propose(self._proposer, CommandType.DEREGISTER, request)
         return Empty()
 
@@ -267,12 +269,13 @@ class Catalog(StoreService):
             index, services = yield from catalog.list_services(store, watch, request.node_meta_filters)
             return IndexedServices(index=index, services=services)
 
-        form = View if request.node_meta_filters else NameView
+        view_type = View if request.node_meta_filters else NameView
         return self._blocking.run(
-            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, caller.authorizer, query, form)
+            request,
+            self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, caller.authorizer, query, view_type),
         )
 
-    def _filtered_services(self, request: DCSpecificRequest, rights: Authorizer) -> Read[IndexedServices]:
+    def _filtered_services(self, request: DCSpecificRequest, authorizer: Authorizer) -> Read[IndexedServices]:
         """List the names and tags of the instances that match the filter."""
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedServices]:
@@ -284,7 +287,7 @@ class Catalog(StoreService):
             return IndexedServices(index=index, services=services)
 
         return self._blocking.run(
-            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, rights, query)
+            request, self._blocking.cache.wrap(methods.CATALOG_LIST_SERVICES, request, authorizer, query)
         )
 
     @query_handler(methods.CATALOG_SERVICE_LIST, NameView)

@@ -36,7 +36,9 @@ def with_external_markers(store: Store, node: str, meta: Meta) -> Meta:
     return {**{key: stored_meta[key] for key in (EXTERNAL_NODE, EXTERNAL_PROBE) if key in stored_meta}, **(meta or {})}
 
 
-def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]) -> None:
+def check_storable(
+    store: Store, version_gate: VersionGate, node: str, meta: Meta, checks: Iterable[HealthCheck]
+) -> None:
     """Raise RPCError for an external node's check that would not run as it is defined.
 
     `meta` is the node's new metadata, or None if it is unchanged. compat: Consul drops these fields.
@@ -51,7 +53,7 @@ def check_storable(store: Store, gate: VersionGate, node: str, meta: Meta, check
                 f'check "{check.check_id or check.name}": the catalog cannot store thresholds; '
                 "set success_before_passing and failures_before_critical in the agents' external_checks"
             )
-        if problem := unsupported_field_error(check, gate, ignored_fields=THRESHOLD_FIELDS):
+        if problem := unsupported_field_error(check, version_gate, ignored_fields=THRESHOLD_FIELDS):
             raise RPCError(problem)
 
 

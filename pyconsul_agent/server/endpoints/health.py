@@ -41,9 +41,9 @@ HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
 class Health(StoreService):
     """Reads checks by node, service or status, and instances with their checks."""
 
-    def __init__(self, store: Store, blocking: BlockingQueries, near: DistanceSorter) -> None:
+    def __init__(self, store: Store, blocking: BlockingQueries, distance_sorter: DistanceSorter) -> None:
         super().__init__(store, blocking)
-        self._distance_sorter = near
+        self._distance_sorter = distance_sorter
 
     def _checks_reply(
         self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, caller: ResolvedToken
@@ -69,8 +69,8 @@ class Health(StoreService):
             matches = yield from filter_rows(request.filter, ExternalCheck, rows)
             return IndexedExternalChecks(index=store.index(CHECKS, NODES), checks=matches)
 
-        at_once = replace(request, min_query_index=0)
-        return self._blocking.run(at_once, on_frozen_view(self._store, caller.authorizer, query))
+        nonblocking_request = replace(request, min_query_index=0)
+        return self._blocking.run(nonblocking_request, on_frozen_view(self._store, caller.authorizer, query))
 
     @query_handler(methods.HEALTH_NODE_CHECKS, View, use_cache=True)
     def node_checks(
@@ -100,9 +100,9 @@ class Health(StoreService):
         if request.health_filter_type and request.health_filter_type not in HEALTH_FILTERS:
             raise RPCError(f"unknown HealthFilterType {request.health_filter_type}")
         index, rows = yield from self._instances(store, request, watch)
-        if healthy := HEALTH_FILTERS.get(request.health_filter_type):
+        if status_filter := HEALTH_FILTERS.get(request.health_filter_type):
             rows = yield from filter_in_slices(
-                rows, lambda row: all(healthy(check.status) for check in row.checks or ())
+                rows, lambda row: all(status_filter(check.status) for check in row.checks or ())
             )
         if request.merge_central_config:
             index = merged_index(store, index)

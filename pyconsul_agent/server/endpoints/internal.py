@@ -40,12 +40,12 @@ class Internal(StoreService):
         self,
         store: Store,
         blocking: BlockingQueries,
-        user_event: Callable[[str, bytes], None],
+        fire_user_event: Callable[[str, bytes], None],
         *,
         error_omits_segment: bool = False,
     ) -> None:
         super().__init__(store, blocking)
-        self._fire_user_event = user_event
+        self._fire_user_event = fire_user_event
         self._error_omits_segment = error_omits_segment
 
     @rpc_handler(methods.INTERNAL_EVENT_FIRE)

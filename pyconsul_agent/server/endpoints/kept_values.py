@@ -69,19 +69,23 @@ class KeptValuesSetting(RPCService):
         # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
         async with self._change_lock:
             await self._proposer.barrier()
-            before, after = self._current_setting(), new_setting.effective(self._config)
-            dropped_prefixes = tuple(prefix for prefix in before.prefixes if not prefix.startswith(after.prefixes))
+            old_setting, effective_setting = self._current_setting(), new_setting.effective(self._config)
+            dropped_prefixes = tuple(
+                prefix for prefix in old_setting.prefixes if not prefix.startswith(effective_setting.prefixes)
+            )
             if dropped_prefixes and not request.erase:
-                return KeptPrefixes(prefixes=before.prefixes, source=before.source, would_erase=dropped_prefixes)
+                return KeptPrefixes(
+                    prefixes=old_setting.prefixes, source=old_setting.source, would_erase=dropped_prefixes
+                )
             await KEPT_VALUES.put(self._proposer, new_setting)
-        prefix_texts = [prefix.decode(errors="replace") for prefix in after.prefixes]
+        prefix_texts = [prefix.decode(errors="replace") for prefix in effective_setting.prefixes]
         self._log.info(
             "updated the key prefixes whose values are kept in the journal",
             prefixes=str(prefix_texts),
             actor=current_actor() or UNKNOWN,
         )
         pending = await self._unconfirmed_servers(request.token)
-        return KeptPrefixes(prefixes=after.prefixes, source=after.source, pending=pending)
+        return KeptPrefixes(prefixes=effective_setting.prefixes, source=effective_setting.source, pending=pending)
 
 
 async def establish_setting(

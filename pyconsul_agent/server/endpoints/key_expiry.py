@@ -67,8 +67,8 @@ class ExpiringKeys(RPCService):
     @rpc_handler(KVS_EXPIRIES)
     async def expiries(self, request: KeyExpiryRequest, *, caller: ResolvedToken) -> IndexedKeyExpiries:
         """Return the timers of the selected keys that the caller may read."""
-        timers, rights = self._store.expiries, caller.authorizer
-        may_see = rights.key_list if request.recurse and self._key_list_policy else rights.key_read
+        timers, authorizer = self._store.expiries, caller.authorizer
+        may_see = authorizer.key_list if request.recurse and self._key_list_policy else authorizer.key_read
 
         def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:
             now, wall_ns, expiries = self._clock.monotonic(), self._clock.wall_ns(), []

@@ -65,15 +65,15 @@ class Keyrings(RPCService):
             raise RPCError(f"unknown keyring operation {request.operation!r}")
         if request.local_only or request.forwarded or self._wan is None:
             return KeyringResponses(responses=(await self._run_in_pool(self._lan, request, wan=False),))
-        answers = [
+        responses = [
             await self._run_in_pool(self._wan, request, wan=True),
             await self._run_in_pool(self._lan, request, wan=False),
         ]
         other_datacenters = [name for name in self._datacenters() if name != self._datacenter]
         remote_request = replace(request, forwarded=True)
         for reply in await asyncio.gather(*(self._call_datacenter(name, remote_request) for name in other_datacenters)):
-            answers += reply.responses or ()
-        return KeyringResponses(responses=tuple(answers))
+            responses += reply.responses or ()
+        return KeyringResponses(responses=tuple(responses))
 
     async def _run_in_pool(self, pool: KeyPool, request: KeyringRequest, *, wan: bool) -> KeyringResponse:
         response = KeyringResponse(wan=wan, datacenter=self._datacenter, messages={}, keys={}, primary_keys={})

@@ -53,7 +53,7 @@ WAKE_INTERVAL_S = 0.5
 FETCH_TIMEOUT_S = 8.0
 FINISH_TIMEOUT_S = 10.0
 PENDING_MAX = 1024
-SERVERS_SERVICE = "consul"
+CONSUL_SERVICE_NAME = "consul"
 
 
 class PendingOperation(MutableRecord, eq=False):
@@ -71,11 +71,11 @@ class PendingOperation(MutableRecord, eq=False):
 class NodeOperations(RPCService):
     """Relays maintenance and deregistration requests to agents. Each stays in memory only while its caller waits."""
 
-    def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, uuid: Callable[[], str]) -> None:
+    def __init__(self, store: Store, catalog: Catalog, lan: GossipPool, new_uuid: Callable[[], str]) -> None:
         self._store = store
         self._catalog = catalog
         self._lan = lan
-        self._new_uuid = uuid
+        self._new_uuid = new_uuid
         self._pending: dict[str, PendingOperation] = {}
 
     @rpc_handler(methods.ORDER_GIVE)
@@ -98,8 +98,10 @@ class NodeOperations(RPCService):
             order = replace(order, service_id=row.service.id, service_name=row.service.service)
 
         member = self._lan.member(node)
-        if member is not None and order.service_id == SERVERS_SERVICE:
-            return OrderOutcome(problem=f"The leader maintains the service {SERVERS_SERVICE}, which lists the servers.")
+        if member is not None and order.service_id == CONSUL_SERVICE_NAME:
+            return OrderOutcome(
+                problem=f"The leader maintains the service {CONSUL_SERVICE_NAME}, which lists the servers."
+            )
         if member is None or member.status is not MemberStatus.ALIVE:
             return await self._apply_without_agent(node, order, caller, has_agent=member is not None)
         if not self._supports_operations(member):
@@ -118,18 +120,18 @@ class NodeOperations(RPCService):
     @rpc_handler(methods.ORDER_TAKE)
     async def fetch(self, request: OrderRequest) -> Orders:
         """Return a node's pending maintenance and deregistration requests, once they are applied to the catalog."""
-        new = [
+        new_operations = [
             pending
             for pending in self._pending.values()
             if pending.node == request.node and not pending.fetched.is_set()
         ]
-        for pending in new:
+        for pending in new_operations:
             pending.fetched.set()
-        for pending in new:
+        for pending in new_operations:
             # If the agent received the order before the catalog write, its own sync could write the change first, under
             # its own token instead of the caller's. It must also not apply an order whose write then fails.
             await pending.decided.wait()
-        return Orders(orders=tuple(pending.order for pending in new if pending.is_in_catalog))
+        return Orders(orders=tuple(pending.order for pending in new_operations if pending.is_in_catalog))
 
     @rpc_handler(methods.ORDER_FINISH)
     async def finish(self, request: OrderReport) -> Empty:
@@ -190,17 +192,17 @@ class NodeOperations(RPCService):
             await self._catalog.register(RegisterRequest(node=node, skip_node_update=True, check=check), caller=caller)
 
 
-def _authorize(rights: Authorizer, node: str, order: Order, service_name: str) -> None:
+def _authorize(authorizer: Authorizer, node: str, order: Order, service_name: str) -> None:
     """Require the same permissions as the agent's own endpoints. Raises PermissionDenied.
 
     A missing service is only reported to callers that may read the node.
     """
     if not order.service_id:
-        require_allowed(rights.node_write(node), "node:write", node)
+        require_allowed(authorizer.node_write(node), "node:write", node)
     elif not service_name:
-        require_allowed(rights.node_read(node), "service:write", order.service_id)
+        require_allowed(authorizer.node_read(node), "service:write", order.service_id)
     else:
-        authorize_stored_service(rights, service_name, order.service_id)
+        authorize_stored_service(authorizer, service_name, order.service_id)
 
 
 async def _is_set_within(event: asyncio.Event, timeout_s: float) -> bool:
@@ -215,9 +217,9 @@ def _command(member: Member, order: Order) -> str:
     program = "pyconsul" if announced_release(member.tags) else "consul"
     if order.action == DEREGISTER:
         return shlex.join([program, "services", "deregister", f"-id={order.service_id}"])
-    words = [program, "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]
+    argv = [program, "maint", "-enable" if order.action == ENABLE_MAINTENANCE else "-disable"]
     if order.service_id:
-        words.append(f"-service={order.service_id}")
+        argv.append(f"-service={order.service_id}")
     if order.reason:
-        words.append(f"-reason={order.reason}")
-    return shlex.join(words)
+        argv.append(f"-reason={order.reason}")
+    return shlex.join(argv)

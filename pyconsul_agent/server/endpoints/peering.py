@@ -40,11 +40,13 @@ class Peerings(StoreService):
     ) -> IndexedExportedServiceList:
         """List the services that a mesh gateway offers to each peer."""
         index, by_peer = _exports(store, watch, with_chains=True)
-        lists = {
+        services_by_peer = {
             peer: tuple(ServiceName(name=name) for name in sorted(names) if caller.authorizer.service_read(name))
             for peer, names in sorted(by_peer.items())
         }
-        return IndexedExportedServiceList(index=index, services={peer: rows for peer, rows in lists.items() if rows})
+        return IndexedExportedServiceList(
+            index=index, services={peer: rows for peer, rows in services_by_peer.items() if rows}
+        )
 
     @query_handler(methods.INTERNAL_EXPORTED_SERVICES_FOR_PEER)
     def exported_to(

@@ -57,7 +57,7 @@ NEAR_CLIENT_IP = "_ip"
 HIDDEN = "<hidden>"
 """The placeholder for a token that the caller may not see."""
 APPLY_ERROR_PREFIX = "raft apply failed: "
-NEAREST_SOUGHT_MAX = 10
+SOURCE_NODE_SCAN_MAX = 10
 """How many sorted results are searched for the requesting node, which is then moved to the front."""
 
 Rows = list[CheckServiceNode]
@@ -192,17 +192,18 @@ class PreparedQueries(StoreService):
         )
         return query.id
 
-    def _authorize_write(self, rights: Authorizer, query: PreparedQuery) -> None:
+    def _authorize_write(self, authorizer: Authorizer, query: PreparedQuery) -> None:
         """Authorize a write by the query's name, or else by its session. compat: Consul skips this for unnamed ones."""
         if _has_name(query):
-            require_allowed(rights.query_write(query.name), "query:write", query.name)
+            require_allowed(authorizer.query_write(query.name), "query:write", query.name)
             return
         try:
             session = find_session(self._store, query.session)
         except RPCError:
             session = None  # the state machine rejects it with its own error
         require_allowed(
-            rights.sessions.highest >= WRITE if session is None else rights.session_write(session.node), "session:write"
+            authorizer.sessions.highest >= WRITE if session is None else authorizer.session_write(session.node),
+            "session:write",
         )
 
     @query_handler(methods.PREPARED_QUERY_GET)
@@ -226,19 +227,19 @@ class PreparedQueries(StoreService):
     async def execute(self, request: PreparedQueryExecuteRequest) -> PreparedQueryExecuteResponse:
         """Return the matching instances, shuffled or sorted by distance. Fail over if there are none locally."""
         query = self._resolve(request)
-        rights = await self._execution_rights(query, request)
+        authorizer = await self._execution_authorizer(query, request)
         rows = self._sort_instances(
-            await self._instances(query, rights, connect=request.connect), query, request, rights
+            await self._instances(query, authorizer, connect=request.connect), query, request, authorizer
         )
         rows = rows[: request.limit] if request.limit > 0 else rows
         reply = self._blocking.finish(self._reply(query, rows))
-        return reply if rows else await self._failover(query, request, reply, rights)
+        return reply if rows else await self._failover(query, request, reply, authorizer)
 
     @rpc_handler(methods.PREPARED_QUERY_EXECUTE_REMOTE)
     async def execute_remote(self, request: PreparedQueryExecuteRemoteRequest) -> PreparedQueryExecuteResponse:
         """Execute a query sent by another datacenter. The results are shuffled, and there is no further failover."""
-        rights = await self._execution_rights(request.query, request)
-        rows = await self._instances(request.query, rights, connect=request.connect)
+        authorizer = await self._execution_authorizer(request.query, request)
+        rows = await self._instances(request.query, authorizer, connect=request.connect)
         rows = rows[: request.limit] if request.limit > 0 else rows
         return self._blocking.finish(self._reply(request.query, rows))
 
@@ -274,7 +275,7 @@ class PreparedQueries(StoreService):
         except template.BadTemplate as error:
             raise RPCError(str(error)) from error
 
-    async def _instances(self, found: PreparedQuery, rights: Authorizer, *, connect: bool, peer: str = "") -> Rows:
+    async def _instances(self, found: PreparedQuery, authorizer: Authorizer, *, connect: bool, peer: str = "") -> Rows:
         connect = connect or found.service.connect
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedCheckServiceNodes]:
@@ -282,17 +283,17 @@ class PreparedQueries(StoreService):
             rows = yield from filter_in_slices(rows, lambda row: passes_filters(row, found.service))
             return IndexedCheckServiceNodes(nodes=tuple(rows))
 
-        read = on_frozen_view(self._store, rights, query, peer=peer)(WatchSet())
+        read = on_frozen_view(self._store, authorizer, query, peer=peer)(WatchSet())
         rows = list((read if isinstance(read, IndexedCheckServiceNodes) else await run_paced(read)).nodes or ())
         self._random.shuffle(rows)
         return rows
 
-    async def _execution_rights(self, query: PreparedQuery, request: QueryOptions) -> Authorizer:
+    async def _execution_authorizer(self, query: PreparedQuery, request: QueryOptions) -> Authorizer:
         """Return the permissions to run a query with: its stored token's if it has one, and otherwise the caller's."""
         return (await self._tokens.resolve(query.token or request.token)).authorizer
 
     def _sort_instances(
-        self, rows: Rows, query: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer
+        self, rows: Rows, query: PreparedQuery, request: PreparedQueryExecuteRequest, authorizer: Authorizer
     ) -> Rows:
         source = request.source
         node = source.node or query.service.near
@@ -300,18 +301,20 @@ class PreparedQueries(StoreService):
         if node == NEAR_AGENT:
             node = request.agent.node
         elif node == NEAR_CLIENT_IP:
-            node = self._node_name_at(source.ip, rights)
-        rows = self._distance_sorter.sort(replace(source, node=node, datacenter=datacenter), rows, _node_name, rights)
+            node = self._node_name_at(source.ip, authorizer)
+        rows = self._distance_sorter.sort(
+            replace(source, node=node, datacenter=datacenter), rows, _node_name, authorizer
+        )
         if node and datacenter == self._datacenter:
-            for position, row in enumerate(rows[:NEAREST_SOUGHT_MAX]):
+            for position, row in enumerate(rows[:SOURCE_NODE_SCAN_MAX]):
                 if _node_name(row) == node:
                     rows[0], rows[position] = row, rows[0]
                     break
         return rows
 
-    def _node_name_at(self, address: str, rights: Authorizer) -> str:
+    def _node_name_at(self, address: str, authorizer: Authorizer) -> str:
         """Return the name of the node with that address, or an empty string if there is none."""
-        rows = filtered_store(self._store, rights).tables.nodes.scan() if address else ()
+        rows = filtered_store(self._store, authorizer).tables.nodes.scan() if address else ()
         return next((row.node for row in rows if row.address == address), "")
 
     def _reply(self, query: PreparedQuery, rows: Sequence[CheckServiceNode]) -> PreparedQueryExecuteResponse:
@@ -324,16 +327,16 @@ class PreparedQueries(StoreService):
         query: PreparedQuery,
         request: PreparedQueryExecuteRequest,
         reply: PreparedQueryExecuteResponse,
-        rights: Authorizer,
+        authorizer: Authorizer,
     ) -> PreparedQueryExecuteResponse:
         """Try the query's failover datacenters and cluster peers in order, and return the first reply
         with instances.
         """
-        failovers, is_incomplete = 0, False
+        failover_count, is_incomplete = 0, False
         for target in failover_targets(query.service.failover, self._other_datacenters()):
-            failovers += 1
+            failover_count += 1
             if target.peer:
-                reply = await self._execute_at_peer(query, request, rights, target.peer)
+                reply = await self._execute_at_peer(query, request, authorizer, target.peer)
                 if reply.nodes:
                     break
                 continue
@@ -354,12 +357,12 @@ class PreparedQueries(StoreService):
                 continue
             if reply.nodes:
                 break
-        return replace(reply, failovers=failovers, is_incomplete=is_incomplete and not reply.nodes)
+        return replace(reply, failovers=failover_count, is_incomplete=is_incomplete and not reply.nodes)
 
     async def _execute_at_peer(
-        self, query: PreparedQuery, request: PreparedQueryExecuteRequest, rights: Authorizer, peer: str
+        self, query: PreparedQuery, request: PreparedQueryExecuteRequest, authorizer: Authorizer, peer: str
     ) -> PreparedQueryExecuteResponse:
-        rows = await self._instances(query, rights, connect=request.connect, peer=peer)
+        rows = await self._instances(query, authorizer, connect=request.connect, peer=peer)
         rows = rows[: request.limit] if request.limit > 0 else rows
         return self._blocking.finish(replace(self._reply(query, rows), datacenter="", peer_name=peer))
 
@@ -373,8 +376,8 @@ def failover_targets(failover: QueryDatacenterOptions, other_datacenters: Sequen
     """Return the failover targets in order: the nearest datacenters, then the named ones that exist, and
     named peers.
     """
-    nearest = other_datacenters[: failover.nearest_n] if failover.nearest_n > 0 else ()
-    targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest, *(failover.datacenters or ()))]
+    nearest_datacenters = other_datacenters[: failover.nearest_n] if failover.nearest_n > 0 else ()
+    targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest_datacenters, *(failover.datacenters or ()))]
     if not failover.datacenters:
         targets += failover.targets or ()
     return list(dict.fromkeys(target for target in targets if target.peer or target.datacenter in other_datacenters))

@@ -26,12 +26,14 @@ class RPCService:
 
     def __init_subclass__(cls) -> None:
         cls._declared = [
-            (name, make) for name, attribute in vars(cls).items() for make in getattr(attribute, "declared", ())
+            (name, make_endpoint)
+            for name, attribute in vars(cls).items()
+            for make_endpoint in getattr(attribute, "declared", ())
         ]
 
     def endpoints(self) -> list[Endpoint]:
         """Return the endpoints declared by this class's decorated methods."""
-        return [make(self, getattr(self, name)) for name, make in self._declared]
+        return [make_endpoint(self, getattr(self, name)) for name, make_endpoint in self._declared]
 
 
 class StoreService(RPCService):
@@ -47,7 +49,7 @@ def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
 
     def declare(function: FunctionT) -> FunctionT:
         return _add_declaration(
-            function, lambda family, bound: Endpoint(method, bound, needs_token=_takes_caller(function))
+            function, lambda family, bound_method: Endpoint(method, bound_method, needs_token=_takes_caller(function))
         )
 
     return declare
@@ -65,18 +67,20 @@ def query_handler(
     """
 
     def declare(function: FunctionT) -> FunctionT:
-        takes_who = _takes_caller(function)
+        takes_caller = _takes_caller(function)
         run_on_view: Any = on_frozen_view if isgeneratorfunction(function) else with_filtered_view
 
         def found(reply: object) -> bool:
             return not row or getattr(reply, row) is not None
 
-        def make(family: StoreService, bound: Callable[..., Any]) -> Endpoint:
+        def make(family: StoreService, bound_method: Callable[..., Any]) -> Endpoint:
             store, blocking = family._store, family._blocking
 
             def run(request: Any, *, caller: Any = None) -> Awaitable[Any]:
                 """Start the query. This is not a coroutine, to save a frame in every blocked read."""
-                query = partial(bound, request, caller=caller) if takes_who else partial(bound, request)
+                query = (
+                    partial(bound_method, request, caller=caller) if takes_caller else partial(bound_method, request)
+                )
                 if view is None:
                     read: Any = partial(query, store)
                 elif use_cache:
@@ -87,15 +91,15 @@ def query_handler(
                     read = run_on_view(store, caller.authorizer, query, view)
                 return blocking.run(request, read, found=found)
 
-            return Endpoint(method, run, needs_token=takes_who or view is not None)
+            return Endpoint(method, run, needs_token=takes_caller or view is not None)
 
         return _add_declaration(function, make)
 
     return declare
 
 
-def _add_declaration(function: FunctionT, make: Callable[[Any, Any], Endpoint]) -> FunctionT:
-    vars(function).setdefault("declared", []).append(make)
+def _add_declaration(function: FunctionT, make_endpoint: Callable[[Any, Any], Endpoint]) -> FunctionT:
+    vars(function).setdefault("declared", []).append(make_endpoint)
     return function
 
 

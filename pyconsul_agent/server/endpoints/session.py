@@ -30,7 +30,7 @@ from pyconsul_agent.structs.requests import (
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration
 
-APPLY_FAILED = "apply failed: "
+APPLY_ERROR_PREFIX = "apply failed: "
 ID_TRIES_MAX = 8
 TTL_MIN_S = 10.0
 TTL_MAX_NS = 24 * 3600 * 1_000_000_000
@@ -51,8 +51,8 @@ def validate_session(request: SessionRequest, ttl_min_s: float = TTL_MIN_S) -> S
         except ValueError as error:
             raise RPCError(f"Session TTL '{session.ttl}' invalid: {error}") from error
         if ttl != 0 and not duration(ttl_min_s) <= ttl <= TTL_MAX_NS:
-            shortest = format_duration(duration(ttl_min_s))
-            raise RPCError(f"Invalid Session TTL '{ttl}', must be between [{shortest}=24h0m0s]")
+            min_ttl_text = format_duration(duration(ttl_min_s))
+            raise RPCError(f"Invalid Session TTL '{ttl}', must be between [{min_ttl_text}=24h0m0s]")
     return replace(session, behavior=session.behavior or sessions.RELEASE)
 
 
@@ -98,7 +98,7 @@ class Sessions(StoreService):
             if self._ensure_node_registered is not None:
                 await self._ensure_node_registered(session.node)
         result = await propose(
-            self._proposer, CommandType.SESSION, replace(request, session=session), prefix=APPLY_FAILED
+            self._proposer, CommandType.SESSION, replace(request, session=session), prefix=APPLY_ERROR_PREFIX
         )
         if request.op == "create":
             self._timers.touch(session, self._now())
@@ -111,7 +111,7 @@ class Sessions(StoreService):
         try:
             session = find_session(self._store, session_id)
         except RPCError as error:
-            raise RPCError(f"{APPLY_FAILED}{error}") from error
+            raise RPCError(f"{APPLY_ERROR_PREFIX}{error}") from error
         # Another leader may have created the session and acknowledged it before this server applied the entry. Without
         # catching up first, a destroy would report success and leave the session and its locks in place.
         if session is None and self._verify_leadership is not None:

@@ -41,26 +41,26 @@ async def propose(
     return result
 
 
-def filter_rows(text: str, form: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
+def filter_rows(text: str, row_type: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
     """Return the rows that match the filter. With no filter, return all rows, or None if empty. Raises RPCError."""
     if not text:
         return tuple(rows) or None
     from pyconsul_agent.query.bexpr.expression import compile_filter
 
-    check_filter(text, form)
+    check_filter(text, row_type)
     try:
-        return tuple((yield from compile_filter(text, form).select_in_steps(rows)))
+        return tuple((yield from compile_filter(text, row_type).select_in_steps(rows)))
     except ValueError as error:
         raise RPCError(str(error)) from error
 
 
-def check_filter(text: str, form: type) -> None:
-    """Raise RPCError unless `text` is empty or a valid filter for rows of type `form`."""
+def check_filter(text: str, row_type: type) -> None:
+    """Raise RPCError unless `text` is empty or a valid filter for rows of type `row_type`."""
     try:
         if text:
             from pyconsul_agent.query.bexpr.expression import compile_filter
 
-            compile_filter(text, form)
+            compile_filter(text, row_type)
     except ValueError as error:
         raise RPCError(f"Failed to create boolean expression evaluator: {error}") from error
 

@@ -55,11 +55,11 @@ class _ValidatedOps(Record):
             for error in outcome.errors
         )
 
-    async def reply(self, form: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
+    async def reply(self, reply_type: type[ReplyT], outcome: transactions.Outcome) -> ReplyT:
         """Build the reply from the outcome of running `ops`."""
         if outcome.errors:
-            return form(results=None, errors=self.errors_by_position(outcome))
-        return form(results=tuple(await run_paced(outcome.results())), errors=None)
+            return reply_type(results=None, errors=self.errors_by_position(outcome))
+        return reply_type(results=tuple(await run_paced(outcome.results())), errors=None)
 
 
 class Txn(RPCService):
@@ -127,13 +127,13 @@ class Txn(RPCService):
         compat: it also applies to a `cas` of a node or check that fails for a reason other than its index. Consul
         overlooks that failure and commits the other operations, so the servers of a mixed cluster would diverge.
         """
-        compares = False
+        has_cas_op = False
         for op in validated_ops.ops:
             if op.kv is None:
-                compares |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
+                has_cas_op |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
-        errors = self._dry_run(validated_ops).errors if compares else ()
+        errors = self._dry_run(validated_ops).errors if has_cas_op else ()
         return any(transactions.is_ignored_by_consul(validated_ops.ops, error) for error in errors)
 
     async def _run_read_only(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
@@ -172,25 +172,25 @@ class Txn(RPCService):
 
     def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
         is_reworded = self._version_gate.presented.reworded_registration_errors
-        judge = (
+        txn_authorizer = (
             None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, newer_wording=is_reworded)
         )
-        done, places, errors = [], [], []
+        valid_ops, positions, errors = [], [], []
         for position, op in enumerate(ops):
             try:
                 op = self._validate_op(op, read)
-                if judge is not None:
-                    judge.authorize(op)
-                    if judge.is_hidden(op):
+                if txn_authorizer is not None:
+                    txn_authorizer.authorize(op)
+                    if txn_authorizer.is_hidden(op):
                         continue
                 self._check_lock_delay(op)
             except RPCError as error:
                 denial = explain_denial(error, caller) if self._version_gate.presented.names_permissions else error
                 errors.append(TxnError(op_index=position, what=truncate_message(str(denial))))
             else:
-                done.append(op)
-                places.append(position)
-        return _ValidatedOps(done, places, tuple(errors))
+                valid_ops.append(op)
+                positions.append(position)
+        return _ValidatedOps(valid_ops, positions, tuple(errors))
 
     def _check_lock_delay(self, op: TxnOp) -> None:
         if op.kv is None or op.kv.verb != "lock":
@@ -204,8 +204,8 @@ class Txn(RPCService):
         if op.kv is not None:
             check_entry(op.kv.verb, op.kv.dir_ent)
             is_get_or_empty = op.kv.verb == transactions.GET_OR_EMPTY
-            too_new = is_get_or_empty and not self._version_gate.presented.get_or_empty
-            if too_new or (read and op.kv.verb in _KV_WRITES):
+            is_unsupported = is_get_or_empty and not self._version_gate.presented.get_or_empty
+            if is_unsupported or (read and op.kv.verb in _KV_WRITE_VERBS):
                 raise RPCError(f'unknown KV verb "{op.kv.verb}"')
             if (
                 is_get_or_empty
@@ -249,8 +249,8 @@ class Txn(RPCService):
                 raise RPCError(problem)
             check_id = check_id_of(check) if op.check.verb in ("set", "cas") else check.check_id or check.name
             # Consul cannot apply this. A check without an ID that an earlier release stored can still be deleted.
-            is_vague = op.check.verb in DELETE_VERBS and not (check.node and check_id)
-            if is_vague and self._store.tables.checks.get(check_key(check.node, check_id)) is None:
+            is_underspecified = op.check.verb in DELETE_VERBS and not (check.node and check_id)
+            if is_underspecified and self._store.tables.checks.get(check_key(check.node, check_id)) is None:
                 raise RPCError("check lookup failed: index error: object is missing a value for this index")
             return replace(op, check=replace(op.check, check=replace(check, check_id=check_id)))
         return op
@@ -258,8 +258,8 @@ class Txn(RPCService):
 
 def _is_write(op: TxnOp) -> bool:
     if op.kv is not None:
-        return op.kv.verb in _KV_WRITES
+        return op.kv.verb in _KV_WRITE_VERBS
     return any(part is not None and part.verb != "get" for part in (op.node, op.service, op.check, op.session))
 
 
-_KV_WRITES = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})
+_KV_WRITE_VERBS = frozenset({"set", "delete", "delete-cas", "delete-tree", "cas", "lock", "unlock"})

@@ -55,11 +55,11 @@ class BackupKeys:
 
     def current(self) -> BackupKey | None:
         """Return the key for the next backup, or None while this server is too far behind to know it."""
-        in_state = self._key_in_state()
+        state_key = self._key_in_state()
         # While raft is not settled, the state may come from a restore that is later undone. Its key must not be
         # adopted.
-        if in_state.version >= self._newest_key.version and self._raft.settled:
-            self._newest_key = in_state
+        if state_key.version >= self._newest_key.version and self._raft.settled:
+            self._newest_key = state_key
         if self._newest_key.version:
             return self._newest_key
         identity_store = self._identity_store

@@ -43,8 +43,12 @@ class Retention(Record, kw_only=True):
         """
         retained_times = list(sorted_times)
         while len(retained_times) > count:
-            extras = (time for before, time in pairwise(retained_times[:-1]) if 0 < time - before < self.interval_s / 2)
-            retained_times.remove(next(extras, retained_times[0]))
+            off_schedule_times = (
+                time
+                for previous_time, time in pairwise(retained_times[:-1])
+                if 0 < time - previous_time < self.interval_s / 2
+            )
+            retained_times.remove(next(off_schedule_times, retained_times[0]))
         return set(retained_times)
 
 
@@ -58,10 +62,10 @@ def oldest_first(times: Iterable[int], now: int) -> list[int]:
 
 def _periodic_backups(times: list[int]) -> set[int]:
     """Return the last backup of each recent hour, and of each recent day and week before the newest backup's."""
-    hours = _last_of_each(HOUR_S, times)[-HOURS_KEPT:]
-    days = _last_of_each(DAY_S, times)[:-1][-DAYS_KEPT:]
-    weeks = _last_of_each(WEEK_S, times)[:-1][-WEEKS_KEPT:]
-    return {*hours, *days, *weeks}
+    hourly_times = _last_of_each(HOUR_S, times)[-HOURS_KEPT:]
+    daily_times = _last_of_each(DAY_S, times)[:-1][-DAYS_KEPT:]
+    weekly_times = _last_of_each(WEEK_S, times)[:-1][-WEEKS_KEPT:]
+    return {*hourly_times, *daily_times, *weekly_times}
 
 
 def _last_of_each(period_s: int, times: list[int]) -> list[int]:

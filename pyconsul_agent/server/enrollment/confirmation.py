@@ -24,13 +24,13 @@ class TakeoverConfirmation(RPCService):
 
     def __init__(
         self,
-        roll: MachineList,
+        machine_list: MachineList,
         identity_store: IdentityStore,
         earlier_cluster: Callable[[], EarlierCluster],
         progress: Callable[[OperatorRequest], Awaitable[Progress]],
         log: Log,
     ) -> None:
-        self._machines = roll
+        self._machines = machine_list
         self._identity_store = identity_store
         self._earlier_cluster = earlier_cluster
         self._progress = progress
@@ -76,8 +76,8 @@ class TakeoverConfirmation(RPCService):
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier_cluster().refuse_if_alive()
         async with self._machines.lock_for_change() as trust:
-            terms = replace(trust.takeover, began=identity_store.now, confirmed=identity_store.now)
-            await self._machines.publish(replace(trust, takeover=terms))
+            takeover_terms = replace(trust.takeover, began=identity_store.now, confirmed=identity_store.now)
+            await self._machines.publish(replace(trust, takeover=takeover_terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
         return await self._progress(request)
 

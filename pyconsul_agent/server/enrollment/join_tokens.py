@@ -31,7 +31,7 @@ from pyconsul_agent.structs.enrollment import (
 )
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, SECRET_BYTES, JoinToken, secret_digest
 
-ENDED_KEPT_S = 7 * 86400
+EXPIRED_RETENTION_S = 7 * 86400
 """How long an expired token is kept, so that it is reported as expired and not as unknown."""
 
 
@@ -41,7 +41,7 @@ class JoinTokenEndpoints(RPCService):
     def __init__(
         self,
         rows: EnrollmentRows,
-        roll: MachineList,
+        machine_list: MachineList,
         presence: PresenceTracker,
         *,
         now: Callable[[], int],
@@ -50,7 +50,7 @@ class JoinTokenEndpoints(RPCService):
         is_ready: Callable[[], bool],
     ) -> None:
         self._rows = rows
-        self._machines = roll
+        self._machines = machine_list
         self._presence = presence
         self._now = now
         self._agreed_now = agreed_now
@@ -109,12 +109,12 @@ class JoinTokenEndpoints(RPCService):
     async def _delete_expired(self) -> None:
         stored_tokens, use_counts = self._rows.join_tokens(), self._use_counts()
         is_full = len(stored_tokens) >= JOIN_TOKENS_MAX
-        kept_s = 0 if is_full else ENDED_KEPT_S
-        for old in stored_tokens:
+        retention_s = 0 if is_full else EXPIRED_RETENTION_S
+        for token in stored_tokens:
             # A partition can retire all of a token's machines at once, so having none does not show that it is unused.
-            is_needed = _lets_machines_return(old) and (use_counts[old.id] > 0 or not is_full)
-            if old.ends + kept_s <= self._agreed_now() and not is_needed:
-                await self._rows.delete(old)
+            is_needed = _lets_machines_return(token) and (use_counts[token.id] > 0 or not is_full)
+            if token.ends + retention_s <= self._agreed_now() and not is_needed:
+                await self._rows.delete(token)
 
     @rpc_handler(enrollment.TOKEN_LIST)
     async def list(self, request: OperatorRequest) -> JoinTokens:

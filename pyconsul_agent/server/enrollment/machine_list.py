@@ -93,19 +93,19 @@ class MachineList:
         Until this is committed, a new leader would assume that the row was lost in a restore, and write it back. Pass
         `name` if an operator requested the change and may repeat the request.
         """
-        before = self._rows.departures()
-        names = before.names
+        departures = self._rows.departures()
+        names = departures.names
         if name:
             names = (*(other_name for other_name in names if other_name != name.lower()), name.lower())[
                 -RETIRED_NAMES_MAX:
             ]
         known_key = gossip_key_digest(self._rows.trust())
-        await self._rows.put(Departures(count=before.count + 1, names=names, gossip_key=known_key))
+        await self._rows.put(Departures(count=departures.count + 1, names=names, gossip_key=known_key))
 
     async def count_ephemeral_token(self) -> None:
         """Advance the roster's version, so that a new ephemeral token survives the restore of any earlier snapshot."""
-        before = self._rows.departures()
-        await self._rows.put(replace(before, count=before.count + 1))
+        departures = self._rows.departures()
+        await self._rows.put(replace(departures, count=departures.count + 1))
 
     async def record_token_use(self, machine: Machine) -> None:
         """Record the machine's use of a limited-use join token, before its row stops referring to that token."""
@@ -119,25 +119,25 @@ class MachineList:
         After `-restore` or `operator recover`, the machine may have enrolled too recently to be in this state, and
         could still rejoin with its token. The name is therefore barred first.
         """
-        terms = trust.takeover
+        takeover_terms = trust.takeover
         if not trust.restored:
             raise self.unknown_machine_error(name, "no machine of that name is enrolled")
-        if name.lower() not in terms.barred and NODE_NAME_PATTERN.fullmatch(name):
-            barred_names = (*terms.barred, name.lower())[-BARRED_NAMES_MAX:]
-            await self.publish(replace(trust, takeover=replace(terms, barred=barred_names)))
+        if name.lower() not in takeover_terms.barred and NODE_NAME_PATTERN.fullmatch(name):
+            barred_names = (*takeover_terms.barred, name.lower())[-BARRED_NAMES_MAX:]
+            await self.publish(replace(trust, takeover=replace(takeover_terms, barred=barred_names)))
         raise self.unknown_machine_error(
             name,
             "no machine of that name is enrolled. If its record was lost in the restore, it can no longer return under "
             "that name; if it was stolen, also remove a server, which replaces every agent's token",
         )
 
-    def unknown_machine_error(self, name: str, otherwise: str) -> RPCError:
+    def unknown_machine_error(self, name: str, default_message: str) -> RPCError:
         """Return the error for removing a machine that is not enrolled.
 
         If the machine was retired, the error explains that its secrets are still in use.
         """
         if name.lower() not in self._rows.departures().names:
-            return RPCError(otherwise)
+            return RPCError(default_message)
         return RPCError(
             f"{name} was retired, which does not replace the secrets that it had. If a client's disk was stolen, "
             "revoke its join token and run `cluster rotate gossip`. "
@@ -157,10 +157,10 @@ class MachineList:
                 await rows.put(join_token)
         # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
         # neither the file nor the state has that generation, and only `_published_trust` preserves its removals.
-        newest = max(identity_store.trust, self._published_trust, key=lambda candidate: candidate.generation)
-        ephemeral_tokens = self._roster.ephemeral_tokens(newest)
-        await self._undo_restore(newest, ephemeral_tokens)
-        if rows.trust().generation < newest.generation:  # a new cluster, or a restored state
+        newest_trust = max(identity_store.trust, self._published_trust, key=lambda candidate: candidate.generation)
+        ephemeral_tokens = self._roster.ephemeral_tokens(newest_trust)
+        await self._undo_restore(newest_trust, ephemeral_tokens)
+        if rows.trust().generation < newest_trust.generation:  # a new cluster, or a restored state
             if not identity_store.identity.founding:  # restored join tokens may have been revoked since the snapshot
                 await self._delete([token for token in rows.join_tokens() if token not in ephemeral_tokens])
                 self._log.warn(
@@ -168,7 +168,7 @@ class MachineList:
                     "create new tokens with `cluster token`",
                     ephemeral_tokens_kept=len(ephemeral_tokens),
                 )
-            await self.publish(self._with_removals_of_state(newest))
+            await self.publish(self._with_removals_of_state(newest_trust))
         await self._delete(self._rows_of_removed(rows.trust()))
         if rows.machine(identity_store.identity.name) is None and identity_store.fingerprint in rows.trust().servers:
             await rows.put(
@@ -180,12 +180,12 @@ class MachineList:
                 )
             )
         trust, machines = rows.trust(), rows.machines()
-        new = [
+        new_servers = [
             machine.fingerprint
             for machine in machines
             if machine.role == SERVER and machine.fingerprint not in trust.servers
         ]
-        next_trust = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new)))
+        next_trust = self._with_losses_confirmed(replace(trust, servers=(*trust.servers, *new_servers)))
         if next_trust != trust:
             await self.publish(next_trust)
         else:
@@ -194,14 +194,14 @@ class MachineList:
         self._reconciled_version = rows.version
         self._roster.update()
 
-    async def _undo_restore(self, newest: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
+    async def _undo_restore(self, newest_trust: Trust, ephemeral_tokens: Sequence[StoredJoinToken]) -> None:
         """Reset the enrolled machines to match the roster after a restore.
 
         The departure count is written last, so that the whole operation is repeated after a crash.
         """
         rows, roster = self._rows, self._roster
         await self._delete(roster.revived_machines())
-        lost_rows: list[Row] = [*roster.missing_machines(newest), *ephemeral_tokens]
+        lost_rows: list[Row] = [*roster.missing_machines(newest_trust), *ephemeral_tokens]
         for row in lost_rows:
             await rows.put(row)
         if roster.is_ahead and rows.departures() != roster.departures:
@@ -218,11 +218,14 @@ class MachineList:
 
     def _with_losses_confirmed(self, trust: Trust) -> Trust:
         """Treat the removal of a pre-restore server as confirmation that the earlier servers are lost."""
-        terms = trust.takeover
-        remaining = tuple(server for server in terms.earlier_servers if server not in trust.removed)
-        if remaining == terms.earlier_servers:
+        takeover_terms = trust.takeover
+        remaining_servers = tuple(server for server in takeover_terms.earlier_servers if server not in trust.removed)
+        if remaining_servers == takeover_terms.earlier_servers:
             return trust
-        return replace(trust, takeover=replace(terms, earlier_servers=remaining, confirmed=self._identity_store.now))
+        return replace(
+            trust,
+            takeover=replace(takeover_terms, earlier_servers=remaining_servers, confirmed=self._identity_store.now),
+        )
 
     async def _expire_outdated(self, trust: Trust, machines: Sequence[Machine]) -> None:
         """Expire the credentials that contain a secret whose replacement has begun."""
@@ -240,8 +243,11 @@ class MachineList:
         removed_keys = set(trust.removed)
         machines = [machine for machine in self._rows.machines() if machine.fingerprint in removed_keys]
         token_ids = {machine.join_token for machine in machines}
-        is_all = (trust.stage, trust.removal) == (SHUT, SERVER)
-        return [*(token for token in self._rows.join_tokens() if is_all or token.id in token_ids), *machines]
+        revokes_all_tokens = (trust.stage, trust.removal) == (SHUT, SERVER)
+        return [
+            *(token for token in self._rows.join_tokens() if revokes_all_tokens or token.id in token_ids),
+            *machines,
+        ]
 
     async def _delete(self, rows: Sequence[Row]) -> None:
         for row in rows:

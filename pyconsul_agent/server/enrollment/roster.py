@@ -64,13 +64,13 @@ class Roster:
             self._log.warn("cannot read the copy of the machine list, rebuilding it", error=str(error))
             return StoredRoster()
 
-    def _age_of_state(self) -> tuple[int, int]:
+    def _state_version(self) -> tuple[int, int]:
         return self._rows.trust().generation, self._rows.departures().count
 
     @property
     def is_ahead(self) -> bool:
         """Whether the roster is newer than the state, because the state was restored or is still loading."""
-        return self._age_of_state() < self._current.age
+        return self._state_version() < self._current.age
 
     @property
     def departures(self) -> Departures:
@@ -93,7 +93,7 @@ class Roster:
         if self._version == self._rows.version or self.is_ahead:
             return
         trust = self._rows.trust()
-        cached_machines = self._current.machines if self._age_of_state() == self._current.age else ()
+        cached_machines = self._current.machines if self._state_version() == self._current.age else ()
         removed_keys = set(trust.removed)
         by_name = {machine.name.lower(): machine for machine in (*cached_machines, *self._rows.machines())}
         machines = tuple(machine for machine in by_name.values() if machine.fingerprint not in removed_keys)
@@ -121,7 +121,7 @@ class Roster:
 
     def missing_machines(self, latest_trust: Trust) -> list[Machine]:
         """Return the machines that are missing from the state."""
-        if self._age_of_state() > self._current.age:
+        if self._state_version() > self._current.age:
             return []
         removed_keys = set(latest_trust.removed)
         stored_machines = {machine.fingerprint: machine for machine in self._rows.machines()}

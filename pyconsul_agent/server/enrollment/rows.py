@@ -52,8 +52,8 @@ class EnrollmentRows:
             return Trust(format=error.found)
         if stored_trust.cluster != own_trust.cluster or stored_trust.restored > own_trust.restored:
             return Trust()
-        forks = {stored_trust.takeover.authority, own_trust.takeover.authority} - {""}
-        if stored_trust.restored == own_trust.restored and len(forks) > 1:  # two restores of one backup
+        takeover_cas = {stored_trust.takeover.authority, own_trust.takeover.authority} - {""}
+        if stored_trust.restored == own_trust.restored and len(takeover_cas) > 1:  # two restores of one backup
             return Trust()
         return stored_trust
 

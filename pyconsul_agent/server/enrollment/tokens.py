@@ -35,7 +35,7 @@ DNS_POLICY = ACLPolicy(
 
 def is_of_enrollment(token: ACLToken) -> bool:
     """Return whether enrollment created this token, by its accessor ID, which cannot be changed or cloned."""
-    return token.accessor_id == _accessor(token.secret_id)
+    return token.accessor_id == _accessor_id_for(token.secret_id)
 
 
 class EnrollmentTokens:
@@ -55,24 +55,26 @@ class EnrollmentTokens:
             for token in table.scan()
             if token.secret_id not in desired_tokens and is_of_enrollment(token)
         ]
-        for begin in range(0, len(obsolete_ids), BATCH_ROWS):
-            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(obsolete_ids[begin : begin + BATCH_ROWS]))
+        for offset in range(0, len(obsolete_ids), BATCH_ROWS):
+            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(obsolete_ids[offset : offset + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, deletion)
         if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
             policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
             await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
-        missing = [
+        missing_tokens = [
             self._with_hash(token) for secret, token in desired_tokens.items() if table.get(exact_key(secret)) is None
         ]
         # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
-        if missing and not acl_reads.bootstrap_index(self._store):
-            await propose(self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing.pop(0)))
-        for begin in range(0, len(missing), BATCH_ROWS):
-            batch = ACLTokenBatchSetRequest(tokens=tuple(missing[begin : begin + BATCH_ROWS]))
+        if missing_tokens and not acl_reads.bootstrap_index(self._store):
+            await propose(
+                self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing_tokens.pop(0))
+            )
+        for offset in range(0, len(missing_tokens), BATCH_ROWS):
+            batch = ACLTokenBatchSetRequest(tokens=tuple(missing_tokens[offset : offset + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
 
     def _with_hash(self, token: ACLToken) -> ACLToken:
-        token = replace(token, accessor_id=_accessor(token.secret_id), create_time=to_go_time(self._wall_ns()))
+        token = replace(token, accessor_id=_accessor_id_for(token.secret_id), create_time=to_go_time(self._wall_ns()))
         return replace(token, hash=acl.token_hash(token))
 
 
@@ -96,5 +98,5 @@ def _desired_tokens(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLTo
                 )
 
 
-def _accessor(secret: str) -> str:
+def _accessor_id_for(secret: str) -> str:
     return token_secret(secret, "accessor")

@@ -16,7 +16,7 @@ SAMPLE_INTERVAL_S = 1.0
 IDLE_S = 10.0
 """The idle time after which the leader commits a barrier to check that commits still work."""
 ELECTIONS_WINDOW_S = 600.0
-ELECTIONS_CALM_S = 60.0
+LEADER_STABLE_S = 60.0
 """How long a leader must remain stable before earlier elections stop counting as recent."""
 ELECTIONS_KEPT = 64
 
@@ -48,7 +48,7 @@ class CommitProbe:
     def recent_elections(self) -> int:
         """Return the number of leader changes within `ELECTIONS_WINDOW_S`, or 0 if the current leader is stable."""
         now = self._now()
-        if not self._election_times or now - self._election_times[-1] >= ELECTIONS_CALM_S:
+        if not self._election_times or now - self._election_times[-1] >= LEADER_STABLE_S:
             return 0
         return sum(now - elected_at < ELECTIONS_WINDOW_S for elected_at in self._election_times)
 

@@ -40,8 +40,8 @@ def diff_acl(old: Any, new: Any) -> bytes:
     changes = _changed_fields(old, new, _OMITTED_FIELDS | _RECORDED_SEPARATELY)
     return _json_array(
         [
-            _field_diff_json(name, _links_to_names(name, before), _links_to_names(name, now))
-            for name, before, now in changes
+            _field_diff_json(name, _links_to_names(name, old_value), _links_to_names(name, now))
+            for name, old_value, now in changes
         ]
     )
 
@@ -55,14 +55,14 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
     skipped_fields = _OMITTED_FIELDS
     if entry_kind(new or old) == "service-intentions":
         skipped_fields |= {"Sources"}
-        before, now = _intention_sources(old), _intention_sources(new)
+        old_sources, now = _intention_sources(old), _intention_sources(new)
         differing = [
             name
-            for name in sorted(before | now)
-            if _comparable_source(before.get(name)) != _comparable_source(now.get(name))
+            for name in sorted(old_sources | now)
+            if _comparable_source(old_sources.get(name)) != _comparable_source(now.get(name))
         ]
         diffs = [
-            _field_diff_json(f"Sources.{name}", _source_action(before.get(name)), _source_action(now.get(name)))
+            _field_diff_json(f"Sources.{name}", _source_action(old_sources.get(name)), _source_action(now.get(name)))
             for name in differing
         ]
     if old is not None and new is not None:
@@ -92,13 +92,22 @@ def acl_names(table: str, row: Any) -> tuple[str, str, str]:
     return kind, row.name, row.id
 
 
-def _changed_fields(old: Any, new: Any, skipped: frozenset[str]) -> list[tuple[str, Any, Any]]:
+def _changed_fields(old: Any, new: Any, skipped_fields: frozenset[str]) -> list[tuple[str, Any, Any]]:
     """Return the Go name, old value and new value of each changed field. None equals an empty value."""
     changes = []
     for field in fields(old if new is None else new):
-        name, before, now = field.metadata.get("wire"), getattr(old, field.name, None), getattr(new, field.name, None)
-        if name and name not in skipped and not field.metadata.get("json_hidden") and (before or None) != (now or None):
-            changes.append((name, before, now))
+        name, old_value, now = (
+            field.metadata.get("wire"),
+            getattr(old, field.name, None),
+            getattr(new, field.name, None),
+        )
+        if (
+            name
+            and name not in skipped_fields
+            and not field.metadata.get("json_hidden")
+            and (old_value or None) != (now or None)
+        ):
+            changes.append((name, old_value, now))
     return changes
 
 

@@ -37,10 +37,10 @@ class PeerJournals:
         self._pool = pool
         self.others = other_servers
 
-    async def read(self, server: ServerInfo, request: ChangesRequest, through: int) -> IndexedChanges:
-        """Return a page of another journal, up to index `through`, with the caller's token. Raises ConsulError.
+    async def read(self, server: ServerInfo, request: ChangesRequest, through_index: int) -> IndexedChanges:
+        """Return a page of another journal, up to index `through_index`, with the caller's token. Raises ConsulError.
 
-        The server must first have applied `through`. Otherwise it could miss a change, serve a value that was
+        The server must first have applied `through_index`. Otherwise it could miss a change, serve a value that was
         forgotten, or follow changes across a restore.
         """
         if server.status is not MemberStatus.ALIVE:
@@ -53,12 +53,12 @@ class PeerJournals:
             min_query_index=0,
             max_query_time=Duration(0),
             max_stale_duration=Duration(0),
-            before=min(request.before or through + 1, through + 1),
+            before=min(request.before or through_index + 1, through_index + 1),
         )
         try:
             async with timeout(CATCH_UP_S):
                 # This call has no token, because the server may not know the caller's yet.
-                head = await self._pool.call(address, HISTORY_HEAD, JournalHeadRequest(erased_through=through))
+                head = await self._pool.call(address, HISTORY_HEAD, JournalHeadRequest(erased_through=through_index))
             if not head.has_erased:
                 raise RPCError("the server is behind")
             async with timeout(READ_TIMEOUT_S):
@@ -68,25 +68,28 @@ class PeerJournals:
 
     async def read_all(self, request: ChangesRequest, through_index: int) -> Responses:
         """Read from all other servers' journals concurrently."""
-        pages, silent = [], []
+        pages, unresponsive_servers = [], []
 
         async def ask(server: ServerInfo) -> None:
             try:
                 page = await self.read(server, request, through_index)
             except ConsulError:
-                silent.append(server.name)
+                unresponsive_servers.append(server.name)
                 return
             if not page.gone:
                 pages.append(page)
 
         await asyncio.gather(*map(ask, self.others()))
-        return Responses(pages, silent)
+        return Responses(pages, unresponsive_servers)
 
 
-def explain_missing_changes(reason: str, silent: Sequence[str]) -> str:
+def explain_missing_changes(reason: str, unresponsive_servers: Sequence[str]) -> str:
     """Extend the explanation for missing changes with a note on whether another server might still have them."""
-    if silent:
-        return f"{reason}; these servers may have the changes, but did not respond: {', '.join(sorted(silent))}"
+    if unresponsive_servers:
+        return (
+            f"{reason}; these servers may have the changes, but did not respond: "
+            f"{', '.join(sorted(unresponsive_servers))}"
+        )
     return f"{reason}; no other server has the changes"
 
 
@@ -96,32 +99,36 @@ def lacks_value(change: Change) -> bool:
 
 
 def _with_skipped_commits(
-    request: ChangesRequest, best: IndexedChanges, pages: Sequence[IndexedChanges]
+    request: ChangesRequest, best_page: IndexedChanges, pages: Sequence[IndexedChanges]
 ) -> IndexedChanges:
-    """Add the commits that `best` lacks, which all precede the complete part of its journal.
+    """Add the commits that `best_page` lacks, which all precede the complete part of its journal.
 
     A leader commits a write and then restores a snapshot. A follower installs that snapshot before it has applied the
     write, and later becomes the leader. Both journals are complete from the same index, but only one has the write.
     After several snapshots, it is possible that no journal has all the rows.
     """
     commits: dict[int, tuple[IndexedChanges, list[Change]]] = {}
-    for page in (best, *pages):
+    for page in (best_page, *pages):
         for index, rows in groupby(page.changes or (), attrgetter("index")):
-            if index not in commits and (page is best or index <= best.since_index):
+            if index not in commits and (page is best_page or index <= best_page.since_index):
                 commits[index] = page, list(rows)
-    if all(page is best for page, _ in commits.values()):
-        return best
+    if all(page is best_page for page, _ in commits.values()):
+        return best_page
     # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
     indexes, truncated_pages = sorted(commits), [page.changes for page in pages if page.more and page.changes]
-    for cut in truncated_pages:
-        indexes = [index for index in indexes if (index >= cut[0].index if request.newest else index <= cut[-1].index)]
+    for truncated_changes in truncated_pages:
+        indexes = [
+            index
+            for index in indexes
+            if (index >= truncated_changes[0].index if request.newest else index <= truncated_changes[-1].index)
+        ]
     changes, is_full = trim_to_page(request, [change for index in indexes for change in commits[index][1]])
-    merged_page = replace(best, changes=tuple(changes), more=is_full or bool(truncated_pages))
+    merged_page = replace(best_page, changes=tuple(changes), more=is_full or bool(truncated_pages))
     if request.newest or not (merged_page.more and changes):
         return merged_page
-    last = changes[-1].index
-    source = commits[last][0]
-    return replace(merged_page, index=last, rest=source.rest if source.index == last else b"")
+    last_index = changes[-1].index
+    source = commits[last_index][0]
+    return replace(merged_page, index=last_index, rest=source.rest if source.index == last_index else b"")
 
 
 def merge_pages(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> IndexedChanges:
@@ -133,14 +140,14 @@ def merge_pages(request: ChangesRequest, pages: Sequence[IndexedChanges]) -> Ind
         pages, key=lambda page: (page.since_index, -sum(not lacks_value(change) for change in page.changes or ()))
     )
     best = _with_skipped_commits(request, best, pages)
-    with_values = {
+    changes_with_values = {
         (change.index, change.key): change
         for page in pages
         for change in page.changes or ()
         if change.kind == "kv" and not lacks_value(change)
     }
     changes = tuple(
-        with_values.get((change.index, change.key), change) if lacks_value(change) else change
+        changes_with_values.get((change.index, change.key), change) if lacks_value(change) else change
         for change in best.changes or ()
     )
     return replace(best, changes=changes)

@@ -7,7 +7,7 @@ from pyconsul_agent.server.history.folder import JournalFiles, Segment
 from pyconsul_agent.server.history.metadata import KeptValues, busiest_owner
 
 MIB = 1024 * 1024
-DISK_PARTS, VALUE_BYTES_MIN = 4, 8 * MIB
+DISK_SPACE_DIVISOR, VALUE_BYTES_MIN = 4, 8 * MIB
 """Values take at most a quarter of the disk space that is available to them, if that is more than the minimum."""
 FILE_BYTES_MIN = 4096
 
@@ -43,9 +43,9 @@ class Segments:
     def count_over_limit(self) -> int:
         """Return how many of the oldest segments must be dropped to stay within `max_bytes`."""
         sizes = [*map(_row_bytes, self.live)]
-        excess, count = sum(sizes) - self._config.max_bytes, 0
-        while excess > 0:
-            excess -= sizes[count]
+        excess_bytes, count = sum(sizes) - self._config.max_bytes, 0
+        while excess_bytes > 0:
+            excess_bytes -= sizes[count]
             count += 1
         return count
 
@@ -84,15 +84,15 @@ class Segments:
                 values.forgotten_through = 0
         return forgotten_through if erased_bytes else 0
 
-    async def enforce_value_limit(self, oldest_ns: int) -> None:
-        """Erase the values from before `oldest_ns`, and then those that exceed the size limit.
+    async def enforce_value_limit(self, cutoff_ns: int) -> None:
+        """Erase the values from before `cutoff_ns`, and then those that exceed the size limit.
 
         Age is checked here too because a segment is dropped by the start time of the next one, which is late if the
         server was down. For the size limit, a busy key or prefix loses its oldest values before any other key does.
         """
         for segment in [segment for segment in self.live if segment.value_bytes]:
-            may_be_aged = segment.began_ns < oldest_ns and segment is not self.open
-            if not (may_be_aged and await self._folder.is_older(segment, oldest_ns)):
+            may_be_expired = segment.began_ns < cutoff_ns and segment is not self.open
+            if not (may_be_expired and await self._folder.is_older(segment, cutoff_ns)):
                 break
             await self._folder.erase_all(segment)
         while self._exceeds_value_limit() and await self._erase_busiest():
@@ -105,7 +105,7 @@ class Segments:
     def _exceeds_value_limit(self) -> bool:
         value_bytes, limit = self.sizes[1], self._config.value_bytes_max
         if self.disk_free_bytes is not None:
-            limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_PARTS, VALUE_BYTES_MIN))
+            limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_SPACE_DIVISOR, VALUE_BYTES_MIN))
         return value_bytes > limit
 
     async def _erase_busiest(self) -> bool:

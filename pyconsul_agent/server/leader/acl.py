@@ -142,11 +142,11 @@ class ACLDuties:
             if self._is_primary:
                 await self._run_logging_errors(self._upgrade_legacy_tokens, "failed to upgrade legacy ACL tokens")
 
-    async def _run_logging_errors(self, work: Callable[[], Awaitable[None]], complaint: str) -> None:
+    async def _run_logging_errors(self, operation: Callable[[], Awaitable[None]], error_message: str) -> None:
         try:
-            await work()
+            await operation()
         except ConsulError as error:
-            self._log.error(complaint, error=str(error))
+            self._log.error(error_message, error=str(error))
 
     async def _store_server_token(self) -> None:
         """Store the server token once a Consul server needs one (pyconsul never does). An existing one is kept."""
@@ -170,16 +170,16 @@ class ACLDuties:
             if self._is_primary or token.local
         }
         self._next_expiration = version, min(expirations.values(), default=NEVER_NS)
-        expired_ids = [accessor for accessor, end_ns in expirations.items() if end_ns <= now_ns]
-        for begin in range(0, len(expired_ids), BATCH_ROWS):
-            body = ACLTokenBatchDeleteRequest(token_ids=tuple(expired_ids[begin : begin + BATCH_ROWS]))
+        expired_ids = [accessor_id for accessor_id, expires_at_ns in expirations.items() if expires_at_ns <= now_ns]
+        for offset in range(0, len(expired_ids), BATCH_ROWS):
+            body = ACLTokenBatchDeleteRequest(token_ids=tuple(expired_ids[offset : offset + BATCH_ROWS]))
             await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, body)
 
     async def _upgrade_legacy_tokens(self) -> None:
         """Give legacy tokens an accessor, and link legacy management tokens to the built-in policy."""
-        old = self._store.tables.acl_tokens.lookup("old", b"")[:BATCH_ROWS]
-        if old:
-            await self._write_tokens([self._upgraded_token(token) for token in old], compare=True)
+        legacy_tokens = self._store.tables.acl_tokens.lookup("old", b"")[:BATCH_ROWS]
+        if legacy_tokens:
+            await self._write_tokens([self._upgraded_token(token) for token in legacy_tokens], compare=True)
 
     def _upgraded_token(self, token: ACLToken) -> ACLToken:
         links = management_token("").policies if token.type == MANAGEMENT and not token.rules else token.policies

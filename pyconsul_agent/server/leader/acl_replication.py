@@ -129,7 +129,7 @@ class ACLReplication:
         self._proposer = proposer
         self._call_remote = remote
         self._log = log
-        self._primary = primary
+        self._primary_datacenter = primary
         self._kinds = (POLICY_KIND, ROLE_KIND, TOKEN_KIND) if with_tokens else (POLICY_KIND, ROLE_KIND)
         self._secret = secret
         self._wall_ns = wall_ns
@@ -174,14 +174,14 @@ class ACLReplication:
     def _now(self) -> GoTime:
         return GoTime(self._wall_ns() // NANOSECONDS_PER_SECOND)
 
-    async def _replicate_once(self, kind: ReplicatedKind, after: int, secret: str) -> int:
-        """Wait until the primary's index exceeds `after`, copy the differences, and return the new index."""
+    async def _replicate_once(self, kind: ReplicatedKind, after_index: int, secret: str) -> int:
+        """Wait until the primary's index exceeds `after_index`, copy the differences, and return the new index."""
         # Read from the primary's leader. A lagging follower would cause rows to be deleted here, or old ones kept.
-        common_args = {"datacenter": self._primary, "token": secret}
-        listing = await self._call_remote(
-            kind.listing, kind.listing.request(min_query_index=after, **common_args, **kind.list_arguments)
+        common_args = {"datacenter": self._primary_datacenter, "token": secret}
+        list_reply = await self._call_remote(
+            kind.listing, kind.listing.request(min_query_index=after_index, **common_args, **kind.list_arguments)
         )
-        remote_rows = {getattr(row, kind.key): row for row in getattr(listing, kind.rows) or ()}
+        remote_rows = {getattr(row, kind.key): row for row in getattr(list_reply, kind.rows) or ()}
         remote_rows.pop("", None)  # legacy tokens are copied once they have an accessor
         local_rows = {getattr(row, kind.key): row for row in kind.local_rows(self._store)}
         deleted_ids = sorted(
@@ -210,7 +210,7 @@ class ACLReplication:
                 await propose(self._proposer, *kind.set(rows))
         if deleted_ids or ids_to_fetch:
             self._log.info("copied ACLs", kind=kind.name, changed=len(ids_to_fetch), deleted=len(deleted_ids))
-        return max(1, int(listing.index))
+        return max(1, int(list_reply.index))
 
     async def _replicate_links(self, rows: Sequence[Any], secret: str) -> None:
         """Copy the policies and roles that these rows link to first, so that the rows grant no less than in the
@@ -242,8 +242,10 @@ def _rows_with_name_conflicts(local: Mapping[str, Any], remote: Mapping[str, Any
 
     Names must be unique, so these rows are temporarily renamed to their IDs until they are replicated.
     """
-    owners = {fold(row.name): key for key, row in remote.items()}
-    return [replace(row, name=key, hash=None) for key, row in local.items() if owners.get(fold(row.name), key) != key]
+    ids_by_name = {fold(row.name): key for key, row in remote.items()}
+    return [
+        replace(row, name=key, hash=None) for key, row in local.items() if ids_by_name.get(fold(row.name), key) != key
+    ]
 
 
 def _batches(rows: Sequence[Any]) -> Iterator[list[Any]]:

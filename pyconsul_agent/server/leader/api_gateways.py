@@ -33,10 +33,10 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
 
     writes = await run_paced(pending_writes(store.tables, to_go_time(clock.wall_ns()), rule_problems))
     for _, group in groupby(writes, key=lambda write: entry_kind(write.entry)):
-        of_kind = list(group)
-        for start in range(0, len(of_kind), CONCURRENT_WRITES_MAX):
+        same_kind_items = list(group)
+        for start in range(0, len(same_kind_items), CONCURRENT_WRITES_MAX):
             results = await asyncio.gather(
-                *map(apply, of_kind[start : start + CONCURRENT_WRITES_MAX]), return_exceptions=True
+                *map(apply, same_kind_items[start : start + CONCURRENT_WRITES_MAX]), return_exceptions=True
             )
             for result in results:
                 if result is not None:

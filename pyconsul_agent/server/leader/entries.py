@@ -40,23 +40,23 @@ async def establish_entries(
     """
     for entry in entries:
         kind, name = entry_kind(entry), entry_name(entry)
-        words = f'"{kind}" / "{name}"'
+        entry_label = f'"{kind}" / "{name}"'
         if kind == SERVICE_INTENTIONS and not connect_enabled:
             reason = "Connect must be enabled to bootstrap intentions"
-            log.error(f"Refusing to apply configuration entry {words} because {reason}")
+            log.error(f"Refusing to apply configuration entry {entry_label} because {reason}")
         elif kind == SERVICE_INTENTIONS and not in_config_entries(store.tables):
             reason = "intentions are still being migrated to config entries"
-            log.error(f"Refusing to apply configuration entry {words} because {reason}")
+            log.error(f"Refusing to apply configuration entry {entry_label} because {reason}")
         elif config_entry.get(store, WatchSet(), kind, name)[1] is None:
             # A check-and-set against no entry, so that a concurrent write is not overwritten.
             request = ConfigEntryRequest(op=UPSERT_CAS, datacenter=datacenter, entry=config_entry.to_log_form(entry))
-            await _write(proposer, log, words, request)
+            await _write(proposer, log, entry_label, request)
 
 
-async def _write(proposer: Proposer, log: Log, words: str, request: ConfigEntryRequest) -> None:
+async def _write(proposer: Proposer, log: Log, entry_label: str, request: ConfigEntryRequest) -> None:
     try:
         await propose(proposer, CommandType.CONFIG_ENTRY, request)
     except RPCError as error:
-        log.error(f"Failed to apply configuration entry {words}", error=str(error))
+        log.error(f"Failed to apply configuration entry {entry_label}", error=str(error))
         if not proposer.is_leader:
             raise

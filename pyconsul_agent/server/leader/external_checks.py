@@ -40,10 +40,12 @@ OPERATIONS_MAX = 32
 class UnattendedChecks:
     """Looks for external checks without a runner, during one term of leadership."""
 
-    def __init__(self, store: Store, proposer: Proposer, gate: VersionGate, now: Callable[[], float], log: Log) -> None:
+    def __init__(
+        self, store: Store, proposer: Proposer, version_gate: VersionGate, now: Callable[[], float], log: Log
+    ) -> None:
         self._store = store
         self._proposer = proposer
-        self._version_gate = gate
+        self._version_gate = version_gate
         self._now = now
         self._log = log
         self._unattended_since: dict[tuple[str, str], float] = {}
@@ -79,9 +81,9 @@ class UnattendedChecks:
         except RPCError as error:
             self._log.error("failed to update external checks", error=str(error))
 
-    def _update_start_times(self, start_times: dict[T, float], present: Iterable[T]) -> dict[T, float]:
+    def _update_start_times(self, start_times: dict[T, float], present_keys: Iterable[T]) -> dict[T, float]:
         now = self._now()
-        return {key: start_times.get(key, now) for key in present}
+        return {key: start_times.get(key, now) for key in present_keys}
 
     def _failure_ops(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
         tables = self._store.tables

@@ -25,7 +25,7 @@ PAUSE_S = 0.02
 """The pause between two entries, which lets other writes proceed while thousands are migrated."""
 
 
-def _all_read_entries(servers: Iterable[ServerInfo]) -> bool:
+def _all_support_entries(servers: Iterable[ServerInfo]) -> bool:
     """Return whether all servers read intention entries.
 
     Pre-1.9 servers panic on a snapshot that says they are used.
@@ -35,7 +35,7 @@ def _all_read_entries(servers: Iterable[ServerInfo]) -> bool:
 
 async def establish_intentions(store: Store, proposer: Proposer, log: Log, servers: Iterable[ServerInfo]) -> None:
     """Record once in the log that config entries are in use, if there is nothing to migrate. Raises RPCError."""
-    if in_config_entries(store.tables) or len(store.tables.intentions) or not _all_read_entries(servers):
+    if in_config_entries(store.tables) or len(store.tables.intentions) or not _all_support_entries(servers):
         return
     try:
         await propose(proposer, CommandType.INTENTION, IntentionRequest(op="delete-all"))
@@ -80,7 +80,7 @@ class IntentionMigration:
         if not self._is_primary and len(tables.intentions):
             self._log.warn("intentions from before Consul 1.9 are kept as they are and cannot be changed")
             return
-        while not _all_read_entries(self._servers()):
+        while not _all_support_entries(self._servers()):
             await sleep(POLL_INTERVAL_S)
         entries = legacy_to_entries(self._store.tables.intentions.scan())
         try:

@@ -50,7 +50,9 @@ class LeaderLog(Proposer, Protocol):
 
     def unapplied(self, bytes_max: int) -> Sequence[LogEntry] | None: ...
 
-    def propose(self, data: bytes, ended: Callable[[object, float], None], extensions: bytes | None = None) -> bool: ...
+    def propose(
+        self, data: bytes, on_done: Callable[[object, float], None], extensions: bytes | None = None
+    ) -> bool: ...
 
 
 class KeyReaper:

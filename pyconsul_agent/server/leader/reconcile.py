@@ -98,9 +98,9 @@ class Reconciler:
             member_names.add(fold(member.name))
             await self.reconcile_member(member)
         nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in member_names]
-        unknown = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
-        self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown}
-        for name, node in unknown.items():
+        unknown_nodes = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
+        self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown_nodes}
+        for name, node in unknown_nodes.items():
             await self._handle_unknown_member(node, self._now() - self._unknown_since[name])
 
     async def correct_checks(self, members: Sequence[Member]) -> None:
@@ -128,14 +128,14 @@ class Reconciler:
         else:
             await self.reconcile_member(member)
         if parse_server(member) is not None:
-            await self._those_who_waited(member.name)
+            await self._retry_pending_servers(member.name)
 
-    async def _those_who_waited(self, news_of: str) -> None:
+    async def _retry_pending_servers(self, skipped_name: str) -> None:
         """Retry server additions blocked by an address conflict, and removals that would have broken quorum."""
         configured_ids = {server.id for server in self._membership.configuration()[0].servers or ()}
         for member, info in datacenter_servers(self._members(), self._datacenter):
             is_pending = info.id not in configured_ids if member.status in ALIVE_STATUSES else info.id in configured_ids
-            if is_pending and member.status is not MemberStatus.FAILED and member.name != news_of:
+            if is_pending and member.status is not MemberStatus.FAILED and member.name != skipped_name:
                 await self.reconcile_member(member)
 
     async def reconcile_member(self, member: Member) -> None:
@@ -238,8 +238,8 @@ class Reconciler:
 
     async def _add_to_raft(self, server: ServerInfo) -> None:
         """Add a server to the raft configuration as a non-voter. One that only changed its address keeps its role."""
-        alive = self._live_servers() | {server.id: rpc_address(server)}
-        addresses = changed_addresses(self._membership.configuration()[0], alive)
+        live_addresses = self._live_servers() | {server.id: rpc_address(server)}
+        addresses = changed_addresses(self._membership.configuration()[0], live_addresses)
         if addresses:
             self._log.info("Server addresses have changed", addresses=addresses)
             await self._membership.move_servers(addresses)
@@ -250,7 +250,7 @@ class Reconciler:
             return
         for peer in servers:
             if peer.address == address and peer.id != server.id:
-                if peer.id in alive or not may_remove(configuration, [peer.id]):
+                if peer.id in live_addresses or not may_remove(configuration, [peer.id]):
                     raise ConsulError(
                         "Preventing server addition that would require removal of too many servers "
                         "and cause cluster instability"
@@ -324,9 +324,9 @@ class Reconciler:
         await self._write(CommandType.DEREGISTER, DeregisterRequest(datacenter=self._datacenter, node=node))
 
     async def _write(self, kind: int, request: RegisterRequest | DeregisterRequest) -> None:
-        answer = await self._proposer.apply(kind, msgpack.encode(request))
-        if isinstance(answer, Exception):
-            raise ConsulError(str(answer))
+        result = await self._proposer.apply(kind, msgpack.encode(request))
+        if isinstance(result, Exception):
+            raise ConsulError(str(result))
 
 
 def serf_check(node: str, status: str, output: str) -> HealthCheck:
@@ -358,8 +358,8 @@ def may_remove(configuration: Configuration, ids: Sequence[str]) -> bool:
     return removed_count <= len(voters) - quorum
 
 
-def changed_addresses(configuration: Configuration, alive: Mapping[str, str]) -> dict[str, str]:
-    """Return the addresses to change, by raft ID. `alive` maps each live server's raft ID to its `ip:port`.
+def changed_addresses(configuration: Configuration, live_addresses: Mapping[str, str]) -> dict[str, str]:
+    """Return the addresses to change, by raft ID. `live_addresses` maps each live server's raft ID to its `ip:port`.
 
     If a configured server has taken the address of one that is down, the latter gets the vacated address: containers
     swap addresses when they start in a different order. Nothing is changed until all addresses would be unique.
@@ -369,14 +369,14 @@ def changed_addresses(configuration: Configuration, alive: Mapping[str, str]) ->
     """
     servers = configuration.servers or ()
     current_addresses = {server.id: server.address for server in servers}
-    new_addresses = {id_: alive.get(id_, address) for id_, address in current_addresses.items()}
-    taken_by = {new_addresses[id_]: id_ for id_ in current_addresses if id_ in alive}
+    new_addresses = {id_: live_addresses.get(id_, address) for id_, address in current_addresses.items()}
+    ids_by_address = {new_addresses[id_]: id_ for id_ in current_addresses if id_ in live_addresses}
     for id_ in current_addresses:
-        if id_ in alive:
+        if id_ in live_addresses:
             continue
         address = current_addresses[id_]
-        while (other := taken_by.get(address)) is not None:
-            address = current_addresses[other]
+        while (other_id := ids_by_address.get(address)) is not None:
+            address = current_addresses[other_id]
         new_addresses[id_] = address
     if len(set(new_addresses.values())) != len(new_addresses):
         return {}  # two servers appear to share an address: gossip has not converged yet

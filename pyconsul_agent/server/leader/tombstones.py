@@ -67,7 +67,7 @@ class TombstoneReaper:
         log: Log,
         measure: Measure = discard_measurement,
     ) -> None:
-        self._measure = measure
+        self._record_duration = measure
         self._store = store
         self._proposer = proposer
         self._now = now
@@ -115,4 +115,4 @@ class TombstoneReaper:
                 await propose(self._proposer, CommandType.TOMBSTONE, TombstoneRequest(op="reap", reap_index=part))
         except RPCError as error:
             self._log.error("failed to reap tombstones up to index", index=index, error=str(error))
-        self._measure("leader.reapTombstones", self._now() - started_at)
+        self._record_duration("leader.reapTombstones", self._now() - started_at)

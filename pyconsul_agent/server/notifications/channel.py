@@ -38,7 +38,7 @@ PostMessage = Callable[[Receiver, Message], Awaitable[None]]
 """A function that posts a message to a receiver with a timeout. It raises DeliveryError."""
 
 POLL_INTERVAL_S = 1.0
-UNRECORDED_PAUSE_S = 10.0
+RECORD_FAILURE_PAUSE_S = 10.0
 WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 RATE_LIMITS = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
@@ -186,10 +186,10 @@ class Channel:
         """
         await run_all([self._deliver_from(self._stored_incidents), self._deliver_from(self._in_memory_incidents)])
 
-    async def _deliver_from(self, incidents: Callable[[], Sequence[Incident]]) -> None:
+    async def _deliver_from(self, get_incidents: Callable[[], Sequence[Incident]]) -> None:
         outbox = Outbox()
         while True:
-            pending_incidents = _waiting_incidents(incidents())
+            pending_incidents = _waiting_incidents(get_incidents())
             if pending_incidents and self._now() >= self._paused_until and self._rate.take(self._now()):
                 await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
@@ -220,7 +220,7 @@ class Channel:
                 await self._mark_delivered(incident)
         except ConsulError as failure:
             sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
-            await sleep(UNRECORDED_PAUSE_S)
+            await sleep(RECORD_FAILURE_PAUSE_S)
 
     async def _mark_delivered(self, sent_incident: Incident) -> None:
         def delivered(incident: Incident) -> Incident:

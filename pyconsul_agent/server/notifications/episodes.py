@@ -14,11 +14,11 @@ from pyconsul_agent.server.notifications.problems import is_worse
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.notifications import Problem, ProblemKey
 
-UNREPORTED_KEPT_S = 60.0
+UNREPORTED_RETENTION_S = 60.0
 """How long after an unreported outage ends a new leader will still report it."""
 FLAPPING_WINDOW_S = 3600.0
-CALM_S_MIN, CALM_S_MAX = 5.0, 900.0
-GAP_S_MIN = 30.0
+RESOLVE_DELAY_S_MIN, RESOLVE_DELAY_S_MAX = 5.0, 900.0
+RECOVERY_S_MIN = 30.0
 """A shorter recovery never resets a timer."""
 FLAPPING_FAILURES_MIN = 3
 """From this number of failures on, the recoveries between them count as part of the outage."""
@@ -69,11 +69,11 @@ class Episodes:
     def update(
         self,
         detections: Iterable[Detection],
-        reported: Iterable[Problem],
+        reported_problems: Iterable[Problem],
         now: float,
         unproven: Set[ProblemKey] = frozenset(),
     ) -> None:
-        """Update the timers. `reported` have an open incident, and `unproven` are not known to have recovered."""
+        """Update the timers. `reported_problems` have an open incident; `unproven` are not known to have recovered."""
         step_s, self._updated_at = min(now - self._updated_at, STEP_S_MAX), now
         current_detections: dict[ProblemKey, Detection] = {}
         for detection in detections:
@@ -95,7 +95,7 @@ class Episodes:
             earlier_output = episode.detection.output if episode.instances else ""
             episode.detection, episode.good_since = _with_previous_output(detection, earlier_output), None
         open_keys = set()
-        for problem in reported:
+        for problem in reported_problems:
             open_keys.add(problem.key)
             self._episodes.setdefault(problem.key, Episode(Detection(problem), now))
         for key, episode in list(self._episodes.items()):
@@ -134,13 +134,13 @@ class Episodes:
         episode = self._episodes.get(key)
         if episode is None or episode.good_since is None:
             return False
-        first_s = min(max(self.after_s, CALM_S_MIN), CALM_S_MAX)
-        return now - episode.good_since >= backoff_s(episode.incidents - 1, first_s, CALM_S_MAX)
+        base_delay_s = min(max(self.after_s, RESOLVE_DELAY_S_MIN), RESOLVE_DELAY_S_MAX)
+        return now - episode.good_since >= backoff_s(episode.incidents - 1, base_delay_s, RESOLVE_DELAY_S_MAX)
 
     def _recently_cleared(self, now: float) -> Iterator[Detection]:
         """Yield the problems that have only just cleared. Their effects often last a little longer."""
         for episode in self._episodes.values():
-            if any(now - timer.seen_at < GAP_S_MIN for timer in episode.instances.values()):
+            if any(now - timer.seen_at < RECOVERY_S_MIN for timer in episode.instances.values()):
                 yield episode.detection
 
     def _advance_timers(self, episode: Episode, detection: Detection | None, now: float, step_s: float) -> None:
@@ -152,7 +152,7 @@ class Episodes:
                     timer.failed_s += step_s if timer.is_failing else 0.0
                     timer.failure_count += not timer.is_failing
                     timer.seen_at = now
-                elif now - timer.seen_at >= min(max(self.after_s, GAP_S_MIN), CALM_S_MAX):
+                elif now - timer.seen_at >= min(max(self.after_s, RECOVERY_S_MIN), RESOLVE_DELAY_S_MAX):
                     del timers[name]
                 timer.is_failing = name in failing_names
             timers.update({name: FailureTimer(now, now) for name in failing_names - timers.keys()})
@@ -161,9 +161,9 @@ class Episodes:
     def _age_episode(self, key: ProblemKey, episode: Episode, now: float) -> None:
         if episode.good_since is None:
             episode.good_since = now
-        good_s = now - episode.good_since
-        episode.is_due &= good_s < UNREPORTED_KEPT_S
-        is_remembered = episode.instances or (episode.incidents and good_s < FLAPPING_WINDOW_S)
+        healthy_for_s = now - episode.good_since
+        episode.is_due &= healthy_for_s < UNREPORTED_RETENTION_S
+        is_remembered = episode.instances or (episode.incidents and healthy_for_s < FLAPPING_WINDOW_S)
         if not (episode.is_due or episode.has_incident or is_remembered):
             del self._episodes[key]
 

@@ -13,7 +13,7 @@ from pyconsul_agent.server.protocols import Proposer
 POLL_INTERVAL_S = 1.0
 COMMIT_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 10.0
-FIRST_CALL_S_MAX = 60.0
+FIRST_CALL_DELAY_S_MAX = 60.0
 """A server makes its first call only after an interval or this time, so that a crash loop does not look healthy."""
 
 
@@ -27,20 +27,20 @@ class Heartbeat:
         self._call = call
         self.url = ""
         """The URL to call, or empty for none."""
-        self.interval_s = FIRST_CALL_S_MAX
+        self.interval_s = FIRST_CALL_DELAY_S_MAX
         self.error = ""
         """Why the last call failed, while this server is the leader."""
 
     async def run(self) -> None:
         """Call the URL after each interval, until cancelled."""
-        called_at, longest_s = self._now(), FIRST_CALL_S_MAX
+        called_at, wait_s_max = self._now(), FIRST_CALL_DELAY_S_MAX
         while True:
             await sleep(POLL_INTERVAL_S)
             if not (self.url and self._raft.is_leader):
                 self.error = ""
-            elif self._now() - called_at >= min(self.interval_s, longest_s):
+            elif self._now() - called_at >= min(self.interval_s, wait_s_max):
                 called_at = self._now()
-                longest_s = float("inf") if await self._beat() else RETRY_DELAY_S
+                wait_s_max = float("inf") if await self._beat() else RETRY_DELAY_S
 
     async def _beat(self) -> bool:
         """Commit an entry, and then call the URL. Return whether both succeeded."""

@@ -25,7 +25,7 @@ MARKER_FILE_PATTERN = patterns.pattern(r"fatal-error\.(\d{1,11})\.([0-9a-f-]{36}
 DISK_TIMEOUT_S, SEND_TIMEOUT_S = 2.0, 5.0
 RESOLVE_AFTER_S = 300.0
 """How long a restarted server must run before the incident is resolved."""
-WINDOW_S, WINDOW_PERIOD_S = 10, 600
+REPORT_WINDOW_S, REPORT_PERIOD_S = 10, 600
 """In a crash loop on a disk that cannot hold the file, only a crash at the start of each period is reported."""
 RETRY_DELAY_S = 60.0
 REASON_CHARACTERS_MAX = 300
@@ -34,11 +34,11 @@ REASON_CHARACTERS_MAX = 300
 class FatalErrorNotifier:
     """Reports this server's fatal errors to all receivers. `receivers` returns the current ones."""
 
-    def __init__(self, sender: Sender, data_dir: str, receivers: Callable[[], Sequence[Receiver]]) -> None:
+    def __init__(self, sender: Sender, data_dir: str, get_receivers: Callable[[], Sequence[Receiver]]) -> None:
         self._sender = sender
         self._env = sender.env
         self._data_dir = data_dir
-        self._receivers = receivers
+        self._receivers = get_receivers
         self._started_at = sender.env.clock.monotonic()
 
     async def send(self, reason: str) -> None:
@@ -51,7 +51,7 @@ class FatalErrorNotifier:
                     return
         except (OSError, TimeoutError):
             was_stable = self._env.clock.monotonic() - self._started_at >= RESOLVE_AFTER_S
-            if not was_stable and wall_s % WINDOW_PERIOD_S >= WINDOW_S:
+            if not was_stable and wall_s % REPORT_PERIOD_S >= REPORT_WINDOW_S:
                 return
         incident = self._build_incident(incident_id, wall_s, f": {reason[:REASON_CHARACTERS_MAX]}")
         if not await self._post_to_receivers(FIRING, incident) and self._data_dir:

@@ -22,7 +22,7 @@ TEXT_BYTES_MAX = {"slack": 1800, "ntfy": 2800}
 Discord's Slack-compatible endpoint allows 2,000 characters, and ntfy turns a body over 4,096 bytes into an attachment.
 """
 COMBINED_DETAIL_CHARACTERS = 120
-JSON_TYPE = ("Content-Type", "application/json")
+JSON_CONTENT_TYPE_HEADER = ("Content-Type", "application/json")
 ZERO_WIDTH_SPACE = "\u200b"
 _MARKUP_TRIGGERS = patterns.pattern(r"[@#\]]|:(?=//)|\.(?=[^\W\d_])")
 """Matches the characters that start a mention, a channel, a Markdown link, a URL or a top-level domain."""
@@ -35,12 +35,12 @@ class Message(Record):
     body: bytes
 
 
-def render(form: str, status: str, incident: Incident, *, datacenter: str, sender: str) -> Message:
+def render(message_format: str, status: str, incident: Incident, *, datacenter: str, sender: str) -> Message:
     """Return the message about an incident. `status` is `FIRING`, `RESOLVED` or `TEST`."""
     problem = incident.problem
     word, summary, details = _message_parts(status, incident)
     message_id = _message_id(status, incident)
-    if form == "json":
+    if message_format == "json":
         document = {
             "ID": message_id,
             "Incident": incident.id,
@@ -57,33 +57,39 @@ def render(form: str, status: str, incident: Incident, *, datacenter: str, sende
             "Datacenter": datacenter,
             "Sender": sender,
         }
-        return Message((("Idempotency-Key", message_id), JSON_TYPE), json.dumps(document).encode())
-    text = _escape_lines(form, [f"{word.upper()} in {datacenter}: {summary}", *details])
+        return Message((("Idempotency-Key", message_id), JSON_CONTENT_TYPE_HEADER), json.dumps(document).encode())
+    text = _escape_lines(message_format, [f"{word.upper()} in {datacenter}: {summary}", *details])
     footer = f"\nSince {incident.since}, incident {incident.id}"
-    return _text_message(form, word, message_id, _truncate(text, TEXT_BYTES_MAX[form]) + footer)
+    return _text_message(message_format, word, message_id, _truncate(text, TEXT_BYTES_MAX[message_format]) + footer)
 
 
-def render_waiting(form: str, incidents: Sequence[Incident], *, datacenter: str, sender: str) -> tuple[Message, int]:
+def render_waiting(
+    message_format: str, incidents: Sequence[Incident], *, datacenter: str, sender: str
+) -> tuple[Message, int]:
     """Return the next message for these incidents, and how many of them it covers. Only texts are combined."""
-    first = incidents[0]
+    first_incident = incidents[0]
     parts: list[str] = []
     size = 0
-    for incident in incidents if form != "json" else ():
+    for incident in incidents if message_format != "json" else ():
         word, summary, details = _message_parts(incident.waiting_status, incident)
         lines = [f"{word.upper()} in {datacenter}: {summary}"]
         if incident.waiting_status == FIRING:
             lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
             lines += [f"  {details[-1]}"] if incident.problem.action else []
-        part = _escape_lines(form, lines)
+        part = _escape_lines(message_format, lines)
         size += len(part.encode()) + 1
-        if size > TEXT_BYTES_MAX[form]:
+        if size > TEXT_BYTES_MAX[message_format]:
             break
         parts.append(part)
     if len(parts) < 2:
-        return render(form, first.waiting_status, first, datacenter=datacenter, sender=sender), 1
+        return render(
+            message_format, first_incident.waiting_status, first_incident, datacenter=datacenter, sender=sender
+        ), 1
     ids = " ".join(_message_id(incident.waiting_status, incident) for incident in incidents[: len(parts)])
     message_id = hashlib.sha256(ids.encode()).hexdigest()[:32]
-    return _text_message(form, _message_parts(first.waiting_status, first)[0], message_id, "\n".join(parts)), len(parts)
+    return _text_message(
+        message_format, _message_parts(first_incident.waiting_status, first_incident)[0], message_id, "\n".join(parts)
+    ), len(parts)
 
 
 def _message_parts(status: str, incident: Incident) -> tuple[str, str, list[str]]:
@@ -101,20 +107,26 @@ def _message_id(status: str, incident: Incident) -> str:
     return f"{incident.id}-{incident.problem.severity}{f'-{incident.updates}' if incident.updates else ''}"
 
 
-def _text_message(form: str, word: str, message_id: str, text: str) -> Message:
+def _text_message(message_format: str, word: str, message_id: str, text: str) -> Message:
     key = ("Idempotency-Key", message_id)
-    if form == "slack":
+    if message_format == "slack":
         section = {"type": "section", "text": {"type": "plain_text", "text": text, "emoji": False}}
-        slack = {"text": text, "blocks": [section], "mrkdwn": False, "unfurl_links": False, "unfurl_media": False}
-        return Message((key, JSON_TYPE), json.dumps(slack).encode())
+        slack_payload = {
+            "text": text,
+            "blocks": [section],
+            "mrkdwn": False,
+            "unfurl_links": False,
+            "unfurl_media": False,
+        }
+        return Message((key, JSON_CONTENT_TYPE_HEADER), json.dumps(slack_payload).encode())
     priority = "high" if word == CRITICAL else "default"
     headers = (key, ("Content-Type", "text/plain; charset=utf-8"), ("Title", f"Consul: {word}"), ("Priority", priority))
     return Message(headers, text.encode())
 
 
-def _escape_lines(form: str, lines: Sequence[str]) -> str:
+def _escape_lines(message_format: str, lines: Sequence[str]) -> str:
     text = "\n".join(map(_neutralize_markup, lines))
-    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;") if form == "slack" else text
+    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;") if message_format == "slack" else text
 
 
 def _neutralize_markup(line: str) -> str:

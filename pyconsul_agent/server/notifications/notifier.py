@@ -22,7 +22,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.notifications import TEST, Problem, Receiver, ReceiverResult
 
 POLL_INTERVAL_S = 1.0
-ORPHANS_KEPT_S = 3600.0
+ORPHAN_RETENTION_S = 3600.0
 """How long the leader keeps incidents for unknown receivers, in case its configuration is about to be reloaded."""
 
 
@@ -62,8 +62,10 @@ class Notifier:
         self._table.set_receivers(tuple(unassigned_receivers))
         by_label = {}
         for channel in list(self._channel_tasks):
-            former = channel.receiver
-            if new_receiver := find_receiver(unassigned_receivers, former.name, former.settings_id, former.url_id):
+            old_receiver = channel.receiver
+            if new_receiver := find_receiver(
+                unassigned_receivers, old_receiver.name, old_receiver.settings_id, old_receiver.url_id
+            ):
                 unassigned_receivers.remove(new_receiver)
                 channel.set_receiver(new_receiver)
                 by_label[new_receiver.label] = channel, self._channel_tasks[channel]
@@ -160,7 +162,7 @@ class Notifier:
         orphans = self._table.for_receiver(None)
         if not orphans:
             self._orphans_since = self._now()
-        elif self._now() - self._orphans_since >= ORPHANS_KEPT_S:
+        elif self._now() - self._orphans_since >= ORPHAN_RETENTION_S:
             for incident in orphans:
                 await self._table.delete(incident)
 

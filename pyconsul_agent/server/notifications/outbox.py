@@ -20,7 +20,7 @@ class Outbox:
     def __init__(self) -> None:
         self._failure_counts: Counter[str] = Counter()
         """How often each incident has led a failed message since the last delivery."""
-        self._failed_in_a_row = 0
+        self._consecutive_failures = 0
         self._sends_singly = False
 
     def ordered(self, incidents: Sequence[Incident]) -> list[Incident]:
@@ -43,12 +43,12 @@ class Outbox:
     def record_delivery(self) -> None:
         """Note that the receiver has accepted a message."""
         self._failure_counts.clear()
-        self._failed_in_a_row, self._sends_singly = 0, False
+        self._consecutive_failures, self._sends_singly = 0, False
 
-    def record_failure(self, first: Incident, error: DeliveryError) -> float:
-        """Note a failed message that began with `first`, and return the seconds to wait."""
+    def record_failure(self, first_incident: Incident, error: DeliveryError) -> float:
+        """Note a failed message that began with `first_incident`, and return the seconds to wait."""
         if error.status != TOO_MANY_REQUESTS and not error.retry_after_s:
-            self._failure_counts[first.id] += 1
+            self._failure_counts[first_incident.id] += 1
             self._sends_singly = 400 <= error.status < 500
-        self._failed_in_a_row += 1
-        return backoff_s(self._failed_in_a_row - 1, RETRY_S, RETRY_S_MAX)
+        self._consecutive_failures += 1
+        return backoff_s(self._consecutive_failures - 1, RETRY_S, RETRY_S_MAX)

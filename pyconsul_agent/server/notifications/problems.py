@@ -41,30 +41,32 @@ def merge_findings(
 
     An unreachable machine is one problem, whichever checks and findings show it. So is a network that loses packets.
     """
-    by_key = {
+    detections_by_key = {
         detection.problem.key: replace(detection, problem=describe_problem(detection.problem))
         for detection in detections
     }
     groups: dict[ProblemKey, list[Finding]] = defaultdict(list)
-    is_server_away = any(
+    is_server_unreachable = any(
         finding.kind in SERVER_FINDINGS and finding.node.lower() in excused_nodes for finding in findings
     )
     for finding in findings:
         is_excused = finding.kind in (*MACHINE_FINDINGS, *NETWORK_FINDINGS) and finding.node.lower() in excused_nodes
-        if not (is_excused or finding.kind == COMMITS_STALLED or (finding.kind == "link-broken" and is_server_away)):
+        if not (
+            is_excused or finding.kind == COMMITS_STALLED or (finding.kind == "link-broken" and is_server_unreachable)
+        ):
             groups[Problem(kind=FINDING, name=finding.kind, node=finding.node).key].append(finding)
-    unreachable = {name for kind, name, _ in groups if kind == NODE}
+    unreachable_nodes = {name for kind, name, _ in groups if kind == NODE}
     for key, group in groups.items():
         if key[0] == NODE:
-            by_key[key] = _unreachable_machine(group, by_key.get(key))
+            detections_by_key[key] = _unreachable_machine(group, detections_by_key.get(key))
         elif group[0].kind not in NETWORK_FINDINGS:
             is_effect = group[0].kind in SERVER_OUTAGE_EFFECTS
-            by_key[key] = Detection(_finding_problem(group), cause=SERVER_OUTAGE if is_effect else "")
-        elif unexplained_findings := [finding for finding in group if finding.node not in unreachable]:
+            detections_by_key[key] = Detection(_finding_problem(group), cause=SERVER_OUTAGE if is_effect else "")
+        elif unexplained_findings := [finding for finding in group if finding.node not in unreachable_nodes]:
             problem = _finding_problem(unexplained_findings)
             explained_causes = (SERVER_OUTAGE,) if problem.name == "link-broken" else ()
-            by_key[key] = Detection(problem, explains=explained_causes, cause=NETWORK_FAULT)
-    return list(by_key.values())
+            detections_by_key[key] = Detection(problem, explains=explained_causes, cause=NETWORK_FAULT)
+    return list(detections_by_key.values())
 
 
 def problems_for_receiver(receiver: Receiver, detections: Iterable[Detection]) -> Iterator[Detection]:
@@ -113,7 +115,7 @@ def unconfirmed_resolutions(
 
     reported_services = {problem.name.lower() for problem in reported_problems if problem.kind == SERVICE}
 
-    def is_unproven(problem: Problem) -> bool:
+    def is_unconfirmed(problem: Problem) -> bool:
         if problem.kind == FINDING:
             if problem.name == LOG_REVERTED:  # it names no node, and any client may be the only one that reports it
                 return bool(unobserved_nodes)
@@ -125,7 +127,7 @@ def unconfirmed_resolutions(
             return bool(still_down - reported_services)  # the machine is back, and the others have their own incidents
         return bool(still_down)
 
-    return {problem.key for problem in reported_problems if is_unproven(problem)}
+    return {problem.key for problem in reported_problems if is_unconfirmed(problem)}
 
 
 def is_worse(severity: str, other: str) -> bool:
@@ -154,8 +156,12 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
 
     The text distinguishes a real recovery from a subject that was removed or drained, or only became less severe.
     """
-    if remaining := next((detection.problem for detection in current if detection.problem.key == problem.key), None):
-        return f"No longer reported to this receiver, but still {remaining.severity}: {remaining.summary}"
+    if remaining_problem := next(
+        (detection.problem for detection in current if detection.problem.key == problem.key), None
+    ):
+        return (
+            f"No longer reported to this receiver, but still {remaining_problem.severity}: {remaining_problem.summary}"
+        )
     if problem.kind == FINDING:
         return f"The finding {problem.name} of {problem.node or 'the cluster'} is gone."
     if problem.kind == NODE:
@@ -184,22 +190,27 @@ def describe_resolution(problem: Problem, current: Iterable[Detection], store: S
 
 def _unreachable_machine(findings: Sequence[Finding], existing: Detection | None) -> Detection:
     """Combine the findings about a machine, the most severe first, with its problem in the catalog."""
-    worst = findings[0]
-    problem = Problem(kind=NODE, name=worst.node, severity=worst.severity, summary=f"Node {worst.node} is unreachable.")
+    worst_finding = findings[0]
+    problem = Problem(
+        kind=NODE,
+        name=worst_finding.node,
+        severity=worst_finding.severity,
+        summary=f"Node {worst_finding.node} is unreachable.",
+    )
     if existing is not None:
         problem = existing.problem
     problem = replace(
         problem,
-        severity=worst.severity if is_worse(worst.severity, problem.severity) else problem.severity,
+        severity=worst_finding.severity if is_worse(worst_finding.severity, problem.severity) else problem.severity,
         details=(*truncate_lines([f"{finding.kind}: {finding.summary}" for finding in findings]), *problem.details),
-        action=problem.action or worst.action,
+        action=problem.action or worst_finding.action,
     )
     is_server = any(finding.kind in SERVER_FINDINGS for finding in findings)
     return Detection(problem, explains=(SERVER_OUTAGE, NETWORK_FAULT) if is_server else ())
 
 
 def _finding_problem(findings: Sequence[Finding]) -> Problem:
-    first, *other_lines = (
+    first_line, *other_lines = (
         f"{finding.node or 'The cluster'}: {finding.kind}: {finding.summary}" for finding in findings
     )
     return Problem(
@@ -207,7 +218,7 @@ def _finding_problem(findings: Sequence[Finding]) -> Problem:
         name=findings[0].kind,
         node=findings[0].node,
         severity=findings[0].severity,
-        summary=first,
+        summary=first_line,
         details=truncate_lines(other_lines),
         action=findings[0].action,
     )

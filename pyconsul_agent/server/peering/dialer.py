@@ -61,9 +61,9 @@ async def open_peer_stream(
 ) -> AsyncIterator[tuple[DuplexCall, bytes]]:
     """Open a peering stream, and yield the gRPC call and the peer's first message. Raises DialFailed."""
     remote = RemoteInfo(datacenter=datacenter)
-    first = Open(peer_id=peering.peer_id, stream_secret=secret, remote=remote, is_standby=is_standby)
+    open_message = Open(peer_id=peering.peer_id, stream_secret=secret, remote=remote, is_standby=is_standby)
     async with _first_reply(
-        env, log, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=first))
+        env, log, peering, address, STREAM_PATH, STREAM_MESSAGE.encode(StreamMessage(open=open_message))
     ) as stream:
         yield stream
 
@@ -82,8 +82,8 @@ async def _first_reply(
                 tcp_streams = await open_stream(env.net, ip, int(port))
                 streams = await upgrade_to_tls(tcp_streams, context, server_name=peering.peer_server_name)
             async with timeout(RESPONSE_TIMEOUT_S):
-                opening = duplex_call(streams, env.clock, log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
-                call = await stack.enter_async_context(opening)
+                call_context = duplex_call(streams, env.clock, log, peering.peer_server_name, path, MESSAGE_BYTES_MAX)
+                call = await stack.enter_async_context(call_context)
                 await call.send(encode_message(request), end=path == EXCHANGE_PATH)
                 reply = await call.receive()
         except TimeoutError:

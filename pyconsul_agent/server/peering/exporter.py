@@ -32,7 +32,7 @@ from pyconsul_agent.wire.protobuf import bytes_field
 from pyconsul_agent.wire.spiffe import Identity
 from pyconsul_agent.wire.subscribe import INSTANCE
 
-INSTANCES_PER_TURN = 64
+INSTANCES_PER_STEP = 64
 ENVELOPE_BYTES = 4096
 
 
@@ -91,8 +91,8 @@ class Exporter:
             rows = self._proxies_of(name) if name in self._proxy_names else self._instances_of(name)
             self._publish_instances(name, await run_paced(_encode_instances(rows)))
 
-    def _publish_instances(self, name: str, encoded: list[bytes]) -> None:
-        instances, problem = without_oversized(encoded, name)
+    def _publish_instances(self, name: str, encoded_instances: list[bytes]) -> None:
+        instances, problem = without_oversized(encoded_instances, name)
         payload = b"".join(bytes_field(1, data) for data in instances)
         if len(payload) > MESSAGE_BYTES_MAX - ENVELOPE_BYTES:
             problem = f"the instances of {quote(name)} exceed {MESSAGE_BYTES_MAX >> 20} MiB"
@@ -139,16 +139,16 @@ class Exporter:
                 self._stream.mark((SERVICE_TYPE_URL, name))
 
     def _set_exported_names(self, names: set[str]) -> None:
-        proxies = {name + SIDECAR_SUFFIX for name in names}
-        before, after = {*self.names, *self._proxy_names}, names | proxies
-        for name in before - after:
+        proxy_names = {name + SIDECAR_SUFFIX for name in names}
+        old_names, new_names = {*self.names, *self._proxy_names}, names | proxy_names
+        for name in old_names - new_names:
             self._unwatch((SERVICE_TYPE_URL, name))
             self._stream.forget((SERVICE_TYPE_URL, name))
             self._oversize_problems.pop(name, None)
-        for name in (*sorted(names - before), *sorted(proxies ^ self._proxy_names)):
-            if name in after:
+        for name in (*sorted(names - old_names), *sorted(proxy_names ^ self._proxy_names)):
+            if name in new_names:
                 self._stream.mark((SERVICE_TYPE_URL, name))
-        self.names, self._proxy_names = tuple(sorted(names)), proxies
+        self.names, self._proxy_names = tuple(sorted(names)), proxy_names
 
     def _watch(self, key: ResourceKey, watch: WatchSet) -> None:
         self._unwatch(key)
@@ -173,6 +173,6 @@ def _encode_instances(rows: list[CheckServiceNode]) -> Steps[list[bytes]]:
             continue
         if is_exportable(row.service) or row.service.connect.peer_meta is not None:
             parts.append(INSTANCE.encode(exported_form(row)))
-            if len(parts) % INSTANCES_PER_TURN == 0:
+            if len(parts) % INSTANCES_PER_STEP == 0:
                 yield
     return parts

@@ -10,13 +10,13 @@ from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 
 
-def unknown_peers(store: Store, known: set[str]) -> dict[str, str]:
+def unknown_peers(store: Store, known_peers: set[str]) -> dict[str, str]:
     """Return each unknown peer name, with a description of the first reference to it."""
-    unknown: dict[str, str] = {}
-    for peer, user in _peer_references(store):
-        if peer and peer.lower() not in known:
-            unknown.setdefault(peer, user)
-    return unknown
+    referrers_by_peer: dict[str, str] = {}
+    for peer, referrer in _peer_references(store):
+        if peer and peer.lower() not in known_peers:
+            referrers_by_peer.setdefault(peer, referrer)
+    return referrers_by_peer
 
 
 def _peer_references(store: Store) -> Iterator[tuple[str, str]]:

@@ -39,7 +39,7 @@ def own_addresses(config: ServerConfig, store: Store, datacenters: Datacenters, 
     """
     if peers_through_gateways(store):
         return gateway_addresses(store, wan=True)
-    wan, lan = [], []
+    wan_addresses, lan = [], []
     for server in datacenters.servers_in(config.datacenter):
         member = pool.member(server.name)
         port_tag = member.tags.get(PORT_TAG, "") if member is not None else ""
@@ -47,9 +47,9 @@ def own_addresses(config: ServerConfig, store: Store, datacenters: Datacenters, 
             port = int(port_tag) if port_tag.isdecimal() else config.peering_port
             node = store.tables.nodes.get(fold(server.name))
             tagged_addresses = (node.tagged_addresses if node is not None else None) or {}
-            wan.append(hostport.endpoint(tagged_addresses.get("wan") or server.address, port))
+            wan_addresses.append(hostport.endpoint(tagged_addresses.get("wan") or server.address, port))
             lan.append(hostport.endpoint(server.address, port))
-    return tuple(dict.fromkeys([*sorted(wan), *sorted(lan)]))[:ADDRESSES_MAX]
+    return tuple(dict.fromkeys([*sorted(wan_addresses), *sorted(lan)]))[:ADDRESSES_MAX]
 
 
 def dial_addresses(store: Store, peering: Peering) -> tuple[str, ...]:

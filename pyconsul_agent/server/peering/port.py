@@ -36,11 +36,11 @@ class PeeringPort:
     `sign` submits a CSR to the Connect CA. `server` exposes only the peering methods.
     """
 
-    def __init__(self, core: Core, sign: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:
+    def __init__(self, core: Core, sign_csr: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:
         self.problem = ""
         """The error that prevents peers from connecting to this server, or an empty string."""
         self._core = core
-        self._sign_csr = sign
+        self._sign_csr = sign_csr
         self._server = server
         self._log = core.log.named("peering")
         self._leaf: _LeafCertificate | None = None
@@ -78,10 +78,10 @@ class PeeringPort:
         self._leaf, self.problem = None, ""
         await self._port.stop()
 
-    def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
+    def claim(self, client_hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
         """Take over a connection to the agent's gRPC port if its TLS ClientHello requests the peering server name."""
         leaf = self._leaf
-        return (leaf.context, self._server) if leaf is not None and leaf.name.encode() in hello else None
+        return (leaf.context, self._server) if leaf is not None and leaf.name.encode() in client_hello else None
 
     def _context(self) -> ssl.SSLContext | None:
         return None if self._leaf is None else self._leaf.context
@@ -121,5 +121,7 @@ class PeeringPort:
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
             raise ValueError("the CA did not return a certificate")
-        begin_s, end_s = issued_cert.valid_after.unix_seconds, issued_cert.valid_before.unix_seconds
-        self._leaf = _LeafCertificate(name, root.id, context, valid_from_s=begin_s, renew_at_s=(begin_s + end_s) / 2)
+        valid_from_s, valid_until_s = issued_cert.valid_after.unix_seconds, issued_cert.valid_before.unix_seconds
+        self._leaf = _LeafCertificate(
+            name, root.id, context, valid_from_s=valid_from_s, renew_at_s=(valid_from_s + valid_until_s) / 2
+        )

@@ -82,7 +82,7 @@ class PeerStream:
         self._inbox_bytes = 0
         self._outgoing: list[bytes] = []
         self._is_ending = False
-        self._heard_at = self._heartbeat_at = now
+        self._last_contact_at = self._next_heartbeat_at = now
         self._message_limit = TokenBucket(MESSAGES_PER_S, MESSAGES_BURST, now)
         for type_url in self._wanted_types:
             self._send(StreamMessage(request=Request(peer_id=remote_id, type_url=type_url)))
@@ -91,7 +91,7 @@ class PeerStream:
 
     def receive(self, data: bytes, now: float) -> StreamMessage:
         """Process a message from the peer, and return it decoded. Raises StreamError."""
-        self._heard_at = now
+        self._last_contact_at = now
         if not self._message_limit.take(now):
             raise StreamError(f"the peer is sending more than {MESSAGES_PER_S:.0f} messages a second")
         try:
@@ -228,17 +228,17 @@ class PeerStream:
 
     def next_deadline(self) -> float:
         """Return when to call `tick`."""
-        return min(self._heartbeat_at, self._heard_at + SILENCE_TIMEOUT_S)
+        return min(self._next_heartbeat_at, self._last_contact_at + SILENCE_TIMEOUT_S)
 
     def tick(self, now: float) -> bool:
         """Send a heartbeat if one is due, and return whether it was. Raises StreamError if the peer is silent."""
         if self.is_full:  # reading is paused on this side, so the peer only appears silent
-            self._heard_at = now
-        if now >= self._heard_at + SILENCE_TIMEOUT_S:
+            self._last_contact_at = now
+        if now >= self._last_contact_at + SILENCE_TIMEOUT_S:
             raise StreamError(f"no heartbeat for {SILENCE_TIMEOUT_S:.0f} s")
-        if now < self._heartbeat_at:
+        if now < self._next_heartbeat_at:
             return False
-        self._heartbeat_at = now + HEARTBEAT_S
+        self._next_heartbeat_at = now + HEARTBEAT_S
         self._send(StreamMessage(heartbeat=EmptyMessage()))
         for key in self.refused:
             self.resend(key)

@@ -90,9 +90,9 @@ class PeeringSwitch(RPCService):
         await self._change_notifier.until(self._is_used)
         await self._service.maintain_port()
 
-    def claim(self, hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
+    def claim(self, client_hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:
         """Take over a gRPC connection if its TLS ClientHello comes from a cluster peer (see `PeeringPort.claim`)."""
-        return self._service.port.claim(hello) if self._is_used() else None
+        return self._service.port.claim(client_hello) if self._is_used() else None
 
     def peerings(self) -> list[Peering]:
         """Return the peerings with their state."""
@@ -114,11 +114,11 @@ class PeeringSwitch(RPCService):
         if ca := self._connect_switch.ca():
             await ca.ensure()
         elif self._core.config.connect_follows_state:
-            await asyncio.shield(self._turn_connect_on())
+            await asyncio.shield(self._enable_connect())
         else:
             raise RPCError(CONNECT_DISABLED_ERROR)
 
-    async def _turn_connect_on(self) -> None:
+    async def _enable_connect(self) -> None:
         await self._connect_switch.create_ca()
         self._core.log.info("created the Connect CA, which cluster peers use to verify the servers")
         await self._restart_duties()

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.notifications import Problem
 from pyconsul_agent.wire.go.gotime import format_time
 
 ROUTE_KINDS = ("http-route", "tcp-route")
-WARNED_S, WARNED_SHARE = 14 * 86_400.0, 0.2
+EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION = 14 * 86_400.0, 0.2
 """A certificate is reported this long before it expires, or with this share of its lifetime left if that is shorter."""
 
 
@@ -35,18 +35,20 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
             for reference in listener.tls.certificates or ():
                 if reference.kind == InlineCertificateConfigEntry.KIND:
                     gateways_by_cert.setdefault(reference.name, set()).add(gateway.name)
-        if unmet := _unmet_conditions(gateway):
-            problem = _refusal_problem(gateway, f"API gateway {gateway.name}", CRITICAL, unmet, (gateway.name,))
+        if unmet_conditions := _unmet_conditions(gateway):
+            problem = _refusal_problem(
+                gateway, f"API gateway {gateway.name}", CRITICAL, unmet_conditions, (gateway.name,)
+            )
             yield Detection(problem, explains=(f"gateway {gateway.name}",))
     for route in (route for kind in ROUTE_KINDS for route in _entries_of_kind(tables, kind)):
-        if unmet := _unmet_conditions(route):
-            is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet)
+        if unmet_conditions := _unmet_conditions(route):
+            is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet_conditions)
             services = tuple(sorted({service.name for service in route_services(route)}))
             problem = _refusal_problem(
-                route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet, services
+                route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet_conditions, services
             )
-            is_valid = all(condition.type == "Bound" for condition in unmet)
-            gateway_name = unmet[0].resource.name if is_valid and unmet[0].resource else ""
+            is_valid = all(condition.type == "Bound" for condition in unmet_conditions)
+            gateway_name = unmet_conditions[0].resource.name if is_valid and unmet_conditions[0].resource else ""
             yield Detection(problem, cause=f"gateway {gateway_name}")
     for entry in _entries_of_kind(tables, InlineCertificateConfigEntry.KIND):
         if entry.name in gateways_by_cert and (certificate := _leaf(entry.certificate)):
@@ -63,14 +65,14 @@ def _unmet_conditions(entry: Any) -> list[Condition]:
 
 
 def _refusal_problem(
-    entry: Any, subject: str, severity: str, unmet: list[Condition], services: tuple[str, ...]
+    entry: Any, subject: str, severity: str, unmet_conditions: list[Condition], services: tuple[str, ...]
 ) -> Problem:
     return Problem(
         kind=entry.KIND,
         name=entry.name,
         severity=severity,
         summary=f"{subject} is not served as configured.",
-        details=truncate_lines(list(dict.fromkeys(condition.message for condition in unmet))),
+        details=truncate_lines(list(dict.fromkeys(condition.message for condition in unmet_conditions))),
         services=services,
         action="Correct the config entry. `pyconsul config read` shows its status.",
     )
@@ -88,7 +90,7 @@ def _expiry_problems(
     name: str, certificate: Certificate, gateways: tuple[str, ...], wall_s: float
 ) -> Iterator[Detection]:
     left_s = certificate.ends - wall_s
-    if left_s < min(WARNED_S, WARNED_SHARE * (certificate.ends - certificate.begins)):
+    if left_s < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (certificate.ends - certificate.begins)):
         expiry_text = format_time(GoTime(int(certificate.ends)))
         problem = Problem(
             kind=InlineCertificateConfigEntry.KIND,

@@ -101,12 +101,12 @@ class LockReserve:
     def try_reserve(self, tables: Tables, key: bytes, now: float) -> bool:
         """Reserve a place for the key, and return whether there was one."""
         other_locks = {
-            other: admitted_at
-            for other, admitted_at in self._admitted_at.items()
-            if other != key and (now - admitted_at < LOCK_RESERVATION_S or tables.kvs.get(other) is not None)
+            other_key: admitted_at
+            for other_key, admitted_at in self._admitted_at.items()
+            if other_key != key and (now - admitted_at < LOCK_RESERVATION_S or tables.kvs.get(other_key) is not None)
         }
-        neighbors = sum(_top_directory(other) == _top_directory(key) for other in other_locks)
-        if len(other_locks) >= RESERVED_LOCKS or neighbors >= RESERVED_LOCKS_PER_DIRECTORY:
+        neighbor_count = sum(_top_directory(other_key) == _top_directory(key) for other_key in other_locks)
+        if len(other_locks) >= RESERVED_LOCKS or neighbor_count >= RESERVED_LOCKS_PER_DIRECTORY:
             return False
         self._admitted_at = other_locks | {key: now}
         return True

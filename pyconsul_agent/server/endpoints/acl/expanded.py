@@ -25,11 +25,11 @@ def expand_token(
     owners: list[ACLToken | ACLRole] = [reply.token, *roles]
     policy_ids = dict.fromkeys(link.id for owner in owners for link in owner.policies or ())
     policy_index, policies = acl_reads.policies(store, watch, policy_ids)
-    synthetic = dict.fromkeys(policy for owner in owners for policy in _synthetic_policies(owner))
+    synthetic_policies = dict.fromkeys(policy for owner in owners for policy in _synthetic_policies(owner))
     return replace(
         reply,
         index=max(reply.index, role_index, policy_index),
-        expanded_policies=(*policies, *synthetic) or None,
+        expanded_policies=(*policies, *synthetic_policies) or None,
         expanded_roles=tuple(roles) or None,
         default_policy=settings.default_policy,
         down_policy=settings.down_policy,

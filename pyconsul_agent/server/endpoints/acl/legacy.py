@@ -80,7 +80,7 @@ class LegacyACLs(ACLService):
             raise RPCError(f"ACL rule compilation failed: {error}") from None
         for warning in warnings:
             self._log.warn("A legacy token's rules may not work as intended", token_name=row.name, problem=warning)
-        return row if row.id else replace(row, id=self._uuid())
+        return row if row.id else replace(row, id=self._new_uuid())
 
     @query_handler(methods.GET, row="acls")
     def get(self, request: ACLSpecificRequest, store: Store, watch: WatchSet) -> IndexedACLs:
@@ -100,22 +100,22 @@ class LegacyACLs(ACLService):
         token = acl_reads.token_by_secret(self._store, WatchSet(), request.acl)[1]
         if token is None or expires_ns(token) <= self._wall_ns():
             raise TokenNotFound
-        texts = policy_texts(self._store, token, self._place.datacenter)
+        texts = policy_texts(self._store, token, self._datacenter_role.datacenter)
         if not texts:
             raise TokenNotFound
-        mark = hashlib.blake2b(repr(texts).encode("utf-8", "surrogateescape"), digest_size=16).hexdigest()
+        etag = hashlib.blake2b(repr(texts).encode("utf-8", "surrogateescape"), digest_size=16).hexdigest()
         policy = None
-        if mark != request.etag:
+        if etag != request.etag:
             policy = to_legacy_policy(merge_policies([parse_rules(text.rules, legacy=text.legacy) for text in texts]))
         reply = ACLPolicyResolveLegacyResponse(
-            etag=mark, parent=self._settings.default_policy, policy=policy, ttl=duration(self._settings.policy_ttl_s)
+            etag=etag, parent=self._settings.default_policy, policy=policy, ttl=duration(self._settings.policy_ttl_s)
         )
         return self._blocking.finish(reply)
 
     @rpc_handler(methods.BOOTSTRAP)
     async def bootstrap(self, request: DCSpecificRequest) -> ACL:
         """Create the first management token, and return it in the legacy format."""
-        rpc_request = ACLInitialTokenBootstrapRequest(datacenter=self._place.datacenter)
+        rpc_request = ACLInitialTokenBootstrapRequest(datacenter=self._datacenter_role.datacenter)
         token = await self._remote(methods.BOOTSTRAP_TOKENS, rpc_request)
         return acl.to_legacy_token(token)
 

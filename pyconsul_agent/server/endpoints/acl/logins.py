@@ -58,7 +58,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 
 NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9\-_]{1,128}")
-NO_TOKENS = "Token replication is required for auth methods to function"
+REPLICATION_REQUIRED_ERROR = "Token replication is required for auth methods to function"
 GLOBAL_LOCALITY = "global"
 
 
@@ -74,14 +74,14 @@ class AuthMethods(ACLService):
     @query_handler(methods.AUTH_METHOD_READ, row="auth_method")
     def read(self, request: ACLAuthMethodGetRequest, store: Store, watch: WatchSet) -> ACLAuthMethodResponse:
         """Read one auth method, if it exists."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         index, method = acl_reads.auth_method(store, watch, request.auth_method_name)
         return ACLAuthMethodResponse(index=index, auth_method=method)
 
     @query_handler(methods.AUTH_METHOD_LIST)
     def list(self, request: ACLAuthMethodListRequest, store: Store, watch: WatchSet) -> ACLAuthMethodListResponse:
         """List all auth methods, without their configuration."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         index, rows = acl_reads.auth_methods(store, watch)
         return ACLAuthMethodListResponse(
             index=index, auth_methods=tuple(convert_struct(row, ACLAuthMethodListStub) for row in rows)
@@ -90,7 +90,7 @@ class AuthMethods(ACLService):
     @rpc_handler(methods.AUTH_METHOD_SET)
     async def set(self, request: ACLAuthMethodSetRequest) -> ACLAuthMethod:
         """Create an auth method, or replace the one with the same name. Its configuration is tested first."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         method = self._validate_method(request.auth_method)
         try:
             await self._validators.make(method).check_provider()
@@ -112,25 +112,25 @@ class AuthMethods(ACLService):
             if method.type != existing_method.type:
                 raise RPCError("the Type field of an Auth Method is immutable")
         check_method_type(method)
-        ttl, max_ttl = method.max_token_ttl, self._place.lifetime_max
+        ttl, max_ttl = method.max_token_ttl, self._datacenter_role.lifetime_max
         if ttl and not LIFETIME_MIN <= ttl <= max_ttl:
             limit, word = (max_ttl, "more") if ttl > max_ttl else (LIFETIME_MIN, "less")
             raise RPCError(f"MaxTokenTTL {format_duration(ttl)} cannot be {word} than {format_duration(limit)}")
         if method.token_locality not in ("", "local", GLOBAL_LOCALITY):
             raise RPCError("Invalid Auth Method: TokenLocality should be one of 'local' or 'global'")
-        if method.token_locality == GLOBAL_LOCALITY and not self._place.is_primary:
+        if method.token_locality == GLOBAL_LOCALITY and not self._datacenter_role.is_primary:
             raise RPCError("Invalid Auth Method: TokenLocality 'global' can only be used in the primary datacenter")
         return method
 
     @rpc_handler(methods.AUTH_METHOD_DELETE)
     async def delete(self, request: ACLAuthMethodDeleteRequest) -> bool:
         """Delete an auth method, its binding rules and the tokens that it issued."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         if acl_reads.auth_method(self._store, WatchSet(), request.auth_method_name)[1] is not None:
             body = ACLAuthMethodBatchDeleteRequest(auth_method_names=(request.auth_method_name,))
             await propose(self._proposer, CommandType.ACL_AUTH_METHOD_DELETE, body)
         else:
-            self._nothing_to_delete("auth method")
+            self._reject_missing_delete("auth method")
         return True
 
     # --- binding rules --------------------------------------------------------------------------------------------
@@ -138,7 +138,7 @@ class AuthMethods(ACLService):
     @query_handler(methods.BINDING_RULE_READ, row="binding_rule")
     def read_rule(self, request: ACLBindingRuleGetRequest, store: Store, watch: WatchSet) -> ACLBindingRuleResponse:
         """Read one binding rule, if it exists."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         index, rule = acl_reads.binding_rule(store, watch, request.binding_rule_id)
         return ACLBindingRuleResponse(index=index, binding_rule=rule)
 
@@ -147,14 +147,14 @@ class AuthMethods(ACLService):
         self, request: ACLBindingRuleListRequest, store: Store, watch: WatchSet
     ) -> ACLBindingRuleListResponse:
         """List all binding rules, or those of one auth method."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         index, rows = acl_reads.binding_rules(store, watch, request.auth_method)
         return ACLBindingRuleListResponse(index=index, binding_rules=tuple(rows))
 
     @rpc_handler(methods.BINDING_RULE_SET)
     async def set_rule(self, request: ACLBindingRuleSetRequest) -> ACLBindingRule:
         """Create a binding rule, or replace the one with its ID."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         rule = request.binding_rule
         if rule.id:
             rule = self._validate_rule_update(rule)
@@ -164,7 +164,7 @@ class AuthMethods(ACLService):
         if method is None:
             raise RPCError(f"cannot find auth method with name {quote(rule.auth_method)}")
         check_rule(rule, self._validators.for_method(method).empty_identity)
-        rule = replace(rule, id=rule.id or self._uuid())
+        rule = replace(rule, id=rule.id or self._new_uuid())
         body = ACLBindingRuleBatchSetRequest(binding_rules=(rule,))
         await propose(self._proposer, CommandType.ACL_BINDING_RULE_SET, body)
         return acl_reads.binding_rule(self._store, WatchSet(), rule.id)[1] or rule
@@ -183,12 +183,12 @@ class AuthMethods(ACLService):
     @rpc_handler(methods.BINDING_RULE_DELETE)
     async def delete_rule(self, request: ACLBindingRuleDeleteRequest) -> bool:
         """Delete a binding rule."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         if acl_reads.binding_rule(self._store, WatchSet(), request.binding_rule_id)[1] is not None:
             body = ACLBindingRuleBatchDeleteRequest(binding_rule_ids=(request.binding_rule_id,))
             await propose(self._proposer, CommandType.ACL_BINDING_RULE_DELETE, body)
         else:
-            self._nothing_to_delete("binding rule")
+            self._reject_missing_delete("binding rule")
         return True
 
 
@@ -203,7 +203,7 @@ class Logins(ACLService):
     @rpc_handler(methods.LOGIN)
     async def login(self, request: ACLLoginRequest) -> ACLToken:
         """Issue a token with the permissions that the binding rules grant to the credential's identity."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         if request.token:
             raise RPCError("do not provide a token when logging in")
         auth = request.auth
@@ -215,38 +215,38 @@ class Logins(ACLService):
             caller = await self._validators.for_method(method).login(auth.bearer_token)
         except (ValueError, NetError) as error:
             raise RPCError(str(error)) from None
-        rights = apply_binding_rules(
-            acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], caller, self._place.datacenter
+        bindings = apply_binding_rules(
+            acl_reads.binding_rules(self._store, WatchSet(), method.name)[1], caller, self._datacenter_role.datacenter
         )
-        roles = [self._store.tables.acl_roles.first("name", fold(role)) for role in rights.roles]
-        policies = [self._store.tables.acl_policies.first("name", fold(policy)) for policy in rights.policies]
+        roles = [self._store.tables.acl_roles.first("name", fold(role)) for role in bindings.roles]
+        policies = [self._store.tables.acl_policies.first("name", fold(policy)) for policy in bindings.policies]
         token = ACLToken(
             description=login_description(auth.meta),
             policies=tuple(ACLTokenPolicyLink(id=policy.id) for policy in policies if policy is not None) or None,
             roles=tuple(ACLTokenRoleLink(id=role.id, name=role.name) for role in roles if role is not None) or None,
-            service_identities=rights.services or None,
-            node_identities=rights.nodes or None,
-            templated_policies=rights.templated or None,
+            service_identities=bindings.services or None,
+            node_identities=bindings.nodes or None,
+            templated_policies=bindings.templated or None,
             local=method.token_locality != GLOBAL_LOCALITY,
             auth_method=method.name,
             expiration_ttl=method.max_token_ttl,
         )
-        if not (token.policies or token.roles or rights.services or rights.nodes or rights.templated):
+        if not (token.policies or token.roles or bindings.services or bindings.nodes or bindings.templated):
             raise PermissionDenied
         return await self._tokens.store(self._tokens.prepare_new_token(token), require_privileged=True)
 
     @rpc_handler(methods.LOGOUT)
     async def logout(self, request: ACLLogoutRequest, *, caller: ResolvedToken) -> bool:
         """Delete the caller's token."""
-        self._place.require_tokens(NO_TOKENS)
+        self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         token = caller.token
         if not request.token or token is None:
             raise TokenNotFound
-        if not token.auth_method and self._place.presented.reworded_acl_errors:
+        if not token.auth_method and self._datacenter_role.presented.reworded_acl_errors:
             raise PermissionDenied("Permission denied: token wasn't created via login")
         if not token.auth_method:
             raise PermissionDenied
-        if not token.local and not self._place.is_primary:
+        if not token.local and not self._datacenter_role.is_primary:
             return await self._call_primary(methods.LOGOUT, request)
         await self._tokens.remove(token)
         return True

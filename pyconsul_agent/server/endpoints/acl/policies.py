@@ -82,14 +82,14 @@ class Policies(ACLService):
                 raise RPCError(f"cannot find policy {policy.id}")
         is_new_name = existing is None or existing.name != policy.name
         if is_new_name and (problem := self._name_problem(policy.name)):
-            reason = problem if self._place.presented.reworded_acl_errors else NAME_CHARACTERS_HINT
+            reason = problem if self._datacenter_role.presented.reworded_acl_errors else NAME_CHARACTERS_HINT
             raise RPCError(f"Invalid Policy: invalid Name. {reason}")
-        other = self._store.tables.acl_policies.first("name", fold(policy.name))
-        if other is not None and other.id != policy.id:
-            words = "policy with name" if policy.id else "Policy with Name"
-            raise RPCError(f"Invalid Policy: A {words} {quote(policy.name)} already exists")
+        name_holder = self._store.tables.acl_policies.first("name", fold(policy.name))
+        if name_holder is not None and name_holder.id != policy.id:
+            description = "policy with name" if policy.id else "Policy with Name"
+            raise RPCError(f"Invalid Policy: A {description} {quote(policy.name)} already exists")
         if existing is None:
-            policy = replace(policy, id=self._uuid())
+            policy = replace(policy, id=self._new_uuid())
         elif existing.id in BUILTIN_POLICIES:
             _check_builtin(policy, replace(BUILTIN_POLICIES[existing.id], rules=existing.rules))
         for warning in lint_policy(policy.rules, is_stored=existing is not None and existing.rules == policy.rules):
@@ -101,7 +101,9 @@ class Policies(ACLService):
             return f"Length must be greater than 0 and less than {NAME_LENGTH_MAX}"
         if name.lower().startswith(("/", "builtin/")):
             return "Names cannot be prefixed with '/' or 'builtin/'"
-        if not POLICY_NAME_PATTERN.fullmatch(name) or ("/" in name and not self._place.presented.policy_name_slash):
+        if not POLICY_NAME_PATTERN.fullmatch(name) or (
+            "/" in name and not self._datacenter_role.presented.policy_name_slash
+        ):
             return "Only alphanumeric characters, a single '/', '-' and '_' are allowed"
         return None
 
@@ -110,7 +112,7 @@ class Policies(ACLService):
         """Delete a policy. Return its name, or an empty string if it does not exist."""
         policy = acl_reads.policy(self._store, WatchSet(), request.policy_id)[1]
         if policy is None:
-            self._nothing_to_delete("policy")
+            self._reject_missing_delete("policy")
             return ""
         if policy.id in BUILTIN_POLICIES:
             raise RPCError(f"Delete operation not permitted on the builtin {BUILTIN_POLICIES[policy.id].name} policy")

@@ -74,14 +74,17 @@ class Roles(ACLService):
                 raise RPCError("Role ID invalid UUID")
             if acl_reads.role(self._store, WatchSet(), role.id)[1] is None:
                 raise RPCError(f"cannot find role {role.id}")
-        other = self._store.tables.acl_roles.first("name", fold(role.name))
-        if other is not None and other.id != role.id:
-            words = "role with name" if role.id else "Role with Name"
-            raise RPCError(f"Invalid Role: A {words} {quote(role.name)} already exists")
-        is_narrowed, is_reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
+        name_holder = self._store.tables.acl_roles.first("name", fold(role.name))
+        if name_holder is not None and name_holder.id != role.id:
+            description = "role with name" if role.id else "Role with Name"
+            raise RPCError(f"Invalid Role: A {description} {quote(role.name)} already exists")
+        is_narrowed, is_reworded = (
+            self._datacenter_role.presented.narrowed_identities,
+            self._datacenter_role.presented.reworded_acl_errors,
+        )
         return replace(
             role,
-            id=role.id or self._uuid(),
+            id=role.id or self._new_uuid(),
             policies=resolve_links(self._store.tables.acl_policies, role.policies, "policy"),
             service_identities=service_identities(
                 role.service_identities, "role", narrowed=is_narrowed, reworded=is_reworded
@@ -95,7 +98,7 @@ class Roles(ACLService):
         """Delete a role. Return its name, or an empty string if it does not exist."""
         role = acl_reads.role(self._store, WatchSet(), request.role_id)[1]
         if role is None:
-            self._nothing_to_delete("role")
+            self._reject_missing_delete("role")
             return ""
         await propose(self._proposer, CommandType.ACL_ROLE_DELETE, ACLRoleBatchDeleteRequest(role_ids=(role.id,)))
         return role.name

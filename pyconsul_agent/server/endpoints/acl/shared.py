@@ -74,18 +74,18 @@ class ACLService(StoreService):
         super().__init__(parts.store, parts.blocking)
         self._proposer = parts.proposer
         self._remote = parts.remote
-        self._place = parts.datacenter_role
+        self._datacenter_role = parts.datacenter_role
         self._settings = parts.settings
         self._log = parts.log
-        self._uuid = parts.uuid
+        self._new_uuid = parts.uuid
         self._wall_ns = parts.wall_ns
 
     async def _call_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
-        return await self._remote(method, replace(request, datacenter=self._place.primary))
+        return await self._remote(method, replace(request, datacenter=self._datacenter_role.primary))
 
-    def _nothing_to_delete(self, kind: str) -> None:
+    def _reject_missing_delete(self, kind: str) -> None:
         """Raise RPCError if the presented version treats deleting a missing item as an error."""
-        if self._place.presented.missing_policy_404:
+        if self._datacenter_role.presented.missing_policy_404:
             raise RPCError(f"{kind} does not exist: {TokenNotFound()}")
 
 

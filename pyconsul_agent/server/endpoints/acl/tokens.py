@@ -51,7 +51,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.go.gotypes import format_duration
 
 LIFETIME_MIN = duration(60.0)
-LOCAL_TOKENS_OFF = "Local tokens are disabled"
+LOCAL_TOKENS_OFF_ERROR = "Local tokens are disabled"
 INITIAL_TOKEN_DESCRIPTIONS = ("Master Token", "Initial Management Token")
 """The descriptions that Consul 1.10 and later versions, respectively, give the initial management token."""
 
@@ -79,18 +79,18 @@ class Tokens(ACLService):
 
         For an unknown token, 1.10 returns an empty reply and later versions return an error.
         """
-        if not self._place.has_tokens or self._awaits_replication(request):
+        if not self._datacenter_role.has_tokens or self._awaits_replication(request):
             return await self._call_primary(methods.TOKEN_READ, request)
         by_secret = request.token_id_type == BY_SECRET
-        find = acl_reads.token_by_secret if by_secret else acl_reads.token_by_accessor
+        find_token = acl_reads.token_by_secret if by_secret else acl_reads.token_by_accessor
 
         def query(watch: WatchSet) -> ACLTokenResponse:
-            index, token = find(self._store, watch, request.token_id)
+            index, token = find_token(self._store, watch, request.token_id)
             if token is None or self._is_expired(token):
-                if self._place.presented.unknown_token_is_error:
+                if self._datacenter_role.presented.unknown_token_is_error:
                     raise TokenNotFound(f"token {'has expired' if token else 'does not exist'}: {TokenNotFound()}")
                 token = None
-            reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._place.datacenter)
+            reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._datacenter_role.datacenter)
             return self._expand(watch, reply) if request.expanded and not by_secret else reply
 
         if not by_secret:
@@ -101,7 +101,7 @@ class Tokens(ACLService):
 
     def _awaits_replication(self, request: ACLTokenGetRequest) -> bool:
         """Return whether a secret is unknown only because this secondary datacenter has not replicated tokens yet."""
-        if request.token_id_type != BY_SECRET or self._place.datacenter == self._place.primary:
+        if request.token_id_type != BY_SECRET or self._datacenter_role.datacenter == self._datacenter_role.primary:
             return False
         secrets = (request.token_id, ANONYMOUS)
         return not any(acl_reads.token_by_secret(self._store, WatchSet(), secret)[1] for secret in secrets)
@@ -111,7 +111,7 @@ class Tokens(ACLService):
         caller = await self._resolver.resolve(secret)
         if not caller.authorizer.acl_read():
             refusal = PermissionDenied(lacks="acl:read")
-            raise explain_denial(refusal, caller) if self._place.presented.names_permissions else refusal
+            raise explain_denial(refusal, caller) if self._datacenter_role.presented.names_permissions else refusal
         return caller.authorizer
 
     def _is_expired(self, token: ACLToken) -> bool:
@@ -120,7 +120,7 @@ class Tokens(ACLService):
     @rpc_handler(methods.TOKEN_LIST)
     async def list(self, request: ACLTokenListRequest) -> ACLTokenListResponse:
         """List the tokens. If neither local nor global tokens are requested, both are included."""
-        if not self._place.has_tokens:
+        if not self._datacenter_role.has_tokens:
             return await self._call_primary(methods.TOKEN_LIST, request)
         include_all = request.include_local == request.include_global
 
@@ -157,8 +157,8 @@ class Tokens(ACLService):
         if token.accessor_id and not request.create:
             return await self.store(self._apply_changes(token))
         if token.auth_method:
-            login = "login" if self._place.presented.reworded_acl_errors else "Login"
-            raise RPCError(f"AuthMethod field is disallowed outside of {login}")
+            login_word = "login" if self._datacenter_role.presented.reworded_acl_errors else "Login"
+            raise RPCError(f"AuthMethod field is disallowed outside of {login_word}")
         if token.rules:
             raise RPCError("Rules cannot be specified for this token")
         if token.type:
@@ -167,9 +167,9 @@ class Tokens(ACLService):
 
     def _is_owned_here(self, token: ACLToken) -> bool:
         """Return whether this datacenter owns a token. Raises RPCError for a local token if none are stored here."""
-        if token.local and not self._place.has_tokens:
-            raise RPCError(LOCAL_TOKENS_OFF)
-        return token.local or self._place.is_primary
+        if token.local and not self._datacenter_role.has_tokens:
+            raise RPCError(LOCAL_TOKENS_OFF_ERROR)
+        return token.local or self._datacenter_role.is_primary
 
     async def store(self, token: ACLToken, *, require_privileged: bool = False) -> ACLToken:
         """Write a token, and return it as stored. With `require_privileged`, it must grant some permission."""
@@ -185,7 +185,7 @@ class Tokens(ACLService):
     def prepare_new_token(self, token: ACLToken) -> ACLToken:
         """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
-            if not self._place.presented.reworded_acl_errors:
+            if not self._datacenter_role.presented.reworded_acl_errors:
                 self._find_by_accessor(
                     token.accessor_id
                 )  # compat: report a malformed UUID with the lookup's error message
@@ -195,28 +195,33 @@ class Tokens(ACLService):
         now_ns = self._wall_ns()
         token = replace(
             token,
-            accessor_id=token.accessor_id or self._uuid(),
-            secret_id=token.secret_id or self._uuid(),
+            accessor_id=token.accessor_id or self._new_uuid(),
+            secret_id=token.secret_id or self._new_uuid(),
             create_time=to_go_time(now_ns),
             expiration_time=_expiration(
-                token, now_ns, self._place.lifetime_max, newer_wording=self._place.presented.reworded_acl_errors
+                token,
+                now_ns,
+                self._datacenter_role.lifetime_max,
+                newer_wording=self._datacenter_role.presented.reworded_acl_errors,
             ),
             expiration_ttl=Duration(0),
         )
         return self._with_resolved_links(token)
 
-    def _check_id(self, what: str, text: str) -> None:
-        is_reworded = self._place.presented.reworded_acl_errors
+    def _check_id(self, field_name: str, text: str) -> None:
+        is_reworded = self._datacenter_role.presented.reworded_acl_errors
         if text.startswith(RESERVED_ID_PREFIX):
             if is_reworded:
-                raise RPCError(f'Invalid Token: {what} - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved')
-            raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_ID_PREFIX!r} are reserved for {what}")
+                raise RPCError(
+                    f'Invalid Token: {field_name} - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved'
+                )
+            raise RPCError(f"Invalid Token: UUIDs with the prefix {RESERVED_ID_PREFIX!r} are reserved for {field_name}")
         if node_id_problem(text):
-            raise RPCError(f"Invalid Token: {what} {'-' if is_reworded else 'is'} not a valid UUID")
+            raise RPCError(f"Invalid Token: {field_name} {'-' if is_reworded else 'is'} not a valid UUID")
         # Check both kinds of ID, including those of expired tokens. Accessors are public, so none may equal a secret.
         table = self._store.tables.acl_tokens
         if table.get(exact_key(text)) is not None or table.first("accessor", row_id(text)) is not None:
-            raise RPCError(f"Invalid Token: {what} is already in use")
+            raise RPCError(f"Invalid Token: {field_name} is already in use")
 
     def _find_by_accessor(self, accessor_id: str) -> ACLToken | None:
         try:
@@ -227,7 +232,10 @@ class Tokens(ACLService):
 
     def _with_resolved_links(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
-        is_narrowed, is_reworded = self._place.presented.narrowed_identities, self._place.presented.reworded_acl_errors
+        is_narrowed, is_reworded = (
+            self._datacenter_role.presented.narrowed_identities,
+            self._datacenter_role.presented.reworded_acl_errors,
+        )
         return replace(
             token,
             policies=resolve_links(tables.acl_policies, token.policies, "policy"),
@@ -241,21 +249,21 @@ class Tokens(ACLService):
 
     def _apply_changes(self, token: ACLToken) -> ACLToken:
         """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
-        accessor, is_reworded = token.accessor_id, self._place.presented.reworded_acl_errors
-        existing_token = self._find_by_accessor(accessor)
+        accessor_id, is_reworded = token.accessor_id, self._datacenter_role.presented.reworded_acl_errors
+        existing_token = self._find_by_accessor(accessor_id)
         if existing_token is None:
-            raise RPCError(f'Cannot find token "{accessor}"')
+            raise RPCError(f'Cannot find token "{accessor_id}"')
         if token.secret_id and token.secret_id != existing_token.secret_id:
             possessive = "token's" if is_reworded else "tokens"
             raise RPCError(f"Changing a {possessive} SecretID is not permitted")
         if token.local != existing_token.local:
-            raise RPCError(f"{'Cannot' if is_reworded else 'cannot'} toggle local mode of {accessor}")
+            raise RPCError(f"{'Cannot' if is_reworded else 'cannot'} toggle local mode of {accessor_id}")
         if token.auth_method and token.auth_method != existing_token.auth_method:
-            raise RPCError(f"Cannot change AuthMethod of {accessor}")
+            raise RPCError(f"Cannot change AuthMethod of {accessor_id}")
         if token.expiration_ttl or (
             token.expiration_time and not _is_same_time(token.expiration_time, existing_token.expiration_time)
         ):
-            raise RPCError(f"Cannot change expiration time of {accessor}")
+            raise RPCError(f"Cannot change expiration time of {accessor_id}")
         if token.rules and token.rules != existing_token.rules:
             raise RPCError("Rules cannot be specified for this token")
         return self._with_resolved_links(
@@ -276,14 +284,14 @@ class Tokens(ACLService):
     async def clone(self, request: ACLTokenSetRequest) -> ACLToken:
         """Create a token with the same permissions and expiration time as another."""
         original = None
-        if self._place.has_tokens:
+        if self._datacenter_role.has_tokens:
             original = acl_reads.token_by_accessor(self._store, WatchSet(), request.acl_token.accessor_id)[1]
-        if not self._place.is_primary and (original is None or not original.local):
+        if not self._datacenter_role.is_primary and (original is None or not original.local):
             return await self._call_primary(methods.TOKEN_CLONE, request)
         if original is None or self._is_expired(original):
             raise (
                 TokenNotFound(f"token does not exist: {TokenNotFound()}")
-                if self._place.presented.unknown_token_is_error
+                if self._datacenter_role.presented.unknown_token_is_error
                 else TokenNotFound()
             )
         if original.auth_method:
@@ -308,7 +316,7 @@ class Tokens(ACLService):
         if request.token_id == ANONYMOUS_ID:
             raise RPCError("Delete operation not permitted on the anonymous token")
         existing_token = None
-        if self._place.has_tokens:
+        if self._datacenter_role.has_tokens:
             existing_token = acl_reads.token_by_accessor(self._store, WatchSet(), request.token_id)[1]
         if (
             existing_token is not None
@@ -316,10 +324,10 @@ class Tokens(ACLService):
             and caller.token.secret_id == existing_token.secret_id
         ):
             raise RPCError("Deletion of the request's authorization token is not permitted")
-        if not self._place.is_primary and (existing_token is None or not existing_token.local):
+        if not self._datacenter_role.is_primary and (existing_token is None or not existing_token.local):
             return await self._call_primary(methods.TOKEN_DELETE, request)
         if existing_token is None:
-            self._nothing_to_delete("token")
+            self._reject_missing_delete("token")
             return ""
         await self.remove(existing_token)
         return existing_token.accessor_id
@@ -336,13 +344,13 @@ class Tokens(ACLService):
     @rpc_handler(methods.BOOTSTRAP_TOKENS)
     async def bootstrap(self, request: ACLInitialTokenBootstrapRequest) -> ACLToken:
         """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
-        if not self._place.is_primary:
+        if not self._datacenter_role.is_primary:
             raise RPCError(ACLS_DISABLED_ERROR)
-        last, reset_index = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
-        if last and not reset_index:
-            raise RPCError(f"{acl.BOOTSTRAP_NOT_ALLOWED} (reset index: {last})")
-        if last and reset_index != last:
-            raise RPCError(f"Invalid bootstrap reset index (specified {reset_index}, reset index: {last})")
+        bootstrap_index, reset_index = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
+        if bootstrap_index and not reset_index:
+            raise RPCError(f"{acl.BOOTSTRAP_NOT_ALLOWED} (reset index: {bootstrap_index})")
+        if bootstrap_index and reset_index != bootstrap_index:
+            raise RPCError(f"Invalid bootstrap reset index (specified {reset_index}, reset index: {bootstrap_index})")
         secret = request.bootstrap_secret
         if secret and (problem := node_id_problem(secret)):
             raise RPCError(f"invalid BootstrapSecret: {problem}")
@@ -350,7 +358,7 @@ class Tokens(ACLService):
         if reset_index:
             await self._reset_file.remove()
         token = replace(token, hash=acl.token_hash(token))
-        body = ACLTokenBootstrapRequest(token=token, reset_index=last)
+        body = ACLTokenBootstrapRequest(token=token, reset_index=bootstrap_index)
         await propose(self._proposer, CommandType.ACL_BOOTSTRAP, body)
         stored_token = acl_reads.token_by_secret(self._store, WatchSet(), token.secret_id)[1]
         return token if stored_token is None else stored_token
@@ -376,11 +384,15 @@ def _expiration(token: ACLToken, now_ns: int, max_ttl: Duration, *, newer_wordin
     if lifetime < 0:
         raise RPCError("ExpirationTime cannot be before CreateTime")
     if lifetime < LIFETIME_MIN:
-        shortest = format_duration(LIFETIME_MIN)
-        raise RPCError(f"ExpirationTime cannot be less than {shortest} in the future (was {format_duration(lifetime)})")
+        min_ttl_text = format_duration(LIFETIME_MIN)
+        raise RPCError(
+            f"ExpirationTime cannot be less than {min_ttl_text} in the future (was {format_duration(lifetime)})"
+        )
     if lifetime > max_ttl:
-        longest = format_duration(max_ttl)
-        raise RPCError(f"ExpirationTime cannot be more than {longest} in the future (was {format_duration(lifetime)})")
+        max_ttl_text = format_duration(max_ttl)
+        raise RPCError(
+            f"ExpirationTime cannot be more than {max_ttl_text} in the future (was {format_duration(lifetime)})"
+        )
     return expires_at
 
 
