@@ -64,23 +64,23 @@ def _print_summary(count: int, failure_count: int, simulated_s: float, cpu_start
 
     The speed is based on CPU time, so other load does not skew it.
     """
-    speed = simulated_s / max(cpu_time_s() - cpu_start_s, 1e-9)
+    speedup = simulated_s / max(cpu_time_s() - cpu_start_s, 1e-9)
     print(
         f"{count - failure_count} passed, {failure_count} failed: {simulated_s / 3600:.1f} simulated hours, "
-        f"{speed:.0f}x real time"
+        f"{speedup:.0f}x real time"
     )
     return 1 if failure_count else 0
 
 
-def _run_raft_only(first: int, seeds: int, hours: float) -> int:
+def _run_raft_only(first_seed: int, seed_count: int, hours: float) -> int:
     """Simulate Raft cores without agents, printing only failures and the summary."""
     started_at, simulated_s, failures, count = cpu_time_s(), 0.0, 0, 0
-    while count < seeds or simulated_s < hours * 3600:
+    while count < seed_count or simulated_s < hours * 3600:
         try:
-            simulated_s += raft_harness.run_seed(first + count).elapsed_s
+            simulated_s += raft_harness.run_seed(first_seed + count).elapsed_s
         except AssertionError as error:  # from the invariant checker or from the Raft core itself
             failures += 1
-            print(f"seed {first + count}: FAILED {type(error).__name__}: {error}", flush=True)
+            print(f"seed {first_seed + count}: FAILED {type(error).__name__}: {error}", flush=True)
         count += 1
     return _print_summary(count, failures, simulated_s, started_at)
 
@@ -104,9 +104,9 @@ def _rerun_shrunk(outcome: Outcome, profile: Profile) -> Outcome:
         return has_failed
 
     selection = tuple(all_faults[position] for position in minimal_failing_subset(len(all_faults), fails))
-    shrunk = run_seed(outcome.seed, profile, only=selection, tls=outcome.run_plan.tls)
-    print(shrunk.run_plan.text())
-    return shrunk
+    shrunk_outcome = run_seed(outcome.seed, profile, only=selection, tls=outcome.run_plan.tls)
+    print(shrunk_outcome.run_plan.text())
+    return shrunk_outcome
 
 
 def _print(text: str) -> None:

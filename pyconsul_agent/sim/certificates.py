@@ -34,6 +34,6 @@ def enable_tls(cluster: Cluster) -> None:
         files.make_dirs(TLS_DIRECTORY)
         for path, content in zip(TLS_FILES.values(), (ca, certificate, key), strict=True):
             files.write_atomic(path, content)
-        for folder in (TLS_DIRECTORY, "/etc", "/"):
-            files.sync_dir(folder)
+        for directory in (TLS_DIRECTORY, "/etc", "/"):
+            files.sync_dir(directory)
         node.flags |= TLS_SETTINGS

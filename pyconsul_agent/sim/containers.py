@@ -11,7 +11,7 @@ from pyconsul_agent.sim.world import World
 
 FIRST_HOST_NUMBER = 11
 """The host number of the first address, 10.0.0.11, which matches the example cluster."""
-USED, UNUSED = "10.0", "10.1"
+REUSED_IP_PREFIX, FRESH_IP_PREFIX = "10.0", "10.1"
 
 IMAGE_SETTINGS: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, "leave_on_terminate": True}
 """The Docker image's settings that affect the simulation."""
@@ -49,10 +49,10 @@ class ContainerNetwork:
     def attach(self, node: Node) -> None:
         """Assign an address and name to a node that is about to start."""
         self.detach(node)
-        numbers = self._host_numbers if self._uses_fresh_addresses else itertools.count(FIRST_HOST_NUMBER)
-        number = next(number for number in numbers if number not in self._nodes_by_host_number)
+        host_numbers = self._host_numbers if self._uses_fresh_addresses else itertools.count(FIRST_HOST_NUMBER)
+        number = next(number for number in host_numbers if number not in self._nodes_by_host_number)
         self._nodes_by_host_number[number] = node
-        node.ip = f"{UNUSED if self._uses_fresh_addresses else USED}.{number >> 8}.{number & 0xFF}"
+        node.ip = f"{FRESH_IP_PREFIX if self._uses_fresh_addresses else REUSED_IP_PREFIX}.{number >> 8}.{number & 0xFF}"
         node.flags.update(bind_addr=node.ip, client_addr=node.ip)
         self._network.move_host(node.host, node.ip)
         if self._has_dns_names:

@@ -36,10 +36,10 @@ class SimDatagrams:
     def local(self) -> Address:
         return self._local_address
 
-    def send(self, data: bytes, to: Address) -> None:
+    def send(self, data: bytes, destination: Address) -> None:
         if self._closed or is_dead(self.owner):
             return
-        self._network.send_datagram(self, bytes(data), to)
+        self._network.send_datagram(self, bytes(data), destination)
 
     def arrive(self, data: bytes, from_: Address) -> None:
         """Queue a datagram delivered by the network, or drop it if the receive buffer is full."""

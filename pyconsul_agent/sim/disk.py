@@ -167,10 +167,10 @@ class SimDisk:
     def sync_dir(self, path: str) -> None:
         """Commit the file system journal up to and including the last change to this directory."""
         self.check("fsync", path)
-        last = max((n for n, (directory, _) in enumerate(self._journal) if directory == path), default=-1)
-        for _, change in self._journal[: last + 1]:
+        last_position = max((n for n, (directory, _) in enumerate(self._journal) if directory == path), default=-1)
+        for _, change in self._journal[: last_position + 1]:
             change(self._durable_inodes, self._durable_dirs)
-        del self._journal[: last + 1]
+        del self._journal[: last_position + 1]
 
     def sync(self, path: str) -> None:
         inode = self.inode(path)
@@ -245,13 +245,13 @@ class SimFiles:
 
     def make_dirs(self, path: str, *, mode: int = 0o700) -> None:
         path = self._normalize_path(path)
-        missing = []
+        missing_dirs = []
         while not self._disk.has_dir(path):
             if self._disk.has_file(path):
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), path)
-            missing.append(path)
+            missing_dirs.append(path)
             path = posixpath.dirname(path)
-        for directory in reversed(missing):
+        for directory in reversed(missing_dirs):
             self._disk.check("mkdir", directory)
             self._disk.make_dir(directory)
 
@@ -272,13 +272,13 @@ class SimFiles:
         self, path: str, data: bytes, *, mode: int = 0o600, sync: bool = True, sync_folder: bool = True
     ) -> None:
         path = self._normalize_path(path)
-        temporary = path + TEMPORARY_SUFFIX
-        inode = self._disk.create(temporary)
+        temp_path = path + TEMPORARY_SUFFIX
+        inode = self._disk.create(temp_path)
         self._disk.check("write", path)
         inode.write(0, data)
         if sync:
-            self._disk.sync(temporary)
-        self.rename(temporary, path)
+            self._disk.sync(temp_path)
+        self.rename(temp_path, path)
         if sync and sync_folder:
             self._disk.sync_dir(posixpath.dirname(path))
 
@@ -294,32 +294,32 @@ class SimFiles:
         if sync:
             self._disk.sync(path)
 
-    def rename(self, old: str, new: str) -> None:
-        old, new = self._normalize_path(old), self._normalize_path(new)
-        self._disk.check("rename", old)
-        if self._disk.has_dir(old):
-            self._rename_dir(old, new)
+    def rename(self, old_path: str, new_path: str) -> None:
+        old_path, new_path = self._normalize_path(old_path), self._normalize_path(new_path)
+        self._disk.check("rename", old_path)
+        if self._disk.has_dir(old_path):
+            self._rename_dir(old_path, new_path)
             return
-        inode = self._disk.inode(old)
-        if not self._disk.has_dir(posixpath.dirname(new)):
-            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), new)
+        inode = self._disk.inode(old_path)
+        if not self._disk.has_dir(posixpath.dirname(new_path)):
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), new_path)
 
         def change(names: dict[str, Inode], dirs: dict[str, None]) -> None:
-            names.pop(old, None)
-            names[new] = inode
+            names.pop(old_path, None)
+            names[new_path] = inode
 
-        self._disk.change_names(posixpath.dirname(new), change)
+        self._disk.change_names(posixpath.dirname(new_path), change)
 
-    def _rename_dir(self, old: str, new: str) -> None:
-        if self._disk.has_file(new) or (self._disk.has_dir(new) and self._disk.children(new)):
-            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), new)
+    def _rename_dir(self, old_path: str, new_path: str) -> None:
+        if self._disk.has_file(new_path) or (self._disk.has_dir(new_path) and self._disk.children(new_path)):
+            raise OSError(errno.ENOTEMPTY, os.strerror(errno.ENOTEMPTY), new_path)
 
         def change(names: dict[str, Inode], dirs: dict[str, None]) -> None:
             for mapping in (names, dirs):
-                for path in [path for path in mapping if path == old or path.startswith(old + "/")]:
-                    mapping[new + path[len(old) :]] = mapping.pop(path)  # type: ignore[assignment]
+                for path in [path for path in mapping if path == old_path or path.startswith(old_path + "/")]:
+                    mapping[new_path + path[len(old_path) :]] = mapping.pop(path)  # type: ignore[assignment]
 
-        self._disk.change_names(posixpath.dirname(new), change)
+        self._disk.change_names(posixpath.dirname(new_path), change)
 
     def remove(self, path: str) -> None:
         path = self._normalize_path(path)

@@ -109,11 +109,11 @@ class SimNet:
         port: int,
     ) -> Datagrams:
         def arrived(data: bytes, from_: Address) -> None:
-            answer = try_fast_reply(data)
-            if answer is None:
+            response = try_fast_reply(data)
+            if response is None:
                 receive(data, from_, lambda reply: socket.send(reply, from_))
             else:
-                socket.send(answer, from_)
+                socket.send(response, from_)
 
         socket = await self.datagrams(arrived, host, port)
         return socket
@@ -165,10 +165,10 @@ async def start_tls(
 ) -> tuple[asyncio.Transport, ProtocolT]:
     """Run real TLS over a simulated stream. OpenSSL's randomness is not seeded, so digests differ between runs."""
     waiter: asyncio.Future[None] = network.loop.create_future()
-    layer = sslproto.SSLProtocol(network.loop, protocol, context, waiter, server_hostname=server_name)
-    client.attach(layer)
+    ssl_protocol = sslproto.SSLProtocol(network.loop, protocol, context, waiter, server_hostname=server_name)
+    client.attach(ssl_protocol)
     await waiter
-    transport = layer._app_transport
+    transport = ssl_protocol._app_transport
     if transport is None:
         raise ConnectionResetError(errno.ECONNRESET, "")
     return transport, protocol

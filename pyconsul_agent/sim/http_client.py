@@ -72,9 +72,9 @@ async def read_response(reader: asyncio.StreamReader) -> HTTPResponse:
     while part := await reader.read(RESPONSE_BYTES_MAX):
         data += part
         with contextlib.suppress(ValueError):  # the response is still incomplete
-            answer = parse(data)
-            if answer.headers.get("connection") != "close":
-                return answer
+            response = parse(data)
+            if response.headers.get("connection") != "close":
+                return response
     return parse(data)
 
 

@@ -67,7 +67,7 @@ class Workload:
     def __init__(
         self,
         cluster: Cluster,
-        truth: AppliedLog,
+        applied_log: AppliedLog,
         options: WorkloadOptions,
         rng: random.Random,
         *,
@@ -75,7 +75,7 @@ class Workload:
     ) -> None:
         self.history = History()
         self._cluster = cluster
-        self._applied_log = truth
+        self._applied_log = applied_log
         self._options = options
         self._random = rng
         self._running = True
@@ -134,7 +134,7 @@ class Workload:
         operation.applied_before = self._applied_log.highest
         self.history.operations.append(operation)
         try:
-            answer = await request(
+            response = await request(
                 self._env.net,
                 (node.ip, HTTP_PORT),
                 method,
@@ -145,16 +145,16 @@ class Workload:
             )
         except NoAnswer as error:
             operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
-            answer = None
+            response = None
         operation.end = self._env.clock.monotonic()
         operation.applied_after = self._applied_log.highest
-        if answer is None:
+        if response is None:
             return None
-        if answer.status in (200, 404):
+        if response.status in (200, 404):
             operation.outcome = "ok"
-            return answer
-        operation.outcome = "info" if answer.status >= 500 else "fail"
-        operation.detail = f"{answer.status} {answer.body[:200].decode('latin-1')}"
+            return response
+        operation.outcome = "info" if response.status >= 500 else "fail"
+        operation.detail = f"{response.status} {response.body[:200].decode('latin-1')}"
         return None
 
     # --- operations that others use too -----------------------------------------------------------------------------
@@ -175,11 +175,11 @@ class Workload:
         parts = [mode] if mode != "default" else []
         parts += [f"index={index}&wait={wait_s}s"] if index else []
         query = "?" + "&".join(parts) if parts else ""
-        answer = await self.ask(operation, node, "GET", f"/v1/kv/{key}{query}")
-        if answer is not None:
-            operation.header = int(answer.headers.get("x-consul-index", "0"))
-            if answer.status == 200:
-                row = json.loads(answer.body)[0]
+        response = await self.ask(operation, node, "GET", f"/v1/kv/{key}{query}")
+        if response is not None:
+            operation.header = int(response.headers.get("x-consul-index", "0"))
+            if response.status == 200:
+                row = json.loads(response.body)[0]
                 operation.read = base64.b64decode(row["Value"] or "").decode()
                 operation.index, operation.lock_index = row["ModifyIndex"], row["LockIndex"]
                 operation.session = row.get("Session", "")
@@ -190,20 +190,20 @@ class Workload:
         await self._ready.wait()
         return await self.process.call(work)
 
-    async def services(self, node: Node, of: str) -> list[tuple[str, tuple[str, ...]]] | None:
-        """Return (ID, tags) for each catalog service on the node `of`, or None if the request fails.
+    async def services(self, node: Node, node_name: str) -> list[tuple[str, tuple[str, ...]]] | None:
+        """Return (ID, tags) for each catalog service on the node `node_name`, or None if the request fails.
 
         This read is not recorded in the history.
         """
         try:
-            answer = await self.process.call(
-                lambda: request(self._env.net, (node.ip, HTTP_PORT), "GET", f"/v1/catalog/node/{of}")
+            response = await self.process.call(
+                lambda: request(self._env.net, (node.ip, HTTP_PORT), "GET", f"/v1/catalog/node/{node_name}")
             )
         except NoAnswer:
             return None
-        if answer.status != 200:
+        if response.status != 200:
             return None
-        services = (json.loads(answer.body) or {}).get("Services") or {}
+        services = (json.loads(response.body) or {}).get("Services") or {}
         return sorted((name, tuple(row["Tags"] or ())) for name, row in services.items() if name != "consul")
 
     @property
@@ -220,8 +220,8 @@ class Workload:
 class _Worker:
     """One simulated client, with its session, lock and last seen indexes."""
 
-    def __init__(self, load: Workload, number: int, rng: random.Random) -> None:
-        self._workload = load
+    def __init__(self, workload: Workload, number: int, rng: random.Random) -> None:
+        self._workload = workload
         self._number = number
         self._random = rng
         self._count = 0
@@ -230,10 +230,10 @@ class _Worker:
         self._session = ""
         self._held = ""
 
-    async def do(self, what: str) -> None:
+    async def do(self, operation_name: str) -> None:
         """Perform one operation on a random node. A full lock cycle takes several operations."""
         node = self._random.choice(self._workload.nodes)
-        await getattr(self, f"_{what}")(node)
+        await getattr(self, f"_{operation_name}")(node)
 
     def _key(self) -> str:
         return f"key/{self._random.randrange(self._workload.options.keys)}"
@@ -242,8 +242,8 @@ class _Worker:
         self._count += 1
         return f"{self._number}.{self._count:03}"  # fixed length, so that the fast path can learn the request's shape
 
-    def _new_operation(self, node: Node, f: str, key: str = "", value: str = "") -> Operation:
-        return Operation(number=0, worker=self._number, node=node.name, f=f, key=key, value=value)
+    def _new_operation(self, node: Node, kind: str, key: str = "", value: str = "") -> Operation:
+        return Operation(number=0, worker=self._number, node=node.name, f=kind, key=key, value=value)
 
     async def _put(self, node: Node) -> None:
         if self._count % 2:  # only a server that considers itself leader uses the write fast path
@@ -278,8 +278,8 @@ class _Worker:
         operation = self._new_operation(node, "delete", self._key())
         await self._workload.ask(operation, node, "DELETE", f"/v1/kv/{operation.key}")
 
-    def _record_conditional_result(self, operation: Operation, answer: HTTPResponse | None) -> None:
-        if answer is not None and answer.body != b"true":
+    def _record_conditional_result(self, operation: Operation, response: HTTPResponse | None) -> None:
+        if response is not None and response.body != b"true":
             operation.outcome, operation.detail = "fail", "refused"
 
     # --- locks ------------------------------------------------------------------------------------------------------
@@ -319,9 +319,9 @@ class _Worker:
             "Behavior": self._random.choice(("release", "delete")),
             "NodeChecks": self._random.choice(([], ["serfHealth"])),
         }
-        answer = await self._workload.ask(operation, node, "PUT", "/v1/session/create", json.dumps(body).encode())
-        if answer is not None:
-            self._session = operation.session = json.loads(answer.body)["ID"]
+        response = await self._workload.ask(operation, node, "PUT", "/v1/session/create", json.dumps(body).encode())
+        if response is not None:
+            self._session = operation.session = json.loads(response.body)["ID"]
 
     async def _destroy_session(self, node: Node) -> None:
         operation = self._new_operation(node, "destroy")
@@ -333,8 +333,8 @@ class _Worker:
             return
         operation = self._new_operation(node, "renew")
         operation.session = self._session
-        answer = await self._workload.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
-        if answer is not None and answer.status == 404:
+        response = await self._workload.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
+        if response is not None and response.status == 404:
             operation.outcome, operation.detail, self._session = "fail", "unknown", ""
 
     # --- services ---------------------------------------------------------------------------------------------------

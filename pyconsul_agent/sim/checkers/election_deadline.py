@@ -43,13 +43,13 @@ class ElectionDeadlineChecker:
 
     def _record_configuration(self) -> None:
         """Record the newest committed configuration seen on any server."""
-        before, self._raft_states = self._raft_states, []
+        previous_states, self._raft_states = self._raft_states, []
         for node in self._cluster.servers:
             if node.running:
                 assert node.agent is not None
                 self._servers[node.agent.node_id] = node
                 self._raft_states.append(node.raft._raft._s)
-        for state in (*before, *self._raft_states):
+        for state in (*previous_states, *self._raft_states):
             index, configuration = committed_configuration(state)
             if index > self._index:
                 self._index, self._configuration = index, configuration
@@ -63,8 +63,8 @@ class ElectionDeadlineChecker:
         quorum = self._quorum_of(self._configuration)
         states = [self._cluster.nodes[name].raft._raft._s for name in quorum]
         states.sort(key=lambda state: (state.log.last_term, state.log.last))
-        electable = states[len(voters(self._configuration)) // 2 :]
-        return quorum if any(self._quorum_of(state.latest) for state in electable) else []
+        electable_states = states[len(voters(self._configuration)) // 2 :]
+        return quorum if any(self._quorum_of(state.latest) for state in electable_states) else []
 
     def _quorum_of(self, configuration: Configuration) -> list[str]:
         voter_ids = [server.id for server in voters(configuration)]
@@ -74,5 +74,5 @@ class ElectionDeadlineChecker:
             [other.name for other in nodes if can_reach(node.host, other.host) and can_reach(other.host, node.host)]
             for node in nodes
         ]
-        largest = max(groups, key=len, default=[])
-        return largest if len(largest) > len(voter_ids) // 2 else []
+        largest_group = max(groups, key=len, default=[])
+        return largest_group if len(largest_group) > len(voter_ids) // 2 else []

@@ -13,29 +13,36 @@ class _Lock(MutableRecord):
     holder: str = ""
 
 
-def check(history: History, truth: AppliedLog) -> None:
+def check(history: History, applied_log: AppliedLog) -> None:
     """Raise Violation if a lock had two holders or an inconsistent LockIndex."""
-    _check_holders(truth)
+    _check_holders(applied_log)
     _check_fencing(history)
 
 
-def _check_holders(truth: AppliedLog) -> None:
-    session_ends: dict[str, int] = {}
-    for index, _, change in truth.session_writes():
+def _check_holders(applied_log: AppliedLog) -> None:
+    session_end_indexes: dict[str, int] = {}
+    for index, _, change in applied_log.session_writes():
         if change.op == "destroy":
-            session_ends.setdefault(change.session.id, index)
-    deregister_indexes = {entry.index for entry in truth.entries.values() if entry.kind == 1}  # a node was deregistered
+            session_end_indexes.setdefault(change.session.id, index)
+    deregister_indexes = {
+        entry.index for entry in applied_log.entries.values() if entry.kind == 1
+    }  # a node was deregistered
     register_indexes = {
-        entry.index for entry in truth.entries.values() if entry.kind == 0
+        entry.index for entry in applied_log.entries.values() if entry.kind == 0
     }  # a check may have become critical
     locks: dict[str, _Lock] = {}
     lock_indexes: dict[str, int] = {}
-    for index, applied_entry, request in truth.key_writes():
+    for index, applied_entry, request in applied_log.key_writes():
         key = request.dir_ent.key.decode("utf-8", "replace")
         lock = locks.setdefault(key, _Lock())
         if request.op == "lock" and applied_entry.result is True:
             _require_free(
-                lock, request, index, session_ends, deregister_indexes | register_indexes, lock_indexes.get(key, 0)
+                lock,
+                request,
+                index,
+                session_end_indexes,
+                deregister_indexes | register_indexes,
+                lock_indexes.get(key, 0),
             )
             lock.holder, lock_indexes[key] = request.dir_ent.session, index
         elif request.op == "unlock" and applied_entry.result is True:
@@ -50,13 +57,15 @@ def _require_free(
     lock: _Lock,
     request: KVSRequest,
     index: int,
-    session_ends: dict[str, int],
+    session_end_indexes: dict[str, int],
     catalog_indexes: set[int],
     lock_index: int,
 ) -> None:
     if lock.holder in ("", request.dir_ent.session):
         return
-    if session_ends.get(lock.holder, index) < index or any(lock_index < other < index for other in catalog_indexes):
+    if session_end_indexes.get(lock.holder, index) < index or any(
+        lock_index < catalog_index < index for catalog_index in catalog_indexes
+    ):
         return  # the holder was destroyed, or may have lost its node or check
     raise Violation(
         f"I12 two holders: {request.dir_ent.key!r} is taken at {index} by {request.dir_ent.session},"
@@ -66,26 +75,26 @@ def _require_free(
 
 def _check_fencing(history: History) -> None:
     """Check that successive reads of a key with the same ModifyIndex return the same LockIndex."""
-    newest: dict[str, list[tuple[float, int, int]]] = {}
+    reads_by_key: dict[str, list[tuple[float, int, int]]] = {}
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale" or operation.read is None:
             continue
         if not operation.key.startswith("lock/"):
             continue
-        for end, index, lock_index in newest.get(operation.key, []):
+        for end, index, lock_index in reads_by_key.get(operation.key, []):
             if end < operation.begin and index == operation.index and lock_index != operation.lock_index:
                 raise Violation(f"I11 LockIndex changes without ModifyIndex: {operation}, was {lock_index}")
-        newest.setdefault(operation.key, []).append((operation.end, operation.index, operation.lock_index))
+        reads_by_key.setdefault(operation.key, []).append((operation.end, operation.index, operation.lock_index))
 
 
-def check_sessions(history: History, truth: AppliedLog, *, ttl_s: float) -> None:
+def check_sessions(history: History, applied_log: AppliedLog, *, ttl_s: float) -> None:
     """Raise Violation if a session that no client destroyed expired before its TTL was up."""
     last_touched_at: dict[str, float] = {}
     for operation in history.operations:
         if operation.f in ("session", "renew") and operation.outcome == "ok":
             last_touched_at[operation.session] = max(last_touched_at.get(operation.session, 0.0), operation.begin)
     destroyed_ids = {operation.session for operation in history.operations if operation.f == "destroy"}
-    for index, entry, request in truth.session_writes():
+    for index, entry, request in applied_log.session_writes():
         identity = request.session.id
         if request.op != "destroy" or identity in destroyed_ids or identity not in last_touched_at:
             continue

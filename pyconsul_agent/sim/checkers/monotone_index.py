@@ -11,14 +11,14 @@ def check(history: History) -> None:
     for operation in history.operations:
         if operation.f != "get" or operation.outcome != "ok" or operation.mode == "stale":
             continue
-        before = [read for read in reads_by_key.get(operation.key, []) if read[0] < operation.begin]
+        earlier_reads = [read for read in reads_by_key.get(operation.key, []) if read[0] < operation.begin]
         if operation.read is not None:
-            newest = max((read[1] for read in before), default=0)
-            if operation.index < newest:
-                raise Violation(f"P2 ModifyIndex goes backwards: {operation} after {newest}")
+            highest_index = max((read[1] for read in earlier_reads), default=0)
+            if operation.index < highest_index:
+                raise Violation(f"P2 ModifyIndex goes backwards: {operation} after {highest_index}")
             if operation.header < max(operation.index, 1):
                 raise Violation(f"P2 X-Consul-Index below ModifyIndex: {operation}")
-        header = max((read[2] for read in before), default=0)
+        header = max((read[2] for read in earlier_reads), default=0)
         if operation.header < header:
             raise Violation(f"P2 X-Consul-Index goes backwards: {operation} after {header}")
         reads_by_key.setdefault(operation.key, []).append((operation.end, operation.index, operation.header))

@@ -13,6 +13,6 @@ class SingleLeaderChecker:
 
     def elected(self, server: str, term: int) -> None:
         """Record an election. Raises Violation if the term already has a different leader."""
-        other = self.leaders.setdefault(term, server)
-        if other != server:
-            raise Violation(f"I1 more than one leader was elected: {other} and {server} in term {term}")
+        known_leader = self.leaders.setdefault(term, server)
+        if known_leader != server:
+            raise Violation(f"I1 more than one leader was elected: {known_leader} and {server} in term {term}")

@@ -59,7 +59,7 @@ DEFAULT_FAULT_RATES = FaultRates()
 
 
 CLOCK_START_S = 100.0
-CALM_LATENCY_S = CALM_SYNC_S = 0.02
+FAULT_FREE_LATENCY_S = FAULT_FREE_SYNC_S = 0.02
 """The maximum network and disk latency after healing, well below the 150 ms leader lease timeout."""
 
 
@@ -134,16 +134,16 @@ class Simulation:
         deadline = None if raft is None else raft.deadline
         if raft is None or deadline is None or node.timer_at <= deadline:
             return
-        life, node.timer_at = node.life, deadline
+        boot_number, node.timer_at = node.life, deadline
 
         def fire() -> None:
-            if node.life != life:
+            if node.life != boot_number:
                 return
-            now_due = raft.deadline
-            if now_due is None:
+            current_deadline = raft.deadline
+            if current_deadline is None:
                 return
             node.timer_at = float("inf")
-            if now_due <= self.now:
+            if current_deadline <= self.now:
                 raft.tick(self.now)
                 self.pump(node)
             self.wake(node)
@@ -172,17 +172,17 @@ class Simulation:
                 )
                 node.machine.apply(entry)
                 self.checker.check_applied(node, entry)
-            for answer in ready.answers:
-                self.check_result(node, answer)
+            for result in ready.answers:
+                self.check_result(node, result)
             if ready.must_sync:
                 node.storing = ready
                 self.at(self.rng.random() * self.fault_rates.sync_s, self._sync_callback(node, node.life))
         self.checker.check_node(node, self.now)
         self.wake(node)
 
-    def _sync_callback(self, node: Node, life: int) -> Callable[[], None]:
+    def _sync_callback(self, node: Node, boot_number: int) -> Callable[[], None]:
         def done() -> None:
-            if node.life == life and node.raft is not None:
+            if node.life == boot_number and node.raft is not None:
                 self.synced(node)
 
         return done
@@ -192,7 +192,7 @@ class Simulation:
         ready, raft = node.storing, node.raft
         assert ready is not None and raft is not None
         node.storing = None
-        done = CompletedWork(stable_index=ready.entries[-1].index if ready.entries else 0)
+        completed_work = CompletedWork(stable_index=ready.entries[-1].index if ready.entries else 0)
         received_state = node.streams.pop(ready.install.token) if ready.install else None
         previous_state = node.disk.snapshot, node.disk.state
         node.disk.store(ready, received_state)
@@ -200,94 +200,96 @@ class Simulation:
             self.checker.check_restore(node, previous_state[0], previous_state[1])
         if ready.revert:
             node.machine, node.seen = node.disk.state.copy(), (0, 0)
-            done = CompletedWork(reverted=node.disk.initial())
+            completed_work = CompletedWork(reverted=node.disk.initial())
         self.checker.check_stored(ready.entries)
         if received_state is not None:
             require(
                 received_state.index > node.machine.index, "state machine goes backwards", node.id, received_state.index
             )
             node.machine = received_state.copy()
-            done = CompletedWork(installed=True, snapshot_id=f"s{received_state.index}")
+            completed_work = CompletedWork(installed=True, snapshot_id=f"s{received_state.index}")
         for effect in ready.after_sync:
             self.leave(node, effect)
-        raft.advance(replace(done, stable_index=max(done.stable_index, node.disk.last)), self.now)
+        raft.advance(replace(completed_work, stable_index=max(completed_work.stable_index, node.disk.last)), self.now)
         self.pump(node)
 
-    def check_result(self, node: Node, answer: TicketResult) -> None:
+    def check_result(self, node: Node, result: TicketResult) -> None:
         """Check the result of a completed read or write."""
-        kind, floor = node.pending_requests.pop(answer.ticket, ("", 0))
-        if answer.error is not None:
+        kind, min_index = node.pending_requests.pop(result.ticket, ("", 0))
+        if result.error is not None:
             return
         if kind == "write":
             self.acknowledged_writes += 1
             require(
-                answer.index <= node.machine.index,
+                result.index <= node.machine.index,
                 "a write was acknowledged before it was applied",
                 node.id,
-                answer.index,
+                result.index,
             )
-            self.checker.acknowledged = max(self.checker.acknowledged, answer.index)
+            self.checker.acknowledged = max(self.checker.acknowledged, result.index)
             for other in self.nodes:
                 self.checker.check_lease(other, self.now)
         elif kind == "read":
-            require(answer.index >= floor, "P2 stale verified read", node.id, answer.index, floor)
+            require(result.index >= min_index, "P2 stale verified read", node.id, result.index, min_index)
 
     # -- network ------------------------------------------------------------------------------------------------
     def leave(self, node: Node, effect: Outgoing) -> None:
         """Put a message on the wire."""
         self.checker.check_sent(node, effect)
         if isinstance(effect, Reply):
-            sender, life, sequence, request = node.tokens.pop(effect.token)
+            sender, boot_number, sequence, request = node.tokens.pop(effect.token)
             node.streams.pop(effect.token, None)
-            answer: RaftResponse | str | None = effect.error or effect.message
-            heartbeat = isinstance(request, AppendEntriesRequest) and not request.prev_log_entry
-            self._schedule_delivery(node, sender, heartbeat, self._reply_callback(sender, life, sequence, answer))
+            response: RaftResponse | str | None = effect.error or effect.message
+            is_heartbeat = isinstance(request, AppendEntriesRequest) and not request.prev_log_entry
+            self._schedule_delivery(
+                node, sender, is_heartbeat, self._reply_callback(sender, boot_number, sequence, response)
+            )
             return
         target = self.by_id[effect.to.id]
         stream = node.disk.state.copy() if effect.snapshot_id else None
-        life, sequence = node.life, effect.sequence
+        boot_number, sequence = node.life, effect.sequence
         if not self._schedule_delivery(
-            node, target, effect.heartbeat, self._delivery_callback(node, life, target, effect, stream)
+            node, target, effect.heartbeat, self._delivery_callback(node, boot_number, target, effect, stream)
         ):
-            self.at(self.CALL_TIMEOUT_S, self._reply_callback(node, life, sequence, None))
+            self.at(self.CALL_TIMEOUT_S, self._reply_callback(node, boot_number, sequence, None))
 
-    def _schedule_delivery(self, source: Node, target: Node, heartbeat: bool, action: Callable[[], None]) -> bool:
-        broken = frozenset((source.id, target.id)) in self.cut
-        if broken or (not self.faults_disabled and self.rng.random() < self.fault_rates.loss):
+    def _schedule_delivery(self, source: Node, target: Node, is_heartbeat: bool, action: Callable[[], None]) -> bool:
+        is_link_cut = frozenset((source.id, target.id)) in self.cut
+        if is_link_cut or (not self.faults_disabled and self.rng.random() < self.fault_rates.loss):
             return False
-        arrival = self.now + self.rng.random() * self.fault_rates.latency_s
+        arrives_at = self.now + self.rng.random() * self.fault_rates.latency_s
         if self.fault_rates.ordered:
-            key = (source.id, target.id, heartbeat)
-            arrival = self.arrivals[key] = max(arrival, self.arrivals.get(key, 0.0) + 1e-7)
-        self.at(arrival - self.now, action)
+            key = (source.id, target.id, is_heartbeat)
+            arrives_at = self.arrivals[key] = max(arrives_at, self.arrivals.get(key, 0.0) + 1e-7)
+        self.at(arrives_at - self.now, action)
         return True
 
     def _delivery_callback(
-        self, source: Node, life: int, target: Node, request: Request, stream: HashStateMachine | None
+        self, source: Node, boot_number: int, target: Node, request: Request, stream: HashStateMachine | None
     ) -> Callable[[], None]:
         def deliver() -> None:
             if target.raft is None:
-                self._reply_callback(source, life, request.sequence, None)()
+                self._reply_callback(source, boot_number, request.sequence, None)()
                 return
             self.counter += 1
             token = self.counter
-            target.tokens[token] = (source, life, request.sequence, request.message)
+            target.tokens[token] = (source, boot_number, request.sequence, request.message)
             if stream is not None:
                 target.streams[token] = stream
             target.raft.receive(token, request.message, self.now)
 
             # Time out the call in case its reply is lost. Any later reply is ignored.
-            self.at(self.CALL_TIMEOUT_S, lambda: self._reply_callback(source, life, request.sequence, None)())
+            self.at(self.CALL_TIMEOUT_S, lambda: self._reply_callback(source, boot_number, request.sequence, None)())
             self.pump(target)
 
         return deliver
 
     def _reply_callback(
-        self, node: Node, life: int, sequence: int, answer: RaftResponse | str | None
+        self, node: Node, boot_number: int, sequence: int, response: RaftResponse | str | None
     ) -> Callable[[], None]:
         def deliver() -> None:
-            if node.raft is not None and node.life == life:
-                node.raft.received_reply(sequence, answer, self.now)
+            if node.raft is not None and node.life == boot_number:
+                node.raft.received_reply(sequence, response, self.now)
                 self.pump(node)
 
         return deliver
@@ -368,10 +370,10 @@ class Simulation:
     def _inject_partition(self) -> None:
         self.cut.clear()
         if self.rng.random() < 0.6:
-            side = {node.id for node in self.nodes if self.rng.random() < 0.5}
+            partition_ids = {node.id for node in self.nodes if self.rng.random() < 0.5}
             for node in self.nodes:
                 for other in self.nodes:
-                    if node.id in side and other.id not in side:
+                    if node.id in partition_ids and other.id not in partition_ids:
                         self.cut.add(frozenset((node.id, other.id)))
 
     def _inject_membership_change(self) -> None:
@@ -435,10 +437,10 @@ class Simulation:
         self.pump(node)
         self.restores += 1
         if step < 5:
-            life = node.life
+            boot_number = node.life
             self.at(
                 self.rng.random() * 0.3,
-                lambda: self.crash(node) if node.life == life and not self.faults_disabled else None,
+                lambda: self.crash(node) if node.life == boot_number and not self.faults_disabled else None,
             )
 
     def _inject_suspicion(self) -> None:
@@ -473,8 +475,8 @@ class Simulation:
         self.faults_disabled = True
         self.fault_rates = replace(
             self.fault_rates,
-            latency_s=min(self.fault_rates.latency_s, CALM_LATENCY_S),
-            sync_s=min(self.fault_rates.sync_s, CALM_SYNC_S),
+            latency_s=min(self.fault_rates.latency_s, FAULT_FREE_LATENCY_S),
+            sync_s=min(self.fault_rates.sync_s, FAULT_FREE_SYNC_S),
         )
         self.cut.clear()
         for node in self.nodes:
@@ -487,11 +489,11 @@ class Simulation:
         leader = self.leader()
         require(leader is not None, "no leader after healing")
         assert leader is not None and leader.raft is not None
-        before = self.acknowledged_writes
+        acknowledged_before = self.acknowledged_writes
         self.write(leader)
         self.pump(leader)
         self.run(0.5)
-        require(self.acknowledged_writes > before, "no progress after healing", leader.id)
+        require(self.acknowledged_writes > acknowledged_before, "no progress after healing", leader.id)
         members = {server.id for server in leader.raft.configuration.servers or ()}
         for node in self.nodes:
             if node.id in members:
