@@ -131,7 +131,7 @@ def _with_link_names(txn: Txn, token: ACLToken, rules: TokenRules) -> ACLToken:
 
 
 def _resolve_link_name(
-    table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old: str, kind: str, rules: TokenRules
+    table: Table[ACLPolicy] | Table[ACLRole], link_id: str, old_name: str, kind: str, rules: TokenRules
 ) -> str:
     if not link_id:
         raise RPCError(f"Encountered a Token with {kind} linked by Name in the state store")
@@ -140,21 +140,21 @@ def _resolve_link_name(
         return row.name
     if not rules.allow_missing_links:
         raise RPCError(f"No such {'policy' if kind == 'policies' else 'role'} with ID: {link_id}")
-    return old
+    return old_name
 
 
 def _check_identities(
     owner: str, services: Iterable[ACLServiceIdentity] | None, nodes: Iterable[ACLNodeIdentity] | None
 ) -> None:
-    words = f"Encountered a {owner} with an empty"
+    error_prefix = f"Encountered a {owner} with an empty"
     for service in services or ():
         if not service.service_name:
-            raise RPCError(f"{words} service identity name in the state store")
+            raise RPCError(f"{error_prefix} service identity name in the state store")
     for node in nodes or ():
         if not node.node_name:
-            raise RPCError(f"{words} node identity name in the state store")
+            raise RPCError(f"{error_prefix} node identity name in the state store")
         if not node.datacenter:
-            raise RPCError(f"{words} node identity datacenter in the state store")
+            raise RPCError(f"{error_prefix} node identity datacenter in the state store")
 
 
 def delete_token(txn: Txn, accessor_id: str) -> None:
@@ -178,9 +178,9 @@ def _remove_token(txn: Txn, token: ACLToken) -> None:
     txn.set_index(TOKENS)
 
 
-def from_legacy_token(old: ACL) -> ACLToken:
+def from_legacy_token(legacy_token: ACL) -> ACLToken:
     """Convert a pre-1.4 token to the current form."""
-    token = convert_struct(old, ACLToken, secret_id=old.id, description=old.name)
+    token = convert_struct(legacy_token, ACLToken, secret_id=legacy_token.id, description=legacy_token.name)
     return replace(token, hash=token_hash(token))
 
 
@@ -244,8 +244,8 @@ def put_policy(txn: Txn, policy: ACLPolicy) -> None:
 
 
 def _reject_duplicate_name(table: Table[ACLPolicy] | Table[ACLRole], row: ACLPolicy | ACLRole, kind: str) -> None:
-    other = table.first("name", fold(row.name))
-    if other is not None and other.id != row.id:
+    same_name_row = table.first("name", fold(row.name))
+    if same_name_row is not None and same_name_row.id != row.id:
         raise RPCError(f"A {kind} with name {quote(row.name)} already exists")
 
 

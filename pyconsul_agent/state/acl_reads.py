@@ -41,9 +41,9 @@ def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[
     return _token_result(store, watch, store.tables.acl_tokens.first("accessor", _parse_uuid(accessor_id, "token")))
 
 
-def tokens(store: Store, watch: WatchSet, wanted: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
-    """List the tokens that `wanted` accepts. compat: they are sorted by secret."""
-    rows = sorted(filter(wanted, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
+def tokens(store: Store, watch: WatchSet, predicate: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
+    """List the tokens that `predicate` accepts. compat: they are sorted by secret."""
+    rows = sorted(filter(predicate, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
     return _tokens_index(store, watch, rows), [with_link_names(store, row) for row in rows]
 
 

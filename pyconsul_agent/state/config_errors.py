@@ -10,8 +10,8 @@ from pyconsul_agent.wire.go.gotypes import quote
 META_PAIRS_MAX = 64
 META_KEY_MAX = 128
 META_VALUE_MAX = 512
-LABEL_MAX = 63
-HOST_MAX = 255
+LABEL_LENGTH_MAX = 63
+HOST_LENGTH_MAX = 255
 HTTP_METHODS = frozenset(["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "CONNECT", "OPTIONS", "TRACE"])
 
 
@@ -47,4 +47,6 @@ def methods_problem(location: str, methods: Iterable[str] | None) -> str | None:
 
 def is_domain_name(host: str) -> bool:
     """Return whether the name and its labels have lengths that DNS allows."""
-    return len(host) <= HOST_MAX and all(0 < len(label) <= LABEL_MAX for label in host.removesuffix(".").split("."))
+    return len(host) <= HOST_LENGTH_MAX and all(
+        0 < len(label) <= LABEL_LENGTH_MAX for label in host.removesuffix(".").split(".")
+    )

@@ -61,15 +61,15 @@ def _nonlocal_target_problem(entries: ChainEntries) -> str:
     return ""
 
 
-def check_targets(old: CompiledDiscoveryChain, new: CompiledDiscoveryChain) -> None:
+def check_targets(old_chain: CompiledDiscoveryChain, new_chain: CompiledDiscoveryChain) -> None:
     """Raise RPCError if an exported TCP service would route to an identity that its peers do not expect."""
-    if is_http_like(new.protocol):
+    if is_http_like(new_chain.protocol):
         return
-    old_identities = _target_identities(old)
-    for identity, target in _target_identities(new).items():
+    old_identities = _target_identities(old_chain)
+    for identity, target in _target_identities(new_chain).items():
         if identity not in old_identities:
             raise RPCError(
-                f"peer exported service {quote(new.service_name)} uses protocol={quote(new.protocol)} "
+                f"peer exported service {quote(new_chain.service_name)} uses protocol={quote(new_chain.protocol)} "
                 f"and cannot introduce new discovery chain targets like {quote(target)}"
             )
 

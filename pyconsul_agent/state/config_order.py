@@ -35,31 +35,33 @@ def entries_by_key(entries: Iterable[ConfigEntry]) -> Entries:
     }
 
 
-def differences(here: Entries, remote: Entries) -> list[Write]:
-    """Return the writes that make `here` equal to `remote`, in no particular order."""
-    upserts = [(UPSERT, entry) for key, entry in remote.items() if here.get(key) != entry]
-    return upserts + [(DELETE, entry) for key, entry in here.items() if key not in remote]
+def differences(local: Entries, remote: Entries) -> list[Write]:
+    """Return the writes that make `local` equal to `remote`, in no particular order."""
+    upserts = [(UPSERT, entry) for key, entry in remote.items() if local.get(key) != entry]
+    return upserts + [(DELETE, entry) for key, entry in local.items() if key not in remote]
 
 
 def plan_indirect_writes(local: Entries, remote: Entries) -> Steps[list[Write]]:
     """Plan writes from `local` to `remote` when the differences have no valid order. Raises RPCError if that fails."""
     names = _affected_names(differences(local, remote), [*local.values(), *remote.values()])
     affected_entries = [entry for entry in local.values() if entry_name(entry) in names]
-    scratch = _ScratchStore()
-    yield from map_in_slices(list(local.values()), scratch.insert)
-    yield from scratch.write_all([write for entry in affected_entries for write in _removal_writes(entry)])
+    scratch_store = _ScratchStore()
+    yield from map_in_slices(list(local.values()), scratch_store.insert)
+    yield from scratch_store.write_all([write for entry in affected_entries for write in _removal_writes(entry)])
     if any(map(config_entry.is_permissive, (entry for _, entry in differences(local, remote)))):
-        mesh = local.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
-        mesh = mesh if isinstance(mesh, MeshConfigEntry) else MeshConfigEntry()
-        yield from scratch.write_all([(UPSERT, replace(mesh, allow_enabling_permissive_mutual_tls=True))])
+        mesh_entry = local.get(config_entry.entry_key(kinds.MESH, kinds.MESH))
+        mesh_entry = mesh_entry if isinstance(mesh_entry, MeshConfigEntry) else MeshConfigEntry()
+        yield from scratch_store.write_all([(UPSERT, replace(mesh_entry, allow_enabling_permissive_mutual_tls=True))])
     # Write the defaults first, since they constrain the other entries. Then write the subsets, to which resolvers may
     # refer in a cycle.
     defaults = (kinds.SERVICE_DEFAULTS, kinds.PROXY_DEFAULTS)
-    yield from scratch.write_all([write for write in scratch.missing(remote) if entry_kind(write[1]) in defaults])
-    resolvers = [write for op, write in scratch.missing(remote) if op == UPSERT]
-    yield from scratch.write_all([write for resolver in resolvers for write in _resolver_unlink_writes(resolver)])
-    yield from scratch.write_all(scratch.missing(remote))
-    return scratch.written
+    yield from scratch_store.write_all(
+        [write for write in scratch_store.missing(remote) if entry_kind(write[1]) in defaults]
+    )
+    resolvers = [write for op, write in scratch_store.missing(remote) if op == UPSERT]
+    yield from scratch_store.write_all([write for resolver in resolvers for write in _resolver_unlink_writes(resolver)])
+    yield from scratch_store.write_all(scratch_store.missing(remote))
+    return scratch_store.written
 
 
 def _affected_names(writes: list[Write], entries: list[ConfigEntry]) -> set[str]:

@@ -133,8 +133,8 @@ def _require_name(entry: ServiceRouterConfigEntry | ServiceSplitterConfigEntry |
 def _normalize_route(route: ServiceRoute) -> ServiceRoute:
     if route.match is None or route.match.http is None or not route.match.http.methods:
         return route
-    http = replace(route.match.http, methods=tuple(method.upper() for method in route.match.http.methods))
-    return replace(route, match=replace(route.match, http=http))
+    http_match = replace(route.match.http, methods=tuple(method.upper() for method in route.match.http.methods))
+    return replace(route, match=replace(route.match, http=http_match))
 
 
 def _normalize_router(entry: ServiceRouterConfigEntry) -> ServiceRouterConfigEntry:
@@ -148,8 +148,8 @@ def _validate_router(entry: ServiceRouterConfigEntry) -> None:
         match = route.match.http if route.match else None
         if match is not None:
             _validate_match(f"Route[{position}]", match)
-        by_path = match is not None and (match.path_exact or match.path_prefix)
-        if route.destination is not None and route.destination.prefix_rewrite and not by_path:
+        has_path_match = match is not None and (match.path_exact or match.path_prefix)
+        if route.destination is not None and route.destination.prefix_rewrite and not has_path_match:
             raise RPCError(
                 f"Route[{position}] cannot make use of PrefixRewrite without configuring either PathExact or PathPrefix"
             )
@@ -205,7 +205,7 @@ def _normalize_splitter(entry: ServiceSplitterConfigEntry) -> ServiceSplitterCon
     return replace(entry, splits=splits)
 
 
-def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) -> None:
+def _validate_splitter(entry: ServiceSplitterConfigEntry, presented_version: Presented) -> None:
     _require_name(entry)
     if not entry.splits:
         raise RPCError("no splits configured")
@@ -215,7 +215,7 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented: Presented) 
         if key in seen_keys:
             service, subset, namespace = map(quote, key)
             destination = f"service={service}, subset={subset}, namespace={namespace}"
-            destination += f", partition={quote(split.partition)}" if presented.reworded_entry_errors else ""
+            destination += f", partition={quote(split.partition)}" if presented_version.reworded_entry_errors else ""
             raise RPCError(f"split destination occurs more than once: {destination}")
         seen_keys.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)
@@ -345,14 +345,14 @@ def _normalize_ingress(entry: IngressGatewayConfigEntry) -> IngressGatewayConfig
     return replace(entry, listeners=listeners)
 
 
-def _validate_ingress(entry: IngressGatewayConfigEntry, presented: Presented) -> None:
+def _validate_ingress(entry: IngressGatewayConfigEntry, presented_version: Presented) -> None:
     _validate_meta(entry)
     ports = set()
     for listener in entry.listeners or ():
         if listener.port in ports:
             raise RPCError(f"port {listener.port} declared on two listeners")
         ports.add(listener.port)
-        _validate_listener(listener, presented, tls=entry.tls.enabled)
+        _validate_listener(listener, presented_version, tls=entry.tls.enabled)
 
 
 def _validate_listener(listener: IngressListener, presented_version: Presented, *, tls: bool) -> None:

@@ -189,21 +189,21 @@ def _access_log_problems(logs: AccessLogsConfig) -> Problems:
 # --- TLS --------------------------------------------------------------------------------------------------------
 
 
-def tls_problems(lowest: str, highest: str, suites: tuple[str, ...] | None) -> Problems:
+def tls_problems(min_version: str, max_version: str, suites: tuple[str, ...] | None) -> Problems:
     """Yield the problems in a range of TLS versions and its cipher suites."""
-    for version in (lowest, highest):
+    for version in (min_version, max_version):
         if version not in ("", "TLS_AUTO", *TLS_VERSIONS):
             choices = ", ".join(("TLS_AUTO", *TLS_VERSIONS))
             yield f"no matching TLS version found for {version}, please specify one of [{choices}]"
-    if lowest in TLS_VERSIONS and highest in TLS_VERSIONS and highest < lowest:
-        yield f"configuring max version {highest} less than the configured min version {lowest} is invalid"
-    if suites and lowest == "TLSv1_3":
+    if min_version in TLS_VERSIONS and max_version in TLS_VERSIONS and max_version < min_version:
+        yield f"configuring max version {max_version} less than the configured min version {min_version} is invalid"
+    if suites and min_version == "TLSv1_3":
         yield (
             "configuring CipherSuites is only applicable to connections negotiated with TLS 1.2 or earlier, "
-            f"TLSMinVersion is set to {lowest}"
+            f"TLSMinVersion is set to {min_version}"
         )
-    if unknown := [suite for suite in suites or () if suite not in CIPHER_SUITES]:
-        yield f"no matching Envoy TLS cipher suite found for {','.join(unknown)}"
+    if unknown_suites := [suite for suite in suites or () if suite not in CIPHER_SUITES]:
+        yield f"no matching Envoy TLS cipher suite found for {','.join(unknown_suites)}"
 
 
 def _tls_problems(config: Any) -> Problems:
@@ -212,8 +212,10 @@ def _tls_problems(config: Any) -> Problems:
 
 
 def _mesh_problems(entry: entries.MeshConfigEntry) -> Problems:
-    for side in ("incoming", "outgoing") if entry.tls is not None else ():
-        yield from (f"error in {side} TLS configuration: {text}" for text in _tls_problems(getattr(entry.tls, side)))
+    for direction in ("incoming", "outgoing") if entry.tls is not None else ():
+        yield from (
+            f"error in {direction} TLS configuration: {text}" for text in _tls_problems(getattr(entry.tls, direction))
+        )
     if entry.http is not None and (problem := entry.http.normalization.problem()):
         yield f"error in incoming HTTP configuration: {problem}"
 
@@ -253,24 +255,26 @@ def _sds_problems(
     location: str,
 ) -> Problems:
     """Yield the problems in the SDS settings. A certificate needs a cluster at its level or above, and vice versa."""
-    outer, middle, inner = (
+    gateway_sds, listener_sds, service_sds = (
         (tls.sds if tls is not None else None) or GatewayTLSSDSConfig()
         for tls in (entry.tls, listener.tls, service.tls)
     )
     port = f"(listener on port {listener.port})"
-    no_cluster = "TLS.SDS.ClusterName is required if CertResource is set"
-    if outer.cert_resource and not outer.cluster_name:
-        yield no_cluster
-    if outer.cluster_name and not (outer.cert_resource or middle.cert_resource):
+    no_cluster_error = "TLS.SDS.ClusterName is required if CertResource is set"
+    if gateway_sds.cert_resource and not gateway_sds.cluster_name:
+        yield no_cluster_error
+    if gateway_sds.cluster_name and not (gateway_sds.cert_resource or listener_sds.cert_resource):
         yield f"TLS.SDS.CertResource is required if ClusterName is set for gateway {port}"
-    if middle.cluster_name and not middle.cert_resource:
+    if listener_sds.cluster_name and not listener_sds.cert_resource:
         yield f"TLS.SDS.CertResource is required if ClusterName is set for listener {port}"
-    if middle.cert_resource and not (middle.cluster_name or outer.cluster_name):
-        yield f"{no_cluster} {port}"
-    if inner.cert_resource and not service.hosts:
+    if listener_sds.cert_resource and not (listener_sds.cluster_name or gateway_sds.cluster_name):
+        yield f"{no_cluster_error} {port}"
+    if service_sds.cert_resource and not service.hosts:
         yield f"A service specifying TLS.SDS.CertResource must have at least one item in Hosts {location}"
-    if inner.cert_resource and not (inner.cluster_name or middle.cluster_name or outer.cluster_name):
-        yield f"{no_cluster} {location}"
+    if service_sds.cert_resource and not (
+        service_sds.cluster_name or listener_sds.cluster_name or gateway_sds.cluster_name
+    ):
+        yield f"{no_cluster_error} {location}"
 
 
 # --- the discovery chain ----------------------------------------------------------------------------------------

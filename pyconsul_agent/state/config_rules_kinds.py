@@ -17,7 +17,7 @@ from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry, S
 from pyconsul_agent.wire.envoy_routes import route_problems
 from pyconsul_agent.wire.go.gotypes import base64_problem, quote
 
-CLOCK_SKEW_S = 30
+DEFAULT_CLOCK_SKEW_S = 30
 DISCOVERY_TYPES = ("", "STRICT_DNS", "STATIC", "LOGICAL_DNS", "EDS", "ORIGINAL_DST")
 _DNS_LABEL_PATTERN = patterns.pattern(r"[a-z0-9](?:[-a-z0-9]*[a-z0-9])?")
 _URI_PATTERN = patterns.pattern(r"(?:[A-Za-z][A-Za-z0-9+.-]*:|/)[^\x00-\x1f\x7f]*")
@@ -40,7 +40,7 @@ def _normalize_tcp_route(entry: api.TCPRouteConfigEntry) -> api.TCPRouteConfigEn
 
 
 def _normalize_provider(entry: jwt.JWTProviderConfigEntry) -> jwt.JWTProviderConfigEntry:
-    return replace(entry, clock_skew_seconds=entry.clock_skew_seconds or CLOCK_SKEW_S)
+    return replace(entry, clock_skew_seconds=entry.clock_skew_seconds or DEFAULT_CLOCK_SKEW_S)
 
 
 def _normalize_exports(entry: ExportedServicesConfigEntry) -> ExportedServicesConfigEntry:
@@ -61,15 +61,15 @@ def _normalize_listener(listener: api.APIGatewayListener) -> api.APIGatewayListe
 
 
 def _normalize_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
-    def match(each: api.HTTPMatch) -> api.HTTPMatch:
-        path = each.path if each.path.match else api.HTTPPathMatch(match="prefix", value="/")
-        return replace(each, method=each.method.upper(), path=path)
+    def match(http_match: api.HTTPMatch) -> api.HTTPMatch:
+        path = http_match.path if http_match.path.match else api.HTTPPathMatch(match="prefix", value="/")
+        return replace(http_match, method=http_match.method.upper(), path=path)
 
     # compat: Consul turns every 0 into 1. Go clients send 0 for an omitted weight, so weights that are all 0 are equal.
     is_unweighted = not any(backend.weight for backend in rule.services or ())
 
-    def service(each: api.HTTPService) -> api.HTTPService:
-        return replace(each, weight=1) if is_unweighted or each.weight < 0 else each
+    def service(http_match: api.HTTPService) -> api.HTTPService:
+        return replace(http_match, weight=1) if is_unweighted or http_match.weight < 0 else http_match
 
     services = _map_optional(rule.services, service)
     return replace(rule, matches=_map_optional(rule.matches, match), services=services)
@@ -99,8 +99,8 @@ def _exports_problems(entry: ExportedServicesConfigEntry) -> Problems:
             yield f"Services[{position}]: service name cannot be empty"
         if not service.consumers:
             yield f"Services[{position}]: must have at least one consumer"
-        for inner, consumer in enumerate(service.consumers or ()):
-            prefix = f"Services[{position}].Consumers[{inner}]"
+        for consumer_position, consumer in enumerate(service.consumers or ()):
+            prefix = f"Services[{position}].Consumers[{consumer_position}]"
             if consumer.partition not in ("", "default"):
                 yield f"{prefix}: partitions are an enterprise-only feature"
             if consumer.sameness_group:
@@ -118,7 +118,7 @@ def _gateway_problems(entry: api.APIGatewayConfigEntry) -> Problems:
     if not entry.listeners:
         yield "api gateway must have at least one listener"
     names: set[str] = set()
-    by_port: dict[int, api.APIGatewayListener] = {}
+    listeners_by_port: dict[int, api.APIGatewayListener] = {}
     for listener in entry.listeners or ():
         name = quote(listener.name)
         if not all(map(_DNS_LABEL_PATTERN.fullmatch, listener.name.split("."))):
@@ -126,9 +126,9 @@ def _gateway_problems(entry: api.APIGatewayConfigEntry) -> Problems:
             yield f"listener name {name} is invalid, {rule}"
         if listener.name in names:
             yield f"found multiple listeners with the name {name}"
-        other = by_port.setdefault(listener.port, listener)
-        if (other.hostname, other.protocol) != (listener.hostname, listener.protocol):
-            yield f"listeners {quote(other.name)} and {name} cannot be merged"
+        same_port_listener = listeners_by_port.setdefault(listener.port, listener)
+        if (same_port_listener.hostname, same_port_listener.protocol) != (listener.hostname, listener.protocol):
+            yield f"listeners {quote(same_port_listener.name)} and {name} cannot be merged"
         names.add(listener.name)
         yield from _listener_problems(listener)
 
@@ -176,8 +176,8 @@ def _http_route_problems(entry: api.HTTPRouteConfigEntry) -> Problems:
             yield f"host {quote(host)} must not be a wildcard"
     yield from _parent_problems(entry.parents or ())
     for position, rule in enumerate(entry.rules or ()):
-        for inner, match in enumerate(rule.matches or ()):
-            yield from (f"Rule[{position}], Match[{inner}], {text}" for text in _match_problems(match))
+        for match_position, match in enumerate(rule.matches or ()):
+            yield from (f"Rule[{position}], Match[{match_position}], {text}" for text in _match_problems(match))
     yield from route_problems(entry)  # compat: Consul stores these, and Envoy then rejects all routes of the port
 
 
@@ -249,8 +249,8 @@ def _remote_key_problems(remote: jwt.RemoteJWKS) -> Problems:
         yield "Remote JWKS URI is required"
     if not _URI_PATTERN.fullmatch(remote.uri):
         yield f"Remote JWKS URI is invalid: parse {quote(remote.uri)}: invalid URI for request, uri: {remote.uri}"
-    pause = remote.retry_policy.retry_policy_back_off if remote.retry_policy is not None else None
-    if pause is not None and pause.max_interval and pause.base_interval > pause.max_interval:
+    backoff = remote.retry_policy.retry_policy_back_off if remote.retry_policy is not None else None
+    if backoff is not None and backoff.max_interval and backoff.base_interval > backoff.max_interval:
         yield "retry policy backoff's MaxInterval should be greater or equal to BaseInterval"
     cluster = remote.jwks_cluster or jwt.JWKSCluster()
     if cluster.discovery_type not in DISCOVERY_TYPES:
@@ -269,14 +269,16 @@ def _remote_key_problems(remote: jwt.RemoteJWKS) -> Problems:
 
 def _location_problems(locations: tuple[jwt.JWTLocation, ...]) -> Problems:
     for location in locations:
-        places: dict[str, Any] = {
+        sources_by_name: dict[str, Any] = {
             "header": location.header,
             "query param": location.query_param,
             "cookie": location.cookie,
         }
-        if not _is_exactly_one_set(*places.values()):
+        if not _is_exactly_one_set(*sources_by_name.values()):
             yield "must set exactly one of: JWT location header, query param or cookie"
-        elif unnamed_locations := [name for name, source in places.items() if source is not None and not source.name]:
+        elif unnamed_locations := [
+            name for name, source in sources_by_name.items() if source is not None and not source.name
+        ]:
             yield f"JWT location {unnamed_locations[0]} name must be specified"
 
 

@@ -46,7 +46,7 @@ DEFAULT_NAMESPACE = "default"
 DEFAULT_PROTOCOL = "tcp"
 CONNECT_TIMEOUT = Duration(5_000_000_000)
 WILDCARD = "*"
-HTTP_LIKE = frozenset(["http", "http2", "grpc"])
+HTTP_LIKE_PROTOCOLS = frozenset(["http", "http2", "grpc"])
 DEPTH_MAX = 100
 """The maximum nesting depth of splitters."""
 
@@ -89,7 +89,7 @@ class CompileRequest(Record):
 
 def is_http_like(protocol: str) -> bool:
     """Return whether the protocol allows routing of individual requests."""
-    return protocol.lower() in HTTP_LIKE
+    return protocol.lower() in HTTP_LIKE_PROTOCOLS
 
 
 def compile_chain(request: CompileRequest, entries: ChainEntries) -> CompiledDiscoveryChain:
@@ -161,7 +161,7 @@ class _Compiler:
         return self._to_newer_format(chain) if request.with_partitions else chain
 
     def _to_newer_format(self, chain: CompiledDiscoveryChain) -> CompiledDiscoveryChain:
-        first = self._nodes[chain.start_node].resolver
+        start_resolver = self._nodes[chain.start_node].resolver
         defaults = self._entries.services.get(key(chain.service_name))
         extensions = [
             extension
@@ -172,7 +172,9 @@ class _Compiler:
         return replace(
             chain,
             partition=self._partition,
-            default=first is not None and first.default and self._targets[first.target].service == chain.service_name,
+            default=start_resolver is not None
+            and start_resolver.default
+            and self._targets[start_resolver.target].service == chain.service_name,
             service_meta=defaults.meta if defaults is not None else None,
             envoy_extensions=tuple(extensions) or None,
         )
@@ -198,13 +200,13 @@ class _Compiler:
             else:
                 next_node = self._splitter_or_resolver(target_service)
             node.routes.append((route, next_node.place))
-        rest = ServiceRoute(
+        catch_all_route = ServiceRoute(
             match=ServiceRouteMatch(http=ServiceRouteHTTPMatch(path_prefix="/")),
             destination=ServiceRouteDestination(
                 service=router.name, namespace=DEFAULT_NAMESPACE, partition=self._partition
             ),
         )
-        node.routes.append((rest, self._splitter_or_resolver(router.name).place))
+        node.routes.append((catch_all_route, self._splitter_or_resolver(router.name).place))
         self._nodes[node.place] = node
         return node.place
 
@@ -253,16 +255,16 @@ class _Compiler:
             stored_entry = self._entries.resolvers.get(key(target.service))
             entry = stored_entry or ServiceResolverConfigEntry(name=target.service)
             if target.id in history:
-                circle = " -> ".join([*history, target.id])
-                raise RPCError(f"detected circular resolver redirect: [{circle}]")
+                cycle_text = " -> ".join([*history, target.id])
+                raise RPCError(f"detected circular resolver redirect: [{cycle_text}]")
             history.append(target.id)
             if entry.redirect is not None:
                 redirect = entry.redirect
-                other = self._rewrite_target(
+                redirected_target = self._rewrite_target(
                     target, redirect.service, redirect.service_subset, redirect.datacenter, redirect.peer
                 )
-                if other.id != target.id:
-                    target = other
+                if redirected_target.id != target.id:
+                    target = redirected_target
                     continue
             if not target.service_subset and entry.default_subset:
                 target = self._rewrite_target(target, "", entry.default_subset, "")
@@ -296,7 +298,9 @@ class _Compiler:
         rule = rules.get(target.service_subset) or rules.get(WILDCARD)
         if rule is not None and (failover_targets := self._failover_targets(target, rule)):
             policy = rule.policy or (self._entries.proxy.failover_policy if self._entries.proxy else None)
-            names = [self._resolve_target(other, for_failover=True).name for other in failover_targets]
+            names = [
+                self._resolve_target(failover_target, for_failover=True).name for failover_target in failover_targets
+            ]
             node.resolver = replace(resolver, failover=DiscoveryFailover(targets=tuple(names), policy=policy))
         return node
 
@@ -314,7 +318,7 @@ class _Compiler:
             self._rewrite_target(target, rule.service, rule.service_subset, datacenter)
             for datacenter in rule.datacenters or ("",)
         ]
-        return [other for other in targets if other.id != target.id]
+        return [candidate for candidate in targets if candidate.id != target.id]
 
     # --- targets --------------------------------------------------------------------------------------------------
 
@@ -355,7 +359,7 @@ class _Compiler:
         target = replace(target, connect_timeout=timeout, subset=subset)
         if defaults is not None and defaults.external_sni:
             target = replace(target, sni=defaults.external_sni, external=True)
-            for setting, words in (
+            for setting, setting_name in (
                 (entry.redirect, "redirects"),
                 (entry.subsets, "subsets"),
                 (entry.failover, "failover"),
@@ -363,15 +367,15 @@ class _Compiler:
                 if setting:
                     raise RPCError(
                         f"service {quote(target.service)} has an external SNI set; "
-                        f"cannot define {words} for external services"
+                        f"cannot define {setting_name} for external services"
                     )
         if self._request.with_partitions:
             is_direct = any(
                 defaults_entry and defaults_entry.transparent_proxy.dialed_directly
                 for defaults_entry in (defaults, self._entries.proxy)
             )
-            transparent = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
-            target = replace(target, transparent_proxy=transparent)
+            transparent_proxy = TransparentProxyConfig(dialed_directly=is_direct and not target.external)
+            target = replace(target, transparent_proxy=transparent_proxy)
         local_datacenter = self._request.proxy_datacenter or self._request.datacenter
         if target.external or (target.datacenter == local_datacenter and not self._request.with_partitions):
             return replace(target, mesh_gateway=MeshGatewayConfig())
@@ -403,20 +407,20 @@ class _Compiler:
 
     def _reject_cycles(self, start: str) -> None:
         path: list[str] = []
-        todo: list[tuple[str, bool]] = [(start, False)]
-        clean: set[str] = set()
-        while todo:
-            node_key, is_leaving = todo.pop()
+        stack: list[tuple[str, bool]] = [(start, False)]
+        acyclic_keys: set[str] = set()
+        while stack:
+            node_key, is_leaving = stack.pop()
             if is_leaving:
-                clean.add(path.pop())
+                acyclic_keys.add(path.pop())
                 continue
             if node_key in path:
                 raise RPCError(f"detected circular reference: [{' -> '.join([*path, node_key])}]")
-            if node_key in clean:
+            if node_key in acyclic_keys:
                 continue
             path.append(node_key)
-            todo.append((node_key, True))
-            todo += [(next_key, False) for next_key in self._next_node_keys(self._nodes[node_key])]
+            stack.append((node_key, True))
+            stack += [(next_key, False) for next_key in self._next_node_keys(self._nodes[node_key])]
 
     def _flatten_splitters(self) -> None:
         has_changed = True
@@ -425,11 +429,11 @@ class _Compiler:
             for node in self._nodes.values():
                 flat_splits: list[DiscoverySplit] = []
                 for split in node.splits:
-                    inner = self._nodes[split.next_node]
-                    has_changed |= inner.type == "splitter"
+                    next_node = self._nodes[split.next_node]
+                    has_changed |= next_node.type == "splitter"
                     flat_splits += (
-                        [_merge_split(split, inner_split) for inner_split in inner.splits]
-                        if inner.type == "splitter"
+                        [_merge_split(split, inner_split) for inner_split in next_node.splits]
+                        if next_node.type == "splitter"
                         else [split]
                     )
                 if len(flat_splits) > FLATTENED_SPLITS_MAX:
@@ -438,22 +442,22 @@ class _Compiler:
 
     def _drop_unused(self, start: str) -> None:
         reachable_keys: set[str] = set()
-        todo = [start]
-        while todo:
-            node_key = todo.pop()
+        stack = [start]
+        while stack:
+            node_key = stack.pop()
             if node_key not in reachable_keys:
                 reachable_keys.add(node_key)
-                todo += self._next_node_keys(self._nodes[node_key])
+                stack += self._next_node_keys(self._nodes[node_key])
         self._nodes = {node_key: node for node_key, node in self._nodes.items() if node_key in reachable_keys}
 
 
 def _merge_split(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
     """Merge a nested split into its parent. Header changes apply in the order that requests and responses pass them."""
-    first, second = outer.definition or ServiceSplit(), inner.definition or ServiceSplit()
+    outer_definition, inner_definition = outer.definition or ServiceSplit(), inner.definition or ServiceSplit()
     definition = replace(
-        second,
-        request_headers=_merge_modifiers(first.request_headers, second.request_headers),
-        response_headers=_merge_modifiers(second.response_headers, first.response_headers),
+        inner_definition,
+        request_headers=_merge_modifiers(outer_definition.request_headers, inner_definition.request_headers),
+        response_headers=_merge_modifiers(inner_definition.response_headers, outer_definition.response_headers),
     )
     weight = normalized_weight(to_float32(to_float32(outer.weight * inner.weight) / 100))
     return replace(inner, definition=definition, weight=weight)

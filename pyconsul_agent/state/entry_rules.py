@@ -24,12 +24,12 @@ class EntryRules(Record):
     problems: Callable[[Any], Iterator[str]] | None = None
     """Yields what is wrong with the normalized entry. The first problem is reported."""
 
-    def check(self, entry: Any, presented: Presented) -> None:
+    def check(self, entry: Any, presented_version: Presented) -> None:
         """Raise RPCError if a normalized entry breaks one of these rules."""
         if self.validate is not None:
             self.validate(entry)
         if self.validate_as_presented is not None:
-            self.validate_as_presented(entry, presented)
+            self.validate_as_presented(entry, presented_version)
         if self.problems is not None:
             for problem in self.problems(entry):
                 raise RPCError(problem)

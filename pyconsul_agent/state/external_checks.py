@@ -18,7 +18,7 @@ from pyconsul_agent.wire.external_checks import PREFIX, REPORTS_PREFIX, Report
 
 RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
 NO_RUNNER_MESSAGE = "no agent with external_checks is running"
-IF_SWITCHED_OFF = f"; if this is permanent, delete the keys under {PREFIX.decode()}"
+DISABLED_HINT = f"; if this is permanent, delete the keys under {PREFIX.decode()}"
 
 
 class Runners:
@@ -45,7 +45,7 @@ class Runners:
         """Return the check together with the agent that runs it and the time of its last run."""
         name = external.check_digest(check.node, check.check_id)
         runs = ((report.last_runs.get(name, 0), agent) for agent, report in self._reports.items() if report)
-        last_s, last_agent = max(runs, default=(0, ""))
+        last_run_s, last_agent = max(runs, default=(0, ""))
         agent = external.assigned_agent(node.node, self.agents) if self.agents and external.is_external(node) else ""
         state, reason = self._run_state(node, agent, name)
         return ExternalCheck(
@@ -58,15 +58,15 @@ class Runners:
             state=state,
             reason=reason,
             agent=agent,
-            last_run=GoTime(last_s, 0) if last_s else None,
-            last_run_by=last_agent if last_s else "",
+            last_run=GoTime(last_run_s, 0) if last_run_s else None,
+            last_run_by=last_agent if last_run_s else "",
         )
 
     def _run_state(self, node: Node, agent: str, name: str) -> tuple[str, str]:
         if not external.is_external(node):
             return UNATTENDED, f'the node lacks the metadata "{EXTERNAL_NODE}": "true"'
         if not agent:
-            return UNATTENDED, NO_RUNNER_MESSAGE + (IF_SWITCHED_OFF if self.gone else "")
+            return UNATTENDED, NO_RUNNER_MESSAGE + (DISABLED_HINT if self.gone else "")
         report = self._reports.get(agent)
         if report is None or report.session != self._sessions[agent]:
             return UNKNOWN, f"agent {agent} has not reported: it is still starting or runs an older release"
@@ -99,12 +99,12 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
     else:
         nodes = yield from store.tables.nodes.scan_in_steps()
     all_checks: list[ExternalCheck] = []
-    work = 0
+    rows_since_yield = 0
     for node in nodes:
         rows = [runners.with_runner(node, check) for check in _runnable_checks(store, node)]
         all_checks += rows
-        if (work := work + 1 + len(rows)) >= SLICE_ROWS:
-            work = 0
+        if (rows_since_yield := rows_since_yield + 1 + len(rows)) >= SLICE_ROWS:
+            rows_since_yield = 0
             yield
     return all_checks
 

@@ -93,8 +93,10 @@ def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intentio
     try:
         uuid_key(intention_id)
     except ValueError as error:
-        words = "failed config entry lookup: index error" if is_migrated else "failed intention lookup: index error"
-        raise RPCError(f"{words}: {error}") from None
+        error_prefix = (
+            "failed config entry lookup: index error" if is_migrated else "failed intention lookup: index error"
+        )
+        raise RPCError(f"{error_prefix}: {error}") from None
     index, rows = _all_intentions(store, watch)
     target_id = row_id(intention_id)
     return index, next((row for row in rows if row.id and row_id(row.id) == target_id), None)
@@ -119,10 +121,10 @@ def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple
     if by_source:
         rows = [row for row in rows if not row.source_peer]
 
-    def side(row: Intention) -> str:
+    def name_to_match(row: Intention) -> str:
         return row.source_name if by_source else row.destination_name
 
-    matches = [row for row in rows if side(row) == WILDCARD or side(row).lower() == name.lower()]
+    matches = [row for row in rows if name_to_match(row) == WILDCARD or name_to_match(row).lower() == name.lower()]
     return index, sorted(matches, key=precedence_key)
 
 
@@ -259,9 +261,9 @@ def put_legacy_row(txn: Txn, row: Intention) -> None:
     if not row.id:
         raise RPCError("Missing Intention ID")
     existing = txn.tables.intentions.get(row_id(row.id))
-    same_names = txn.tables.intentions.first("names", intention_names(row))
-    if same_names is not None and same_names.id != row.id:
-        raise RPCError(f"duplicate intention found: {_describe(same_names)}")
+    duplicate_row = txn.tables.intentions.first("names", intention_names(row))
+    if duplicate_row is not None and duplicate_row.id != row.id:
+        raise RPCError(f"duplicate intention found: {_describe(duplicate_row)}")
     row = replace(
         row,
         precedence=_row_precedence(row),
@@ -278,8 +280,8 @@ def _row_precedence(row: Intention) -> int:
     def exact(namespace: str, name: str) -> int:
         return 0 if namespace == WILDCARD else 1 if name == WILDCARD else 2
 
-    highest = {2: 9, 1: 6, 0: 3}[exact(row.destination_ns, row.destination_name)]
-    return highest - (2 - exact(row.source_ns, row.source_name))
+    max_precedence = {2: 9, 1: 6, 0: 3}[exact(row.destination_ns, row.destination_name)]
+    return max_precedence - (2 - exact(row.source_ns, row.source_name))
 
 
 def _describe(row: Intention) -> str:

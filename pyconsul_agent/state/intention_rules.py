@@ -52,19 +52,19 @@ def normalized_intentions(entry: ServiceIntentionsConfigEntry, *, legacy: bool =
     """Return the entry with its kind, types and precedences filled in, and its sources sorted by precedence."""
     sources = entry.sources
     if sources is not None:
-        done = [_normalize_source(entry.name, source, legacy) for source in sources]
-        sources = tuple(sorted(done, key=lambda source: -source.precedence))
+        normalized_sources = [_normalize_source(entry.name, source, legacy) for source in sources]
+        sources = tuple(sorted(normalized_sources, key=lambda source: -source.precedence))
     return replace(entry, kind=SERVICE_INTENTIONS, sources=sources, hash=0)
 
 
-def _normalize_source(destination: str, source: SourceIntention, legacy: bool) -> SourceIntention:
+def _normalize_source(destination: str, source: SourceIntention, is_legacy: bool) -> SourceIntention:
     source = replace(
         source,
         type=source.type or CONSUL_SOURCE_TYPE,
         precedence=precedence(destination, source.name),
         permissions=None if source.permissions is None else tuple(map(_uppercase_methods, source.permissions)),
     )
-    if legacy:
+    if is_legacy:
         return replace(source, legacy_meta={} if source.legacy_meta is None else source.legacy_meta)
     return replace(source, legacy_id="", legacy_create_time=None, legacy_update_time=None)
 
@@ -114,7 +114,7 @@ def _wildcard_problem(name: str) -> str | None:
     return None
 
 
-def _source_problem(entry: ServiceIntentionsConfigEntry, source: SourceIntention, legacy: bool) -> str | None:
+def _source_problem(entry: ServiceIntentionsConfigEntry, source: SourceIntention, is_legacy: bool) -> str | None:
     if not source.name:
         return "Name is required"
     if (problem := _wildcard_problem(source.name)) is not None:
@@ -125,10 +125,10 @@ def _source_problem(entry: ServiceIntentionsConfigEntry, source: SourceIntention
         return "Peer: cannot use wildcard '*' in peer"
     if len(source.description.encode("utf-8", "surrogateescape")) > META_VALUE_MAX:
         return f"Description exceeds maximum length {META_VALUE_MAX}"
-    problem = _legacy_problem(source) if legacy else _not_legacy_problem(source)
+    problem = _legacy_problem(source) if is_legacy else _not_legacy_problem(source)
     if problem is not None:
         return problem
-    if (legacy or not source.permissions) and source.action not in ACTIONS:
+    if (is_legacy or not source.permissions) and source.action not in ACTIONS:
         return "Action must be set to 'allow' or 'deny'"
     if source.permissions and source.action:
         return "Action must be omitted if Permissions are specified"
@@ -195,8 +195,10 @@ def _header_problem(http: IntentionHTTPPermission) -> str | None:
         if not header.name:
             return f"HTTP.Header[{position}] missing required Name field"
         if header.comparisons != 1:
-            last = "Contains, or Regex" if header.contains else "or Regex"  # compat: Consul 1.16 has no `Contains`
-            return f"HTTP.Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, {last}"
+            last_choices = (
+                "Contains, or Regex" if header.contains else "or Regex"
+            )  # compat: Consul 1.16 has no `Contains`
+            return f"HTTP.Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, {last_choices}"
         if header.ignore_case and (header.present or header.regex):
             return f"HTTP.Header[{position}] can have IgnoreCase only with Exact, Prefix, Suffix, or Contains"
     return None

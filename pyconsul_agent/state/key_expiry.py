@@ -57,11 +57,11 @@ class KeyExpiries:
         self._deadlines = {key: now + seconds(expiry.left) for key, expiry in self.rows.items()}
         self._rebuild_heap()
 
-    def age(self, through_index: int, passed: Duration, now: float) -> None:
-        """Subtract `passed` from the keys that were written at index `through_index` or earlier."""
+    def age(self, through_index: int, elapsed: Duration, now: float) -> None:
+        """Subtract `elapsed` from the keys that were written at index `through_index` or earlier."""
         for key, expiry in self.rows.items():
             if expiry.index <= through_index:
-                time_left = Duration(max(expiry.left - passed, 0))
+                time_left = Duration(max(expiry.left - elapsed, 0))
                 self.rows[key] = Expiry(expiry.after, time_left, expiry.index)
                 self._deadlines[key] = min(self._deadlines[key], now + seconds(time_left))
         self._rebuild_heap()

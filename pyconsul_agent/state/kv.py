@@ -74,22 +74,22 @@ def page(store: Store, watch: WatchSet, request: KeyPageRequest, can_see: Callab
     table, prefix, separator = store.tables.kvs, request.prefix, request.seperator if request.names_only else b""
     names: list[bytes] = []
     start: bytes | None = request.after + b"\0" if request.after else prefix
-    looked_at = 0
+    scanned_count = 0
     while start is not None:
         keys, start = table.keys_from(start, prefix), None
         for key in keys:
             if 0 < request.limit <= len(names):
                 break
-            if (looked_at := looked_at + 1) % LARGE_ROW_COUNT == 0:
+            if (scanned_count := scanned_count + 1) % LARGE_ROW_COUNT == 0:
                 start = key  # a write during the pause would invalidate the `keys` iterator
                 yield
                 break
             if not can_see(key):
                 continue
             if separator and (position := key.find(separator, len(prefix))) >= 0:
-                folder = key[: position + len(separator)]
-                names += [folder] if folder > request.after else []
-                start = prefix_end(folder)
+                directory = key[: position + len(separator)]
+                names += [directory] if directory > request.after else []
+                start = prefix_end(directory)
                 break
             else:
                 names.append(key)

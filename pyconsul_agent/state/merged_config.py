@@ -23,5 +23,5 @@ def merge_central_config(store: Store, watch: WatchSet, service: NodeService) ->
     """Return a proxy or gateway with its central defaults merged in, and other services unchanged. Raises RPCError."""
     if not service.kind:
         return service
-    central = resolve(store, watch, replace(request_for(service), upstreams=None))
-    return replace(service, proxy=merged_proxy(service.proxy, central, inherit_gateway=True, as_maps=False))
+    central_config = resolve(store, watch, replace(request_for(service), upstreams=None))
+    return replace(service, proxy=merged_proxy(service.proxy, central_config, inherit_gateway=True, as_maps=False))

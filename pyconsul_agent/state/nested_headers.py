@@ -23,12 +23,12 @@ def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> 
         if isinstance(other_entry, ServiceSplitterConfigEntry)
     }
     for splitter in splitters.values():
-        for outer in splitter.splits or ():
-            if outer.request_headers is None and outer.response_headers is None:
+        for outer_split in splitter.splits or ():
+            if outer_split.request_headers is None and outer_split.response_headers is None:
                 continue
-            for name, inner in _nested_splits(splitters, splitter.name, outer):
-                if _lacks_header_map(outer.request_headers, inner.request_headers) or _lacks_header_map(
-                    inner.response_headers, outer.response_headers
+            for name, inner_split in _nested_splits(splitters, splitter.name, outer_split):
+                if _lacks_header_map(outer_split.request_headers, inner_split.request_headers) or _lacks_header_map(
+                    inner_split.response_headers, outer_split.response_headers
                 ):
                     return f'"{splitter.name}" and "{name}"'
     return ""
@@ -45,10 +45,10 @@ def _nested_splits(
         if not current.service_subset and name not in seen_names and (splitter := splitters.get(name)) is not None:
             seen_names.add(name)
             stack += splitter.splits or ()
-            yield from ((splitter.name, inner) for inner in splitter.splits or ())
+            yield from ((splitter.name, inner_split) for inner_split in splitter.splits or ())
 
 
-def _lacks_header_map(base: HTTPHeaderModifiers | None, merged: HTTPHeaderModifiers | None) -> bool:
-    if base is None or merged is None or not (base.add or base.set or base.remove):
+def _lacks_header_map(base: HTTPHeaderModifiers | None, overrides: HTTPHeaderModifiers | None) -> bool:
+    if base is None or overrides is None or not (base.add or base.set or base.remove):
         return False
-    return bool((merged.add and not base.add) or (merged.set and not base.set))
+    return bool((overrides.add and not base.add) or (overrides.set and not base.set))

@@ -18,21 +18,23 @@ def overview(store: Store) -> Steps[CatalogSummary]:
     """Count nodes, instances and checks by status. A node or instance has the worst status of its own checks."""
     tables = store.tables
     nodes, services, checks = Counts(Counter), Counts(Counter), Counts(Counter)
-    worst: dict[bytes, str] = {}
+    worst_status_by_key: dict[bytes, str] = {}
 
     def count_check(check: HealthCheck) -> None:
         checks[check.name][check.status] += 1
         key = service_key(check.node, check.service_id)
-        if check.status in ("warning", "critical") and worst.get(key) != "critical":
-            worst[key] = check.status
+        if check.status in ("warning", "critical") and worst_status_by_key.get(key) != "critical":
+            worst_status_by_key[key] = check.status
 
     def count_instance(row: ServiceRow) -> None:
-        services[row.service.service][worst.get(service_key(row.node, row.service.id), "passing")] += 1
+        services[row.service.service][worst_status_by_key.get(service_key(row.node, row.service.id), "passing")] += 1
 
     yield from map_in_slices((yield from tables.checks.scan_in_steps()), count_check)
     yield from map_in_slices((yield from tables.services.scan_in_steps()), count_instance)
     rows = yield from tables.nodes.scan_in_steps()
-    nodes[""].update((yield from map_in_slices(rows, lambda node: worst.get(service_key(node.node, ""), "passing"))))
+    nodes[""].update(
+        (yield from map_in_slices(rows, lambda node: worst_status_by_key.get(service_key(node.node, ""), "passing")))
+    )
     return CatalogSummary(
         nodes=_build_health_summaries(nodes),
         services=_build_health_summaries(services),

@@ -133,9 +133,9 @@ class _RecordingTables:
 
     def __getattr__(self, name: str) -> _RecordingTable[Any]:
         table = getattr(self._tables, name)
-        recording = _RecordingTable(table, self._log.tables.setdefault(name, TableReads(table.version)))
-        setattr(self, name, recording)
-        return recording
+        recording_table = _RecordingTable(table, self._log.tables.setdefault(name, TableReads(table.version)))
+        setattr(self, name, recording_table)
+        return recording_table
 
 
 class RecordingStore:

@@ -52,13 +52,15 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
     if service is not None:
         reply = _with_service_defaults(reply, service)
     upstreams = _requested_upstreams(request)
-    is_later = request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids
-    if is_later and service is not None:
+    is_newer_request = (
+        request.upstream_service_names is not None and request.upstreams is None and not request.upstream_ids
+    )
+    if is_newer_request and service is not None:
         reply = replace(reply, meta=service.meta)
     if not upstreams and TRANSPARENT not in (request.mode, reply.mode):
         return reply
     configs = _upstream_configs(reader, service, upstreams, protocol, request.mesh_gateway)
-    if is_later:
+    if is_newer_request:
         for config in configs.values():
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
@@ -126,13 +128,17 @@ def _protocol(proxy: ProxyConfigEntry) -> str:
 
 
 def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> ServiceConfigResponse:
-    expose, service_expose = reply.expose, service.expose
-    expose = replace(expose, checks=expose.checks or service_expose.checks, paths=service_expose.paths or expose.paths)
-    transparent, service_transparent = reply.transparent_proxy, service.transparent_proxy
-    transparent = replace(
-        transparent,
-        outbound_listener_port=service_transparent.outbound_listener_port or transparent.outbound_listener_port,
-        dialed_directly=service_transparent.dialed_directly or transparent.dialed_directly,
+    expose_config, service_expose = reply.expose, service.expose
+    expose_config = replace(
+        expose_config,
+        checks=expose_config.checks or service_expose.checks,
+        paths=service_expose.paths or expose_config.paths,
+    )
+    transparent_proxy, service_transparent = reply.transparent_proxy, service.transparent_proxy
+    transparent_proxy = replace(
+        transparent_proxy,
+        outbound_listener_port=service_transparent.outbound_listener_port or transparent_proxy.outbound_listener_port,
+        dialed_directly=service_transparent.dialed_directly or transparent_proxy.dialed_directly,
     )
     settings = {
         "protocol": service.protocol,
@@ -146,8 +152,8 @@ def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigE
     return replace(
         reply,
         proxy_config=config,
-        expose=expose,
-        transparent_proxy=transparent,
+        expose=expose_config,
+        transparent_proxy=transparent_proxy,
         mesh_gateway=service.mesh_gateway if service.mesh_gateway.mode else reply.mesh_gateway,
         mode=service.mode or reply.mode,
         mutual_tls_mode=service.mutual_tls_mode or reply.mutual_tls_mode,
@@ -167,9 +173,7 @@ def _upstream_configs(
     upstreams = service.upstream_config if service is not None else None
     defaults = upstreams.defaults if upstreams is not None else None
     override_list = (upstreams.overrides if upstreams else None) or ()
-    overrides = {
-        (other_service.peer, other_service.name): other_service for other_service in override_list if other_service.name
-    }
+    overrides = {(override.peer, override.name): override for override in override_list if override.name}
     configs = {} if defaults is None else {WILDCARD_UPSTREAM: _settings(defaults)}
     for peer, name in sorted({*requested_upstreams, *overrides}):
         upstream_entry = None if peer else reader.service(name)

@@ -31,8 +31,8 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 
 RowT = TypeVar("RowT")
 
-_BULK_DIVISOR = 64
-"""A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_DIVISOR of the rows."""
+_BULK_DELETE_DIVISOR = 64
+"""A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_DELETE_DIVISOR of the rows."""
 
 
 class StoreSnapshot(Record):
@@ -101,9 +101,9 @@ class Store:
     def commit_key(self, row: DirEntry) -> None:
         """Store a KV row and commit it, without a transaction. This cannot fail, so it needs no undo log."""
         assert not self._open, "another transaction is already open"
-        old = self.tables.kvs.put(row.key, row)
+        old_row = self.tables.kvs.put(row.key, row)
         if self.recorder is not None:
-            self.recorder.key_committed(old, row)
+            self.recorder.key_committed(old_row, row)
         self.tables.index.put(b"kvs", row.modify_index)
         self.watchers.notify(Changes(row.modify_index, {("kvs", row.key), (INDEX_TABLE, b"kvs")}))
 
@@ -195,7 +195,7 @@ class Txn:
     def __enter__(self) -> Txn:
         return self
 
-    def __exit__(self, kind: object, error: object, trace: object) -> None:
+    def __exit__(self, kind: object, error: object, exc_traceback: object) -> None:
         if error is None:
             self.commit()
         else:
@@ -208,15 +208,15 @@ class Txn:
 
     def delete(self, table: Table[Any], key: bytes) -> None:
         """Delete a row if it exists."""
-        old = table.remove(key)
-        if old is not None:
-            self._undo_log.append((table, key, old))
+        old_row = table.remove(key)
+        if old_row is not None:
+            self._undo_log.append((table, key, old_row))
             self._touched_keys.add((table.name, key))
 
     def delete_prefix(self, table: Table[Any], prefix: bytes) -> None:
         """Delete all rows with `prefix` from a table without watched indexes."""
         assert table.name not in WATCHED_INDEXES
-        if table.count(prefix) > max(LARGE_ROW_COUNT, len(table) // _BULK_DIVISOR):
+        if table.count(prefix) > max(LARGE_ROW_COUNT, len(table) // _BULK_DELETE_DIVISOR):
             keys, rows = table.remove_prefix(prefix)
             self._bulk_deletions.append((table, keys, rows, len(self._undo_log)))
             self._touched_keys.add((table.name, keys[0]))
@@ -248,9 +248,9 @@ class Txn:
         if delay > 0:
             self._lock_delays.append((key, min(seconds(delay), LOCK_DELAY_MAX_S)))
 
-    def expire(self, key: bytes, after: Duration) -> None:
+    def expire(self, key: bytes, ttl: Duration) -> None:
         """Start an expiry timer for `key` when this transaction commits."""
-        self._key_expiries[key] = Expiry(after, after, self.index)
+        self._key_expiries[key] = Expiry(ttl, ttl, self.index)
 
     def cancel_expiry(self, key: bytes) -> None:
         """Cancel the expiry timer for `key` when this transaction commits."""
@@ -283,9 +283,9 @@ class Txn:
 
     def _touch_indexes(self) -> None:
         """Mark the old and new secondary index keys of the changed rows as touched."""
-        for table, key, old in self._undo_log:
+        for table, key, old_row in self._undo_log:
             for index in WATCHED_INDEXES.get(table.name, ()):
-                for row in (old, table.get(key)):
+                for row in (old_row, table.get(key)):
                     if row is not None:
                         self._touched_keys.update(
                             (f"{table.name}.{index}", index_key) for index_key in table.keys_of(index, row)
@@ -307,8 +307,8 @@ class Txn:
 
     def _undo_to(self, length: int) -> None:
         while len(self._undo_log) > length:
-            table, key, old = self._undo_log.pop()
-            if old is None:
+            table, key, old_row = self._undo_log.pop()
+            if old_row is None:
                 table.remove(key)
             else:
-                table.put(key, old)
+                table.put(key, old_row)

@@ -8,7 +8,7 @@ from pyconsul_agent.state.store import Txn
 def reap(txn: Txn, index: int) -> int:
     """Delete the tombstones up to `index` and return their number. No index changes."""
     table = txn.tables.tombstones
-    old = [tombstone.key for tombstone in table.rows.values() if tombstone.index <= index]
-    for key in sorted(old):
+    expired_keys = [tombstone.key for tombstone in table.rows.values() if tombstone.index <= index]
+    for key in sorted(expired_keys):
         txn.delete(table, key)
-    return len(old)
+    return len(expired_keys)

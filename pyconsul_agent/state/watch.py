@@ -133,12 +133,12 @@ class WatchRegistry:
         token = self._next_token
         self._next_token += 1
         self._watchers[token] = (tuple(watch.rows), tuple(watch.prefixes), wake)
-        for touch in watch.rows:
-            self._rows.setdefault(touch, set()).add(token)
+        for row_key in watch.rows:
+            self._rows.setdefault(row_key, set()).add(token)
         for table, prefix in watch.prefixes:
             self._prefixes.setdefault((table, prefix), set()).add(token)
-            lengths = self._prefix_length_counts.setdefault(table, {})
-            lengths[len(prefix)] = lengths.get(len(prefix), 0) + 1
+            length_counts = self._prefix_length_counts.setdefault(table, {})
+            length_counts[len(prefix)] = length_counts.get(len(prefix), 0) + 1
         return token
 
     def unregister(self, token: int) -> None:
@@ -147,14 +147,14 @@ class WatchRegistry:
         if registration is None:
             return
         rows, prefixes, _ = registration
-        for touch in rows:
-            _discard_token(self._rows, touch, token)
+        for row_key in rows:
+            _discard_token(self._rows, row_key, token)
         for table, prefix in prefixes:
             _discard_token(self._prefixes, (table, prefix), token)
-            lengths = self._prefix_length_counts[table]
-            lengths[len(prefix)] -= 1
-            if not lengths[len(prefix)]:
-                del lengths[len(prefix)]
+            length_counts = self._prefix_length_counts[table]
+            length_counts[len(prefix)] -= 1
+            if not length_counts[len(prefix)]:
+                del length_counts[len(prefix)]
 
     def match(
         self, changed_keys: Iterable[ChangedKey], cleared_keys: Iterable[tuple[str, Sequence[bytes]]] = ()
@@ -184,8 +184,8 @@ class WatchRegistry:
         """Wake the reads that a commit affects. Called after the commit is visible."""
         for journal in self._journals.values():
             journal.append(changes)
-        for touch in changes.touched:  # most commits affect no watcher
-            if touch in self._rows or self._prefix_length_counts.get(touch[0]) or changes.cleared:
+        for changed_key in changes.touched:  # most commits affect no watcher
+            if changed_key in self._rows or self._prefix_length_counts.get(changed_key[0]) or changes.cleared:
                 self._wake_watchers(self.match(changes.touched, changes.cleared))
                 return
 
@@ -201,8 +201,8 @@ class WatchRegistry:
 _NO_TOKENS: frozenset[int] = frozenset()
 
 
-def _discard_token(table: dict[ChangedKey, set[int]], touch: ChangedKey, token: int) -> None:
-    tokens = table[touch]
+def _discard_token(table: dict[ChangedKey, set[int]], watched_key: ChangedKey, token: int) -> None:
+    tokens = table[watched_key]
     tokens.discard(token)
     if not tokens:
-        del table[touch]
+        del table[watched_key]
