@@ -48,7 +48,7 @@ def request_for(service: NodeService) -> ServiceConfigRequest:
 
 
 def merged_proxy(
-    own: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False, as_maps: bool = True
+    local: ConnectProxyConfig, central: ServiceConfigResponse, *, inherit_gateway: bool = False, as_maps: bool = True
 ) -> ConnectProxyConfig:
     """Return the effective proxy configuration, with the central defaults merged in.
 
@@ -56,10 +56,10 @@ def merged_proxy(
     Consul 1.10 agent registrations they do not. Unless `as_maps` is set, central settings remain structs, as in a
     server's response, so their unset fields are null over RPC.
     """
-    proxy = _merge_proxy(own, central)
+    proxy = _merge_proxy(local, central)
     configs = _upstream_configs_by_name(central)
     if inherit_gateway:
-        configs = with_gateway_modes(configs, own.mesh_gateway, central)
+        configs = with_gateway_modes(configs, local.mesh_gateway, central)
     return replace(
         proxy,
         upstreams=_merge_upstreams(proxy, _as_map(configs) if as_maps else configs, inherit_gateway=inherit_gateway),
@@ -75,8 +75,10 @@ def with_gateway_modes(
     """
     gateway = central.mesh_gateway if central.mesh_gateway.mode else (central.proxy_config or {}).get("mesh_gateway")
     defaults = {"mesh_gateway": gateway} if gateway else {}
-    wildcard = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": local} if local.mode else {})
-    merged_configs = {key: defaults | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard}).items()}
+    wildcard_config = configs.get(WILDCARD_UPSTREAM, {}) | ({"mesh_gateway": local} if local.mode else {})
+    merged_configs = {
+        key: defaults | config for key, config in (configs | {WILDCARD_UPSTREAM: wildcard_config}).items()
+    }
     return {
         key: config
         for key, config in merged_configs.items()
@@ -194,5 +196,7 @@ def _as_map(item: Any) -> Any:
     if is_record(item):
         item = {field.metadata["wire"]: getattr(item, field.name) for field in fields(item) if field.metadata["wire"]}
     return (
-        {key: _as_map(inner) for key, inner in item.items() if inner is not None} if isinstance(item, Mapping) else item
+        {key: _as_map(nested_value) for key, nested_value in item.items() if nested_value is not None}
+        if isinstance(item, Mapping)
+        else item
     )

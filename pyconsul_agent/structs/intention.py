@@ -155,11 +155,11 @@ def _deny_if_unenforceable(row: Intention) -> Intention:
     if needs_jwt(row):
         return _as_denial(row)
     if any(map(needs_jwt, permissions)):
-        denying = (
+        enforceable_permissions = (
             replace(permission, action="deny", jwt=None) if needs_jwt(permission) else permission
             for permission in permissions
         )
-        return replace(row, permissions=tuple(denying))
+        return replace(row, permissions=tuple(enforceable_permissions))
     return row
 
 

@@ -26,7 +26,7 @@ from pyconsul_agent.structs.checks import STATUSES, CheckType, check_problem
 from pyconsul_agent.structs.proxy_rules import service_problems
 from pyconsul_agent.structs.sidecars import SUFFIX, build_sidecar, with_default_type
 
-META_PAIRS_MAX, META_KEY_MAX, META_VALUE_MAX = 64, 128, 512
+META_PAIRS_MAX, META_KEY_LENGTH_MAX, META_VALUE_LENGTH_MAX = 64, 128, 512
 META_RESERVED_PREFIX = "consul-"
 WEIGHT_MAX = PORT_MAX = 65_535
 PLACEHOLDER_PORT_RANGE = (1, 1)
@@ -138,12 +138,12 @@ def _meta_pair_problem(key: str, value: str, allow_reserved: bool) -> str | None
         return "Key cannot be blank"
     if not _META_KEY_PATTERN.fullmatch(key):
         return "Key contains invalid characters"
-    if len(key) > META_KEY_MAX:
-        return f"Key is too long (limit: {META_KEY_MAX} characters)"
+    if len(key) > META_KEY_LENGTH_MAX:
+        return f"Key is too long (limit: {META_KEY_LENGTH_MAX} characters)"
     if key.startswith(META_RESERVED_PREFIX) and not allow_reserved:
         return f"Key prefix '{META_RESERVED_PREFIX}' is reserved for internal use"
-    if len(value.encode("utf-8", "surrogateescape")) > META_VALUE_MAX:
-        return f"Value is too long (limit: {META_VALUE_MAX} characters)"
+    if len(value.encode("utf-8", "surrogateescape")) > META_VALUE_LENGTH_MAX:
+        return f"Value is too long (limit: {META_VALUE_LENGTH_MAX} characters)"
     return None
 
 

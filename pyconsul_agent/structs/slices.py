@@ -35,16 +35,16 @@ def run_steps(steps: Steps[T]) -> T:
 
 
 def in_slices(
-    rows: Sequence[RowT], work: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE_ROWS
+    rows: Sequence[RowT], process_slice: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE_ROWS
 ) -> Steps[list[T]]:
-    """Apply `work` to each slice of `rows` and return the concatenated results."""
+    """Apply `process_slice` to each slice of `rows` and return the concatenated results."""
     if len(rows) <= LARGE_ROW_COUNT or len(rows) <= size:
-        return list(work(rows))
-    done: list[T] = []
+        return list(process_slice(rows))
+    results: list[T] = []
     for start in range(0, len(rows), size):
         yield
-        done += work(rows[start : start + size])
-    return done
+        results += process_slice(rows[start : start + size])
+    return results
 
 
 def map_in_slices(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
@@ -88,8 +88,8 @@ def count_rows(value: Any) -> int:
     count = 1
     if isinstance(value, HoldsRows):
         for name in _container_fields(kind):
-            inner = getattr(value, name)
-            count += 1 if inner is None else count_rows(inner)
+            field_value = getattr(value, name)
+            count += 1 if field_value is None else count_rows(field_value)
     return count
 
 

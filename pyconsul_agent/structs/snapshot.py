@@ -57,8 +57,8 @@ def empty_archive() -> ArchiveStream:
     """Return an empty archive stream."""
 
     async def pieces() -> AsyncGenerator[bytes, None]:
-        empty: tuple[bytes, ...] = ()
-        for chunk in empty:
+        no_chunks: tuple[bytes, ...] = ()
+        for chunk in no_chunks:
             yield chunk
 
     async def close() -> None:

@@ -66,7 +66,7 @@ def unsupported_field_error(
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
     for element in item if isinstance(item, tuple) else (item,):
         for name in FIELDS_BY_STRUCT[type(element)]:
-            if not (inner := getattr(element, name)) or name in ignored_fields:
+            if not (field_value := getattr(element, name)) or name in ignored_fields:
                 continue
             if name in THRESHOLD_FIELDS:
                 return f"the catalog cannot store {name}"
@@ -74,7 +74,7 @@ def unsupported_field_error(
                 if problem := gate.own_refusal("Expect"):
                     return problem
             elif name not in FEATURE_BY_FIELD:
-                if problem := unsupported_field_error(inner, gate, ignored_fields):
+                if problem := unsupported_field_error(field_value, gate, ignored_fields):
                     return problem
             elif problem := gate.refusal(FEATURE_BY_FIELD[name], name):
                 return problem
@@ -102,6 +102,6 @@ def _strip_unsupported(item: Any, gate: VersionGate) -> Any:
             changes[name] = getattr(type(item)() if gate.refusal(FEATURE_BY_FIELD[name], name) else item, name)
         elif name in THRESHOLD_FIELDS:
             changes[name] = 0
-        elif name != "expect" and (inner := getattr(item, name)):
-            changes[name] = _strip_unsupported(inner, gate)
+        elif name != "expect" and (field_value := getattr(item, name)):
+            changes[name] = _strip_unsupported(field_value, gate)
     return replace(item, **changes)

@@ -52,12 +52,12 @@ class ManualIPsResponse(GoStruct):
     unassigned_from: tuple[PeeredServiceName, ...] | None = wire("UnassignedFrom", default=None)
 
 
-def without_virtual_ips(stored: NodeService, registered: NodeService) -> NodeService:
+def without_virtual_ips(stored_service: NodeService, registered_service: NodeService) -> NodeService:
     """Return a catalog instance without the virtual IPs that the servers added to its registration."""
-    own_addresses, stored_addresses = registered.tagged_addresses or {}, stored.tagged_addresses or {}
+    own_addresses, stored_addresses = registered_service.tagged_addresses or {}, stored_service.tagged_addresses or {}
     addresses = {
         tag: address
         for tag, address in stored_addresses.items()
         if tag in own_addresses or tag.partition(":")[0] != VIRTUAL_TAG
     }
-    return replace(stored, tagged_addresses=addresses)
+    return replace(stored_service, tagged_addresses=addresses)
