@@ -42,9 +42,9 @@ class TransmitLimitedQueue:
     def queue(self, message: bytes, *, name: str = "", ticket: int | None = None) -> None:
         """Add a message. `take_finished` returns `ticket` once the message is fully sent, replaced or pruned."""
         if name:
-            old = self._keys_by_name.get(name)
-            if old is not None:
-                self._finish(old)
+            old_key = self._keys_by_name.get(name)
+            if old_key is not None:
+                self._finish(old_key)
         self._last_id += 1
         self._insert((0, -len(message), -self._last_id), _QueuedBroadcast(message, name, ticket))
         if len(self._entries) > QUEUE_MAX:
@@ -63,10 +63,10 @@ class TransmitLimitedQueue:
         used_bytes = 0
         transmits = 0
         while self._entries:
-            space = limit - used_bytes - overhead
-            if space <= 0:
+            free_bytes = limit - used_bytes - overhead
+            if free_bytes <= 0:
                 break
-            position = self._entries.bisect_left((transmits, -space, -self._last_id - 1))
+            position = self._entries.bisect_left((transmits, -free_bytes, -self._last_id - 1))
             if position == len(self._entries):
                 break
             key: _SendOrderKey = self._entries.keys()[position]
@@ -85,9 +85,9 @@ class TransmitLimitedQueue:
             self._insert(key, entry)
         return messages
 
-    def prune(self, keep: int) -> None:
-        """Drop from the tail (most transmitted, shortest, oldest) until at most `keep` are left."""
-        while len(self._entries) > keep:
+    def prune(self, keep_count: int) -> None:
+        """Drop from the tail (most transmitted, shortest, oldest) until at most `keep_count` are left."""
+        while len(self._entries) > keep_count:
             self._finish(self._entries.keys()[-1])
 
     def take_finished(self) -> list[int]:

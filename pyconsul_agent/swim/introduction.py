@@ -28,7 +28,7 @@ class Introductions:
         """The incarnation that is being announced, or was announced last. A new one restarts the step count."""
         self._steps_left = 0
         """The gossip intervals left for the announcement, from `introduction_steps` down to 0."""
-        self._notified: set[str] = set()
+        self._notified_names: set[str] = set()
         """The members notified in the current pass (there are two). Empty once the announcement is complete."""
 
     def step(self) -> None:
@@ -40,25 +40,25 @@ class Introductions:
                 return  # no members to notify yet
             self._incarnation = incarnation
             self._steps_left = self._config.introduction_steps
-            self._notified.clear()
+            self._notified_names.clear()
         if not self._steps_left or members.leaving:
             return
         self._steps_left -= 1
         if self._steps_left == self._config.introduction_steps // 2:
             # Repeat, because packets get lost and an accusation may have arrived after the first round.
-            self._notified.clear()
+            self._notified_names.clear()
         targets = members.choose(self._config.gossip_nodes, self._should_notify)
         for node in targets:
-            self._notified.add(node.name)
+            self._notified_names.add(node.name)
             self._sender.send_to_node([encode_message(alive_message(members.local))], node)
         if not self._steps_left:
-            self._notified.clear()
+            self._notified_names.clear()
 
     def forget(self) -> None:
         """Treat the current incarnation as fully announced, as it would be after a long time."""
         self._incarnation = self._members.local.incarnation
         self._steps_left = 0
-        self._notified.clear()
+        self._notified_names.clear()
 
     def _should_notify(self, node: Node) -> bool:
-        return node.state != NodeState.LEFT and node.name not in self._notified
+        return node.state != NodeState.LEFT and node.name not in self._notified_names

@@ -46,10 +46,10 @@ class Sender:
         self._node_count = node_count
         self._emit = emit
 
-    def send(self, message: bytes, to: Address) -> None:
+    def send(self, message: bytes, destination: Address) -> None:
         """Send one message to an address, with as many piggybacked broadcasts as fit."""
-        space = self._payload_bytes_max() - len(message) - COMPOUND_PART_OVERHEAD
-        self._wrap_and_emit([message, *self.broadcasts(space)], to, crc=False)
+        free_bytes = self._payload_bytes_max() - len(message) - COMPOUND_PART_OVERHEAD
+        self._wrap_and_emit([message, *self.broadcasts(free_bytes)], destination, crc=False)
 
     def send_bare(self, message: bytes, destination: Address) -> None:
         """Send one message to an address, without broadcasts."""

@@ -64,7 +64,7 @@ class Streams:
     def open(
         self,
         purpose: StreamPurpose,
-        to: Address,
+        destination: Address,
         node: str,
         request: bytes,
         deadline: float,
@@ -74,8 +74,8 @@ class Streams:
     ) -> int:
         """Ask the driver to open a stream, and return its ID."""
         self._last_id += 1
-        self._open_streams[self._last_id] = OpenedStream(purpose, to, node, deadline, join, sequence)
-        self._emit(OpenStream(self._last_id, purpose, to, node, request, deadline))
+        self._open_streams[self._last_id] = OpenedStream(purpose, destination, node, deadline, join, sequence)
+        self._emit(OpenStream(self._last_id, purpose, destination, node, request, deadline))
         return self._last_id
 
     def push_pull_with(self, address: Address, node: str, *, join: bool, now: float) -> int:
@@ -167,7 +167,7 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
         max((v[0] for v in version_ranges), default=0),
         min((v[1] for v in version_ranges), default=255),
     )
-    delegate_least, delegate_most = (
+    delegate_min, delegate_max = (
         max((v[3] for v in version_ranges), default=0),
         min((v[4] for v in version_ranges), default=255),
     )
@@ -177,10 +177,10 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
             return (
                 f"Node '{state.name}' protocol version ({versions[2]}) is incompatible: [{min_version}, {max_version}]"
             )
-        if not delegate_least <= versions[5] <= delegate_most:
+        if not delegate_min <= versions[5] <= delegate_max:
             return (
                 f"Node '{state.name}' delegate protocol version ({versions[5]}) is incompatible: "
-                f"[{delegate_least}, {delegate_most}]"
+                f"[{delegate_min}, {delegate_max}]"
             )
     return None
 
