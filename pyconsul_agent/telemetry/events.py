@@ -63,7 +63,7 @@ def event_names() -> list[str]:
 
 def _simple_template(
     level: int,
-    classic: str | None,
+    classic_template: str | None,
     module: str,
     message: str,
     *,
@@ -86,16 +86,20 @@ def _simple_template(
         )
         name = module.format_map(values)
         lines = (Line(level, name, message.format_map(values), rendered_pairs),)
-        old = () if classic is None else (Line(level, subsystem or subsystem_of(name), classic.format_map(values)),)
-        screen = tuple(ConsoleLine(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
-        return EventTexts(lines, old, screen)
+        classic_lines = (
+            ()
+            if classic_template is None
+            else (Line(level, subsystem or subsystem_of(name), classic_template.format_map(values)),)
+        )
+        console_lines = tuple(ConsoleLine(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
+        return EventTexts(lines, classic_lines, console_lines)
 
     return texts
 
 
 def subsystem_of(module: str) -> str:
     """Map a modern logger name to its classic subsystem: `agent.server.serf.lan` -> `serf`,
-    `agent.leader` -> `consul`.
+    `agent.leader` -> `consul_modules`.
     """
     parts = module.split(".")
     for word in ("raft", "serf", "memberlist", "snapshot", "http", "dns"):
@@ -103,8 +107,8 @@ def subsystem_of(module: str) -> str:
             return word
     if parts[:2] == ["agent", "rpc"]:
         return "agent.rpc"
-    consul = {"server", "client", "leader", "router", "fsm", "autopilot", "acl", "connect"}
-    return "consul" if len(parts) > 1 and parts[1] in consul else "agent"
+    consul_modules = {"server", "client", "leader", "router", "fsm", "autopilot", "acl", "connect"}
+    return "consul" if len(parts) > 1 and parts[1] in consul_modules else "agent"
 
 
 def _pool(fields: Fields) -> str:
@@ -177,20 +181,20 @@ def _server_change_template(is_added: bool) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
         name, address, datacenter = fields["name"], fields["address"], fields["datacenter"]
         verb = "adding" if is_added else "removing"
-        classic = Line(INFO, "consul", f"{verb} server {name} (Addr: {address}) (DC: {datacenter})")
+        classic_line = Line(INFO, "consul", f"{verb} server {name} (Addr: {address}) (DC: {datacenter})")
         if _pool(fields) == "wan":
             event = "member-join" if is_added else "member-leave"
-            modern = Line(
+            modern_line = Line(
                 INFO,
                 "agent.server",
                 "Handled event for server in area",
                 (("event", event), ("server", name), ("area", "wan")),
             )
         else:
-            words = f"{verb.capitalize()} LAN server" if role == "server" else f"{verb} server"
+            message = f"{verb.capitalize()} LAN server" if role == "server" else f"{verb} server"
             server = f"{name} (Addr: tcp/{address}) (DC: {datacenter})"
-            modern = Line(INFO, f"agent.{role}", words, (("server", server),))
-        return EventTexts((modern,), (classic,))
+            modern_line = Line(INFO, f"agent.{role}", message, (("server", server),))
+        return EventTexts((modern_line,), (classic_line,))
 
     return texts
 
@@ -231,9 +235,9 @@ def _shutdown_complete(role: Role, fields: Fields) -> EventTexts:
 
 def _format_marked_failed(role: Role, fields: Fields) -> EventTexts:
     text = f"Marking {fields['name']} as failed, suspect timeout reached"
-    modern = f"memberlist: {text} ({fields['confirmations']} peer confirmations)"
+    modern_text = f"memberlist: {text} ({fields['confirmations']} peer confirmations)"
     return EventTexts(
-        modern=(Line(INFO, f"agent.{role}.memberlist.{_pool(fields)}", modern),),
+        modern=(Line(INFO, f"agent.{role}.memberlist.{_pool(fields)}", modern_text),),
         classic=(Line(INFO, "memberlist", text),),
     )
 

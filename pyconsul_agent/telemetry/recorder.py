@@ -13,9 +13,9 @@ RETENTION_S = 3600
 class Recorder:
     """Keeps one point for each complete interval. `commit_time` is the key of the samples of `raft.commitTime`."""
 
-    def __init__(self, node: str, commit_time: Key) -> None:
+    def __init__(self, node: str, commit_time_key: Key) -> None:
         self._node = node
-        self._commit_time_key = commit_time
+        self._commit_time_key = commit_time_key
         self._points: deque[MetricsPoint] = deque(maxlen=RETENTION_S // INTERVAL_S)
         self._lag_ms = 0.0
 

@@ -59,9 +59,9 @@ def render_json(record: Record, level: int, zone: tzinfo | None = None) -> list[
 
 def render_classic(record: Record, level: int, zone: tzinfo | None = None) -> list[str]:
     """Return the lines as Consul 0.5 printed them, without the console's four-space indent, which monitors omit."""
-    stamp = _local_time(record.wall_ns, zone).strftime("%Y/%m/%d %H:%M:%S")
+    timestamp = _local_time(record.wall_ns, zone).strftime("%Y/%m/%d %H:%M:%S")
     return [
-        f"{stamp} [{_CLASSIC_LEVEL_NAMES[line.level]}] {_classic_text(line)}"
+        f"{timestamp} [{_CLASSIC_LEVEL_NAMES[line.level]}] {_classic_text(line)}"
         for line in record.texts.classic
         if line.level >= level
     ]
@@ -90,9 +90,9 @@ def _format_utc_offset(instant: datetime) -> str:
 
 def _modern_line(wall_ns: int, line: Line, zone: tzinfo | None) -> str:
     instant = _local_time(wall_ns, zone)
-    stamp = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1000:03d}{_format_utc_offset(instant)}"
+    timestamp = f"{instant:%Y-%m-%dT%H:%M:%S}.{instant.microsecond // 1000:03d}{_format_utc_offset(instant)}"
     level_tag = f"[{_LEVEL_NAMES[line.level]}]"
-    text = f"{stamp} {level_tag:<7} {line.module}: {escape(line.message)}"
+    text = f"{timestamp} {level_tag:<7} {line.module}: {escape(line.message)}"
     if not line.pairs:
         return text
     return f"{text}:{''.join(_modern_pair(key, value) for key, value in line.pairs)}"

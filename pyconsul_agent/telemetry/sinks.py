@@ -90,9 +90,9 @@ class FileSink:
     def _open(self) -> None:
         """Open the file at `path`, replacing the currently open file."""
         descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, FILE_MODE)
-        old, self._descriptor = self._descriptor, descriptor
-        if old >= 0:
-            os.close(old)
+        old_descriptor, self._descriptor = self._descriptor, descriptor
+        if old_descriptor >= 0:
+            os.close(old_descriptor)
         file_stat = os.fstat(descriptor)
         self._file, self._size = (file_stat.st_dev, file_stat.st_ino), file_stat.st_size
         self._opened_ns = self._wall_ns()
@@ -120,14 +120,14 @@ class FileSink:
         """Delete the oldest rotated files. Their names sort chronologically."""
         if self._files_max == 0:
             return
-        folder, prefix = os.path.dirname(stem) or ".", f"{os.path.basename(stem)}-"
-        old = sorted(
+        directory, prefix = os.path.dirname(stem) or ".", f"{os.path.basename(stem)}-"
+        rotated_names = sorted(
             name
-            for name in os.listdir(folder)
+            for name in os.listdir(directory)
             if name.startswith(prefix)
             and name.endswith(extension)
             and name[len(prefix) : len(name) - len(extension)].isdigit()
         )
-        keep = max(self._files_max, 0)
-        for name in old[: len(old) - keep]:
-            os.remove(os.path.join(folder, name))
+        keep_count = max(self._files_max, 0)
+        for name in rotated_names[: len(rotated_names) - keep_count]:
+            os.remove(os.path.join(directory, name))

@@ -21,7 +21,7 @@ DROP_WARNING_FACTOR = 2
 """How much the total of dropped values must grow before it is logged again."""
 DATAGRAM_BYTES_MAX = 1400
 FLUSH_INTERVAL_S = 0.1
-RECONNECT_S = 30.0
+RECONNECT_DELAY_S = 30.0
 CONNECT_TIMEOUT_S = 5.0
 LOOKUP_INTERVAL_S = 30.0
 LOOKUP_TIMEOUT_S = 2.0
@@ -103,7 +103,7 @@ class StatsdSink:
                 await (self._send_over_tcp() if self._stream else self._send_over_udp())
             except (NetError, OSError, TimeoutError) as error:
                 self._log.warn("cannot send metrics", to=f"{self._host}:{self._port}", error=str(error))
-            await sleep(RECONNECT_S)
+            await sleep(RECONNECT_DELAY_S)
 
     async def _resolve_address(self) -> str:
         """Return the first address of the sink's host. Raises NetError."""
