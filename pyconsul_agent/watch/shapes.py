@@ -9,27 +9,27 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-Object = dict[str, Any]
+JSONObject = dict[str, Any]
 
 
-def _pick_fields(source: Mapping[str, Any], *fields: tuple[str, Any]) -> Object:
+def _pick_fields(source: Mapping[str, Any], *fields: tuple[str, Any]) -> JSONObject:
     """Return the named keys in order. A missing key gets its zero value; with `...`, an empty one is omitted."""
-    result: Object = {}
-    for name, zero in fields:
+    result: JSONObject = {}
+    for name, zero_value in fields:
         value = source.get(name)
-        if zero is ...:
+        if zero_value is ...:
             if value:
                 result[name] = value
         else:
-            result[name] = zero if value is None and not isinstance(zero, dict) else value
+            result[name] = zero_value if value is None and not isinstance(zero_value, dict) else value
     return result
 
 
-def _sorted_map(value: Mapping[str, Any] | None) -> Object | None:
+def _sorted_map(value: Mapping[str, Any] | None) -> JSONObject | None:
     return None if value is None else dict(sorted(value.items(), key=lambda item: item[0].encode()))
 
 
-def reshape_pair(source: Mapping[str, Any]) -> Object:
+def reshape_pair(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a KV pair."""
     return _pick_fields(
         source,
@@ -43,7 +43,7 @@ def reshape_pair(source: Mapping[str, Any]) -> Object:
     )
 
 
-def reshape_node(source: Mapping[str, Any]) -> Object:
+def reshape_node(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a catalog node."""
     node = _pick_fields(
         source,
@@ -60,7 +60,7 @@ def reshape_node(source: Mapping[str, Any]) -> Object:
     return {**node, "TaggedAddresses": _sorted_map(node["TaggedAddresses"]), "Meta": _sorted_map(node["Meta"])}
 
 
-def _proxy(source: Mapping[str, Any]) -> Object:
+def _proxy(source: Mapping[str, Any]) -> JSONObject:
     proxy = _pick_fields(
         source,
         ("DestinationServiceName", ...),
@@ -76,7 +76,7 @@ def _proxy(source: Mapping[str, Any]) -> Object:
     return {**proxy, "MeshGateway": source.get("MeshGateway") or {}, "Expose": source.get("Expose") or {}}
 
 
-def reshape_service(source: Mapping[str, Any]) -> Object:
+def reshape_service(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a service instance."""
     service = _pick_fields(
         source,
@@ -106,7 +106,7 @@ def reshape_service(source: Mapping[str, Any]) -> Object:
     return service
 
 
-def reshape_check(source: Mapping[str, Any]) -> Object:
+def reshape_check(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a health check."""
     definition = source.get("Definition") or {}
     check = _pick_fields(
@@ -140,7 +140,7 @@ def reshape_check(source: Mapping[str, Any]) -> Object:
     return {**check, **_pick_fields(source, ("CreateIndex", 0), ("ModifyIndex", 0))}
 
 
-def reshape_entry(source: Mapping[str, Any]) -> Object:
+def reshape_entry(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a service instance with its node and checks."""
     return {
         "Node": reshape_node(source["Node"]),
@@ -149,7 +149,7 @@ def reshape_entry(source: Mapping[str, Any]) -> Object:
     }
 
 
-def reshape_event(source: Mapping[str, Any]) -> Object:
+def reshape_event(source: Mapping[str, Any]) -> JSONObject:
     """Reshape a user event."""
     return _pick_fields(
         source,
@@ -164,11 +164,11 @@ def reshape_event(source: Mapping[str, Any]) -> Object:
     )
 
 
-def _for_each_item(shape: Callable[[Mapping[str, Any]], Object]) -> Callable[[Any], Any]:
-    def shaped(value: Any) -> Any:
-        return [] if value is None else [shape(item) for item in value]
+def _for_each_item(reshape: Callable[[Mapping[str, Any]], JSONObject]) -> Callable[[Any], Any]:
+    def reshape_items(value: Any) -> Any:
+        return [] if value is None else [reshape(item) for item in value]
 
-    return shaped
+    return reshape_items
 
 
 RESHAPERS: dict[str, Callable[[Any], Any]] = {
