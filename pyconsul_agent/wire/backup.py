@@ -32,8 +32,8 @@ KEYS_MAX = 256
 MAGIC = b"pyconsul backup "
 FORMAT_1, FORMAT_2 = MAGIC + b"1\n", MAGIC + b"2\n"
 KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16, 32
-WRAPPED_KEY_AT = len(FORMAT_2) + KEY_ID_BYTES
-HEADER_BYTES_BY_FORMAT = {FORMAT_1: WRAPPED_KEY_AT + 16, FORMAT_2: WRAPPED_KEY_AT + 2 * KEY_BYTES + TAG_BYTES}
+WRAPPED_KEY_OFFSET = len(FORMAT_2) + KEY_ID_BYTES
+HEADER_BYTES_BY_FORMAT = {FORMAT_1: WRAPPED_KEY_OFFSET + 16, FORMAT_2: WRAPPED_KEY_OFFSET + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
 DAMAGED_MESSAGE = "the backup is truncated or damaged: copy it again, or use another backup"
 
@@ -145,7 +145,7 @@ def _unwrap_file_key(header: bytes, keys: Sequence[bytes]) -> bytes:
         if header.startswith(FORMAT_1 + _key_id(key)):
             return key
         if header.startswith(FORMAT_2 + _key_id(public_key_of(key))):
-            return _hpke_suite().decrypt(header[WRAPPED_KEY_AT:], _private_key(key), info=FORMAT_2)
+            return _hpke_suite().decrypt(header[WRAPPED_KEY_OFFSET:], _private_key(key), info=FORMAT_2)
     raise DecodeError(f"the backup was saved with another key: pass the {KEY_FILE} that its cluster used at that time")
 
 

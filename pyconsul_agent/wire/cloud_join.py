@@ -29,8 +29,8 @@ SECRET_KEYS = {
 """The secret keys of each provider. `NON_SECRET_KEYS` lists the others."""
 EXEC_PREFIX = "exec="
 """The prefix of a join address that contains a command line to run."""
-NOT_FOR_JOIN_EXEC = "join does not accept exec=: use it in retry_join instead"
-NOT_FOR_JOIN = "join does not accept provider=: cloud auto-join works only in retry_join"
+JOIN_EXEC_ERROR = "join does not accept exec=: use it in retry_join instead"
+JOIN_PROVIDER_ERROR = "join does not accept provider=: cloud auto-join works only in retry_join"
 """The error for a cloud auto-join string passed to `join`.
 
 compat: Consul looks such an address up in DNS, including its secrets.
@@ -53,8 +53,8 @@ def is_cloud_join(address: str) -> bool:
 def join_address_problem(address: str) -> str | None:
     """Return the reason why `join` rejects an address, or None for a plain address."""
     if address.startswith(EXEC_PREFIX):
-        return NOT_FOR_JOIN_EXEC
-    return NOT_FOR_JOIN if is_cloud_join(address) else None
+        return JOIN_EXEC_ERROR
+    return JOIN_PROVIDER_ERROR if is_cloud_join(address) else None
 
 
 def tokenize(text: str) -> list[str]:
@@ -77,10 +77,12 @@ def without_secrets(address: str) -> str:
         if "=" in program:  # probably an environment variable assignment
             return f"{EXEC_PREFIX}hidden"
         return f"{EXEC_PREFIX}{program} hidden" if arguments else f"{EXEC_PREFIX}{program}"
-    public = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
+    non_secret_keys = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
     tokens, pairs = tokenize(address), []
     if len(tokens) % 3 or set(tokens[1::3]) != {"="}:
         return "provider=hidden"  # keys cannot be distinguished from values
     for key, value in zip(tokens[::3], tokens[2::3], strict=True):
-        pairs.append(f"{key}={(redacted_url(value) if '@' in value else value) if key in public else 'hidden'}")
+        pairs.append(
+            f"{key}={(redacted_url(value) if '@' in value else value) if key in non_secret_keys else 'hidden'}"
+        )
     return " ".join(pairs)

@@ -88,8 +88,8 @@ def build_entry(kind: str, value: Any) -> ConfigEntry | None:
     """Build a config entry of the given kind from its unpacked value. Raises DecodeError."""
     if value is None:
         return None
-    if form := struct_for_kind(kind):
-        return build(form, value)
+    if entry_type := struct_for_kind(kind):
+        return build(entry_type, value)
     if not kind:
         raise DecodeError("invalid config entry kind: ")
     return replace(build(UnknownConfigEntry, value), kind=kind)
@@ -98,12 +98,12 @@ def build_entry(kind: str, value: Any) -> ConfigEntry | None:
 # --- one map in a string ----------------------------------------------------------------------------------------
 
 
-def _wrapped_codec(form: type) -> tuple[Convert, Convert]:
+def _wrapped_codec(struct_type: type) -> tuple[Convert, Convert]:
     def to_plain(value: Any) -> bytes:
         return pack(plain_fields(value))
 
     def from_plain(value: Any) -> Any:
-        return fields_builder(form)(unpack(value) if type(value) is bytes else value)
+        return fields_builder(struct_type)(unpack(value) if type(value) is bytes else value)
 
     return to_plain, from_plain
 
@@ -125,8 +125,8 @@ def _decode_bound_gateway(value: Any) -> Any:
             for key, routes in services.items()
         }
         value = value | {b"Services": routes_by_name}
-    form: Any = struct_for_kind(BOUND_API_GATEWAY)
-    return fields_builder(form)(value)
+    entry_type: Any = struct_for_kind(BOUND_API_GATEWAY)
+    return fields_builder(entry_type)(value)
 
 
 # --- central configuration, in the forms of 1.10 and of 1.16 ----------------------------------------------------

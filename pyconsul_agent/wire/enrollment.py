@@ -46,14 +46,14 @@ def encode_row(row: GoStruct) -> str:
     return "\n".join(json.dumps(part, separators=(",", ":")) for part in (fields, newer_fields) if part)
 
 
-def decode_row(form: type[StructT], text: str) -> StructT:
+def decode_row(struct_type: type[StructT], text: str) -> StructT:
     """Decode a row, skipping unknown fields from later releases. Raises NewerFormat or ValueError."""
     fields, end = scan(text)
     newer_fields = scan(text[end:])[0] if text[end:].strip() else {}
     if not (isinstance(fields, dict) and isinstance(newer_fields, dict)):
         raise ValueError("an enrollment record is not a JSON object")
     _check_format("the cluster's trust record", fields | newer_fields)
-    return decode(form, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields})
+    return decode(struct_type, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields})
 
 
 def takeover_file(generation: int) -> str:
@@ -65,12 +65,12 @@ def encode_identity(identity: Identity) -> tuple[bytes, bytes]:
     """Return the content of `enrollment.json`, and that of the `takeover_file`, which is empty if none is needed."""
     fields = parse(gojson.encode(identity))
     trust = fields["Grant"]["Trust"]
-    terms = {"Takeover": trust.pop("Takeover"), "Recovering": fields.pop("Recovering", False)}
+    takeover_fields = {"Takeover": trust.pop("Takeover"), "Recovering": fields.pop("Recovering", False)}
     del fields["Format"], trust["Format"]
     fields["Grant"].pop("Voucher", None)
     for name in NEWER_TRUST_FIELDS:
         trust.pop(name, None)
-    return _pretty_json(fields), _pretty_json(terms) if identity.grant.trust.takeover.began else b""
+    return _pretty_json(fields), _pretty_json(takeover_fields) if identity.grant.trust.takeover.began else b""
 
 
 def encode_extras(grant: Grant) -> bytes:

@@ -83,7 +83,7 @@ def _filter_problems(owner: HTTPRouteRule | HTTPService) -> Iterator[str]:
     rewrite = owner.filters.url_rewrite
     if rewrite is not None and _CONTROL_CHARACTER.search(rewrite.path):
         yield f"URLRewrite, {quote(rewrite.path)} is not a valid path"
-    yield from _retries_and_timeouts(owner.filters)
+    yield from _retry_timeout_problems(owner.filters)
 
 
 def _header_problems(changes: HTTPHeaderFilter) -> Iterator[str]:
@@ -98,16 +98,16 @@ def _header_problems(changes: HTTPHeaderFilter) -> Iterator[str]:
             yield f"Headers, the value of {quote(name)} must be one line of at most {HEADER_BYTES_MAX} bytes"
 
 
-def _retries_and_timeouts(filters: HTTPFilters) -> Iterator[str]:
+def _retry_timeout_problems(filters: HTTPFilters) -> Iterator[str]:
     if (retry := filters.retry_filter) is not None:
         if not 0 <= retry.num_retries <= UINT32_MAX:
             yield f"RetryFilter, NumRetries must be between 0 and {UINT32_MAX}"
         for condition in retry.retry_on or ():
             if condition not in RETRY_CONDITIONS:
                 yield f"RetryFilter, invalid retry condition: {quote(condition)}"
-        for code in retry.retry_on_status_codes or ():
-            if code not in STATUS_CODES:
-                yield f"RetryFilter, {code} is not an HTTP status code"
+        for status_code in retry.retry_on_status_codes or ():
+            if status_code not in STATUS_CODES:
+                yield f"RetryFilter, {status_code} is not an HTTP status code"
     timeouts = filters.timeout_filter
     if timeouts is not None and min(timeouts.request_timeout, timeouts.idle_timeout) < 0:
         yield "TimeoutFilter, a timeout cannot be negative"

@@ -55,12 +55,16 @@ def catalog_expectation_problem(check: HealthCheck) -> str | None:
     return problem and f"Invalid check {_to_json(check.check_id or check.name)}: {problem}"
 
 
-def cost_problem(expect: Expectation | None) -> str | None:
+def cost_problem(expectation: Expectation | None) -> str | None:
     """Return why a valid expectation is too expensive to accept: searching a large body would exceed the budget.
 
     An expectation stored by an earlier release still runs, because its service would otherwise have no check.
     """
-    if expect is None or not expect.body or (width := compile_regexp(expect.body).width) <= REGEX_WIDTH_MAX:
+    if (
+        expectation is None
+        or not expectation.body
+        or (width := compile_regexp(expectation.body).width) <= REGEX_WIDTH_MAX
+    ):
         return None
     return (
         f"Expect.Body: too costly for a body of {BODY_BYTES_MAX // 1024} KiB ({width} steps per byte, limit "
@@ -68,13 +72,13 @@ def cost_problem(expect: Expectation | None) -> str | None:
     )
 
 
-def _first_problem(expect: Expectation, *, is_http: bool, method: str) -> str | None:
-    statuses, paths = expect.status or (), expect.json or {}
+def _first_problem(expectation: Expectation, *, is_http: bool, method: str) -> str | None:
+    statuses, paths = expectation.status or (), expectation.json or {}
     if not is_http:
         return "Expect is only supported for HTTP checks"
     if len(statuses) > STATUSES_MAX or not all(100 <= status <= 999 for status in statuses):
         return f"Expect.Status takes at most {STATUSES_MAX} codes from 100 to 999"
-    if method == "HEAD" and (expect.body or paths):
+    if method == "HEAD" and (expectation.body or paths):
         return "Expect.Body and Expect.JSON need a body, which a response to HEAD does not have"
     if len(paths) > PATHS_MAX or not all(0 < len(path) <= PATH_CHARACTERS_MAX for path in paths):
         return f"Expect.JSON takes at most {PATHS_MAX} paths of 1 to {PATH_CHARACTERS_MAX} characters"
@@ -85,8 +89,8 @@ def _first_problem(expect: Expectation, *, is_http: bool, method: str) -> str | 
                 'to match a nested value, use a path such as "db.ok"'
             )
     try:
-        if expect.body:
-            compile_regexp(expect.body)
+        if expectation.body:
+            compile_regexp(expectation.body)
     except BadRegexp as error:
         return f"Expect.Body: {error}"
     return None
@@ -101,36 +105,38 @@ def _is_scalar(value: Any) -> bool:
 # --- answers -------------------------------------------------------------------------------------------------------
 
 
-def status_failure(expected: Sequence[int], status: int, *, follow_redirects: bool = False) -> str | None:
+def status_failure(expected_statuses: Sequence[int], status: int, *, follow_redirects: bool = False) -> str | None:
     """Return a failure line for an unexpected status code, or None.
 
     `follow_redirects` says whether redirects are followed.
     """
-    if status in expected:
+    if status in expected_statuses:
         return None
-    is_hidden = follow_redirects and any(code in REDIRECT_STATUSES for code in expected)
-    hint = "; redirects are followed unless the check has disable_redirects" if is_hidden else ""
-    return f"Expect.Status: wanted {' or '.join(map(str, expected))}, got {status}{hint}"
+    is_redirect_hidden = follow_redirects and any(code in REDIRECT_STATUSES for code in expected_statuses)
+    hint = "; redirects are followed unless the check has disable_redirects" if is_redirect_hidden else ""
+    return f"Expect.Status: wanted {' or '.join(map(str, expected_statuses))}, got {status}{hint}"
 
 
-def body_failures(expect: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
+def body_failures(expectation: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
     """Return a line for each failed body expectation. `start` is the beginning of a body of `total` bytes."""
-    text, is_cut = _decode_body(start, content_type), total > len(start)
+    text, is_truncated = _decode_body(start, content_type), total > len(start)
     failures = []
-    if expect.body:
-        size = f"the first {len(start)} of {total}" if is_cut else total
+    if expectation.body:
+        size = f"the first {len(start)} of {total}" if is_truncated else total
         try:
-            regexp = compile_regexp(expect.body)
+            regexp = compile_regexp(expectation.body)
             budget = Budget(REGEX_STEPS_MAX) if regexp.width <= REGEX_WIDTH_MAX else Budget()
             # The appended character keeps `$` from matching where the body was truncated.
-            if not regexp.matches(text + "\ufffd" if is_cut else text, budget):
-                failures.append(f"Expect.Body: wanted a match for {_to_json(expect.body)}, got none in {size} bytes")
+            if not regexp.matches(text + "\ufffd" if is_truncated else text, budget):
+                failures.append(
+                    f"Expect.Body: wanted a match for {_to_json(expectation.body)}, got none in {size} bytes"
+                )
         except BadRegexp as error:
             failures.append(f"Expect.Body: got {size} bytes: {error}")
-    if expect.json and is_cut:
+    if expectation.json and is_truncated:
         failures.append(f"Expect.JSON: wanted at most {len(start)} bytes, got {total}")
-    elif expect.json:
-        failures += _json_failures(expect.json, text)
+    elif expectation.json:
+        failures += _json_failures(expectation.json, text)
     return failures
 
 
@@ -142,13 +148,13 @@ def _decode_body(data: bytes, content_type: str) -> str:
     return data.decode(charset_match[1] if charset_match else "utf-8-sig", "replace")
 
 
-def _json_failures(expected: Mapping[str, Any], text: str) -> Iterator[str]:
+def _json_failures(expected_by_path: Mapping[str, Any], text: str) -> Iterator[str]:
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
         yield f"Expect.JSON: wanted JSON, got {_to_json(text)}"
         return
-    for path, value in sorted(expected.items()):
+    for path, value in sorted(expected_by_path.items()):
         actual = _value_at_path(document, path)
         if actual != value or isinstance(actual, bool) != isinstance(value, bool):
             yield f"Expect.JSON: wanted {_to_json(path)} to be {_to_json(value)}, got {_to_json(actual)}"

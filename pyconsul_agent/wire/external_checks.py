@@ -115,7 +115,7 @@ def decode_report(value: bytes) -> Report:
         raise DecodeError(f"invalid external check report: {error}") from error
     match document:
         case {"Session": str(session), "LastRuns": dict(runs), "Problems": dict(problems), "Expecting": list(names)}:
-            are_times = all(type(run_time) is int and 0 <= run_time < UNIX_S_MAX for run_time in runs.values())
-            if are_times and all(isinstance(text, str) for text in (*problems.values(), *names)):
+            are_times_valid = all(type(run_time) is int and 0 <= run_time < UNIX_S_MAX for run_time in runs.values())
+            if are_times_valid and all(isinstance(text, str) for text in (*problems.values(), *names)):
                 return Report(session, runs, problems, names)
     raise DecodeError("invalid external check report: a field is missing or has the wrong type")

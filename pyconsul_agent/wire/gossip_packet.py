@@ -106,10 +106,10 @@ def verify_and_strip_crc(data: bytes) -> bytes:
         return data
     if len(data) < CRC_OVERHEAD:
         raise DecodeError("truncated CRC header")
-    rest = data[CRC_OVERHEAD:]
-    if zlib.crc32(rest) != int.from_bytes(data[1:CRC_OVERHEAD], "big"):
+    payload = data[CRC_OVERHEAD:]
+    if zlib.crc32(payload) != int.from_bytes(data[1:CRC_OVERHEAD], "big"):
         raise DecodeError("packet CRC does not match")
-    return rest
+    return payload
 
 
 def decompress_message(data: bytes, output_max: int) -> bytes:
@@ -119,11 +119,11 @@ def decompress_message(data: bytes, output_max: int) -> bytes:
 
 def decompress_buffer(value: object, output_max: int) -> bytes:
     """Decompress an unpacked compress map, limited by `output_max` and the maximum ratio. Raises DecodeError."""
-    outer = convert_checked(Compressed, value)
-    if outer.algorithm != 0:
-        raise DecodeError(f"unknown compression algorithm {outer.algorithm}")
-    believable = max(PACKET_OUTPUT_MAX, COMPRESSION_RATIO_MAX * len(outer.buffer))
-    data = decompress(outer.buffer, min(output_max, believable))
+    compressed_message = convert_checked(Compressed, value)
+    if compressed_message.algorithm != 0:
+        raise DecodeError(f"unknown compression algorithm {compressed_message.algorithm}")
+    plausible_bytes_max = max(PACKET_OUTPUT_MAX, COMPRESSION_RATIO_MAX * len(compressed_message.buffer))
+    data = decompress(compressed_message.buffer, min(output_max, plausible_bytes_max))
     if not data:
         raise DecodeError("compressed message is empty")
     return data
@@ -161,7 +161,7 @@ _WRAPPER_TYPES = frozenset({MessageType.COMPRESS, MessageType.COMPOUND, MessageT
 
 
 def _collect_messages(
-    data: bytes, collected: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool
+    data: bytes, packet_parts: PacketParts, output_left: int, *, may_compress: bool, may_compound: bool
 ) -> int:
     """Collect the messages in `data`, and return the datagram's remaining decompression budget in bytes."""
     if not data:
@@ -170,27 +170,27 @@ def _collect_messages(
     if kind == MessageType.COMPRESS:
         if not may_compress:
             raise DecodeError("compressed twice")
-        inner = decompress_message(data, output_left)
+        inner_message = decompress_message(data, output_left)
         return _collect_messages(
-            inner, collected, output_left - len(inner), may_compress=False, may_compound=may_compound
+            inner_message, packet_parts, output_left - len(inner_message), may_compress=False, may_compound=may_compound
         )
     if kind == MessageType.COMPOUND:
         if not may_compound:
             raise DecodeError("compound messages cannot be nested")
         parts, truncated_count = unpack_compound(data)
-        collected.truncated += truncated_count
+        packet_parts.truncated += truncated_count
         for part in parts:
             if part and part[0] not in _WRAPPER_TYPES:
-                collected.messages.append(part)
+                packet_parts.messages.append(part)
                 continue
             try:
                 output_left = _collect_messages(
-                    part, collected, output_left, may_compress=may_compress, may_compound=False
+                    part, packet_parts, output_left, may_compress=may_compress, may_compound=False
                 )
             except DecodeError as error:
-                collected.errors.append(str(error))
+                packet_parts.errors.append(str(error))
         return output_left
     if kind == MessageType.HAS_CRC or kind == MessageType.HAS_LABEL:
         raise DecodeError(f"message type {kind} is not allowed inside another message")
-    collected.messages.append(data)
+    packet_parts.messages.append(data)
     return output_left

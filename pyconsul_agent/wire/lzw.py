@@ -32,9 +32,9 @@ def compress(data: bytes) -> bytes:
             code = byte
             continue
         key = code << 8 | byte
-        longer = table.get(key)
-        if longer is not None:
-            code = longer
+        extended_code = table.get(key)
+        if extended_code is not None:
+            code = extended_code
             continue
         bits |= code << bit_count
         bit_count += width
@@ -76,7 +76,7 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
     size = 0
     table: dict[int, bytes] = {}
     width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
-    last: bytes | None = None
+    previous_entry: bytes | None = None
     bits, bit_count = 0, 0
     for byte in data:
         bits |= byte << bit_count
@@ -88,24 +88,30 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
         bit_count -= width
         if code == CLEAR:
             table = {}
-            width, high, overflow, last = FIRST_WIDTH, END, FIRST_OVERFLOW, None
+            width, high, overflow, previous_entry = FIRST_WIDTH, END, FIRST_OVERFLOW, None
             continue
         if code == END:
             return b"".join(chunks)
-        text = _LITERALS[code] if code < CLEAR else table.get(code) if code != high or last is None else last + last[:1]
+        text = (
+            _LITERALS[code]
+            if code < CLEAR
+            else table.get(code)
+            if code != high or previous_entry is None
+            else previous_entry + previous_entry[:1]
+        )
         if text is None:
             raise DecodeError(f"lzw: invalid code {code}")
-        if last is not None:
-            table[high] = last + text[:1]
+        if previous_entry is not None:
+            table[high] = previous_entry + text[:1]
         size += len(text)
         if size > bytes_max:
             raise DecodeError(f"lzw: more than {bytes_max} bytes of output")
         chunks.append(text)
-        last = text
+        previous_entry = text
         high += 1
         if high >= overflow:
             if width == LAST_WIDTH:
-                last = None
+                previous_entry = None
                 high -= 1
             else:
                 width += 1

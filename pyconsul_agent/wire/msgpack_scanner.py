@@ -30,8 +30,14 @@ _SCALAR_SIZES = tuple(_FIXED_SIZES.get(lead, 0) for lead in range(256))
 _CHILD_COUNTS = tuple(2 * (lead & 0x0F) if lead < 0x90 else lead & 0x0F for lead in range(0x80, 0xA0))
 """The number of child values in a short map or array, indexed by its first byte starting at 0x80."""
 # lead byte -> (bytes of the length field, further bytes that are not in the length)
-_LENGTH_PREFIXED: dict[int, tuple[int, int]] = {0xC4: (1, 0), 0xC5: (2, 0), 0xC6: (4, 0), 0xC7: (1, 1), 0xC8: (2, 1)}
-_LENGTH_PREFIXED |= {0xC9: (4, 1), 0xD9: (1, 0), 0xDA: (2, 0), 0xDB: (4, 0)}
+_LENGTH_PREFIXED_FORMATS: dict[int, tuple[int, int]] = {
+    0xC4: (1, 0),
+    0xC5: (2, 0),
+    0xC6: (4, 0),
+    0xC7: (1, 1),
+    0xC8: (2, 1),
+}
+_LENGTH_PREFIXED_FORMATS |= {0xC9: (4, 1), 0xD9: (1, 0), 0xDA: (2, 0), 0xDB: (4, 0)}
 # lead byte -> (bytes of the count field, values per count)
 _CONTAINER_FORMATS: dict[int, tuple[int, int]] = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
 
@@ -66,21 +72,21 @@ class ValueScanner:
     def _short_value_end(self, buffer: bytearray | bytes) -> int:
         """Return the end of a complete value that is too short to exceed the size limits, or 0 for any other value."""
         unpacker, self._unpacker = self._unpacker or msgpack.Unpacker(read_size=1024), None
-        short, before = buffer[self._start : self._start + self._short_value_max], unpacker.tell()
+        head_bytes, start_offset = buffer[self._start : self._start + self._short_value_max], unpacker.tell()
         try:
-            unpacker.feed(short)
+            unpacker.feed(head_bytes)
             unpacker.skip()
         except (ValueError, msgpack.UnpackException):
             return 0
-        size: int = unpacker.tell() - before
-        unpacker.read_bytes(len(short) - size)
+        size: int = unpacker.tell() - start_offset
+        unpacker.read_bytes(len(head_bytes) - size)
         self._unpacker = unpacker
         return self._start + size
 
     def _scan(self, buffer: bytearray | bytes) -> int | None:
         pending, position, items = self._pending, self._position, self._items
-        available, limit, items_max = len(buffer), self._start + self._bytes_max, self._items_max
-        stop, scalar = min(available, limit), _SCALAR_SIZES
+        available_bytes, limit, items_max = len(buffer), self._start + self._bytes_max, self._items_max
+        stop_offset, scalar_sizes = min(available_bytes, limit), _SCALAR_SIZES
         items_left = pending[-1] if pending else 0
         while True:
             while not items_left:
@@ -92,62 +98,64 @@ class ValueScanner:
             if items + items_left <= items_max:
                 # Runs of scalars make up most of the input, so this loop does the minimum for each.
                 size, run = 0, items_left
-                while items_left and position < stop:
-                    size = scalar[buffer[position]]
+                while items_left and position < stop_offset:
+                    size = scalar_sizes[buffer[position]]
                     if not size:
                         break
                     position += size
                     items_left -= 1
-                if items_left < run and position > stop:  # the last value is truncated, which the code below handles
+                if (
+                    items_left < run and position > stop_offset
+                ):  # the last value is truncated, which the code below handles
                     position -= size
                     items_left += 1
                 items += run - items_left
                 if not items_left:
                     continue
-            if position >= available:
+            if position >= available_bytes:
                 break
             lead = buffer[position]
-            size = scalar[lead]
-            children = 0
+            size = scalar_sizes[lead]
+            child_count = 0
             if not size:
                 if lead < 0xA0:
-                    size, children = 1, _CHILD_COUNTS[lead - 0x80]
+                    size, child_count = 1, _CHILD_COUNTS[lead - 0x80]
                 else:
-                    header = _read_long_header(buffer, position, available)
+                    header = _read_long_header(buffer, position, available_bytes)
                     if header is None:
                         break
-                    size, children = header
+                    size, child_count = header
             if position + size > limit:
                 raise DecodeError(f"message exceeds {self._bytes_max} bytes", offset=position)
-            if position + size > available:
+            if position + size > available_bytes:
                 break
             position += size
             items += 1
             items_left -= 1
             # Declared children count immediately, since each needs at least one more byte.
-            if items + children > items_max:
+            if items + child_count > items_max:
                 raise DecodeError(f"message has more than {items_max} values", offset=position)
-            if children:
+            if child_count:
                 if len(pending) > DEPTH_MAX:
                     raise DecodeError(f"message nested deeper than {DEPTH_MAX}", offset=position)
                 pending[-1] = items_left
-                pending.append(children)
-                items_left = children
+                pending.append(child_count)
+                items_left = child_count
         pending[-1] = items_left
         self._position, self._items = position, items
         return None
 
 
-def _read_long_header(buffer: bytearray | bytes, position: int, available: int) -> tuple[int, int] | None:
+def _read_long_header(buffer: bytearray | bytes, position: int, available_bytes: int) -> tuple[int, int] | None:
     """Return (size without children, child count) of a value, or None if its header is incomplete."""
     lead = buffer[position]
-    if lead == 0xDA and position + 3 <= available:  # by far the most common case: log entry data
+    if lead == 0xDA and position + 3 <= available_bytes:  # by far the most common case: log entry data
         return 3 + (buffer[position + 1] << 8 | buffer[position + 2]), 0
-    width, extra = _LENGTH_PREFIXED.get(lead) or _CONTAINER_FORMATS.get(lead) or (0, 0)
+    width, extra = _LENGTH_PREFIXED_FORMATS.get(lead) or _CONTAINER_FORMATS.get(lead) or (0, 0)
     if not width:
         raise DecodeError(f"not msgpack: byte {lead:#04x}", offset=position)
     head = 1 + width
-    if position + head > available:
+    if position + head > available_bytes:
         return None
     number = int.from_bytes(buffer[position + 1 : position + head], "big")
     if lead in _CONTAINER_FORMATS:

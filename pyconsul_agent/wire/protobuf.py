@@ -245,10 +245,10 @@ class Inline(Field):
     If it has no fields, an empty message is written.
     """
 
-    def __init__(self, number: int, *inner: Field) -> None:
+    def __init__(self, number: int, *inner_fields: Field) -> None:
         super().__init__(number, "")
-        self._inner = inner
-        self._fields_by_number = {field.number: field for field in inner}
+        self._inner = inner_fields
+        self._fields_by_number = {field.number: field for field in inner_fields}
 
     def encode_from(self, source: Any) -> bytes:
         return bytes_field(self.number, b"".join(field.encode_from(source) for field in self._inner))
@@ -266,10 +266,10 @@ class MapOf(Field):
     `inner` writes and reads one value as field 2; `zero` is its zero value.
     """
 
-    def __init__(self, number: int, name: str, inner: Field, zero: Any) -> None:
+    def __init__(self, number: int, name: str, inner_field: Field, zero_value: Any) -> None:
         super().__init__(number, name)
-        self._inner = inner
-        self._zero_value = zero
+        self._inner = inner_field
+        self._zero_value = zero_value
 
     def write(self, value: Any) -> bytes:
         entries = []
@@ -297,9 +297,9 @@ class DurationField(Field):
 
     def write(self, value: Any) -> bytes:
         sign = -1 if value < 0 else 1
-        whole_seconds, rest = divmod(abs(value), NANOSECONDS_PER_SECOND)
+        whole_seconds, nanoseconds = divmod(abs(value), NANOSECONDS_PER_SECOND)
         parts = (number_field(1, sign * whole_seconds) if whole_seconds else b"") + (
-            number_field(2, sign * rest) if rest else b""
+            number_field(2, sign * nanoseconds) if nanoseconds else b""
         )
         return bytes_field(self.number, parts)
 
@@ -320,8 +320,8 @@ class DurationField(Field):
 class Message(Generic[StructT]):
     """The mapping between a struct and a protobuf message."""
 
-    def __init__(self, form: Callable[..., StructT], *fields: Field) -> None:
-        self._struct_type = form
+    def __init__(self, struct_type: Callable[..., StructT], *fields: Field) -> None:
+        self._struct_type = struct_type
         self._fields = tuple(sorted(fields, key=lambda field: field.number))
         self._fields_by_number = {field.number: field for field in fields}
 
@@ -396,10 +396,10 @@ def _read_struct(data: bytes, budget: ElementBudget, depth: int) -> dict[str, An
         if (number, kind) != (1, BYTES):
             continue
         key, item = "", None
-        for inner, inner_kind, inner_value in _fields(entry, budget, depth + 1):
-            if (inner, inner_kind) == (1, BYTES):
+        for inner_number, inner_kind, inner_value in _fields(entry, budget, depth + 1):
+            if (inner_number, inner_kind) == (1, BYTES):
                 key = inner_value.decode("utf-8", "surrogateescape")
-            elif (inner, inner_kind) == (2, BYTES):
+            elif (inner_number, inner_kind) == (2, BYTES):
                 item = _read_value(inner_value, budget, depth + 2)
         members[key] = item
     return members

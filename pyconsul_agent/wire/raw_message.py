@@ -19,8 +19,8 @@ class RawMessage:
 
     def only(self, *known_numbers: int) -> RawMessage:
         """Return this message. Raises DecodeError if it has fields other than `known_numbers`."""
-        if unknown := self.numbers.difference(known_numbers):
-            raise DecodeError(f"unknown protobuf field {min(unknown)}")
+        if unknown_numbers := self.numbers.difference(known_numbers):
+            raise DecodeError(f"unknown protobuf field {min(unknown_numbers)}")
         return self
 
     def _field_values(self, number: int, wire_type: int) -> list[Any]:

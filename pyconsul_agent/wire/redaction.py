@@ -26,17 +26,19 @@ def is_secret_name(name: str) -> bool:
 
 def redacted(text: str) -> str:
     """Redact URL passwords, and the values of `name=value` pairs whose name suggests a secret."""
-    text = _URL_USER_INFO.sub(lambda found: f"{_redact_user(found[1])}@", text)
-    return _NAME_VALUE_PAIR.sub(lambda found: f"{found[1]}={MASK}" if is_secret_name(found[1]) else found[0], text)
+    text = _URL_USER_INFO.sub(lambda match: f"{_redact_user(match[1])}@", text)
+    return _NAME_VALUE_PAIR.sub(lambda match: f"{match[1]}={MASK}" if is_secret_name(match[1]) else match[0], text)
 
 
-def redacted_arguments(words: Sequence[str]) -> list[str]:
+def redacted_arguments(argv: Sequence[str]) -> list[str]:
     """Redact a command line, including the word after an option such as `--password`."""
     return [
         MASK
-        if _COMMAND_OPTION.fullmatch(before) and is_secret_name(before) and not word.startswith("-")
+        if _COMMAND_OPTION.fullmatch(previous_argument)
+        and is_secret_name(previous_argument)
+        and not word.startswith("-")
         else redacted(word)
-        for before, word in zip(("", *words), words, strict=False)
+        for previous_argument, word in zip(("", *argv), argv, strict=False)
     ]
 
 

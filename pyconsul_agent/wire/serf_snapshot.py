@@ -64,28 +64,28 @@ def render(state: SnapshotState) -> str:
 
 def replay(text: str, *, rejoin_after_leave: bool) -> SnapshotState:
     """Parse a snapshot file. An incomplete last line is ignored; invalid lines are counted and skipped."""
-    alive: dict[str, str] = {}
+    alive_addresses: dict[str, str] = {}
     clocks = {"clock": 0, "event-clock": 0, "query-clock": 0}
-    bad_lines = 0
+    bad_line_count = 0
     for line in text.split("\n")[:-1]:
         kind, _, rest = line.partition(": ")
         if kind == "alive":
-            name, blank, address = rest.rpartition(" ")
-            if blank:
-                alive[name] = address
+            name, separator, address = rest.rpartition(" ")
+            if separator:
+                alive_addresses[name] = address
             else:
-                bad_lines += 1
+                bad_line_count += 1
         elif kind == "not-alive":
-            alive.pop(rest, None)
+            alive_addresses.pop(rest, None)
         elif kind in clocks:
             if rest.isascii() and rest.isdigit() and len(rest) <= 20 and int(rest) <= SNAPSHOT_CLOCK_MAX:
                 clocks[kind] = int(rest)
             else:
-                bad_lines += 1
+                bad_line_count += 1
         elif line == "leave":
             if not rejoin_after_leave:
-                alive.clear()
+                alive_addresses.clear()
                 clocks = dict.fromkeys(clocks, 0)
         elif kind != "coordinate" and not line.startswith("#"):
-            bad_lines += 1
-    return SnapshotState(alive, clocks["clock"], clocks["event-clock"], clocks["query-clock"], bad_lines)
+            bad_line_count += 1
+    return SnapshotState(alive_addresses, clocks["clock"], clocks["event-clock"], clocks["query-clock"], bad_line_count)

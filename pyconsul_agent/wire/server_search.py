@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.errors import DecodeError
 
-QUESTION, ANSWER = b"pcq1", b"pca1"
+QUESTION, RESPONSE_MAGIC = b"pcq1", b"pca1"
 NONCE_BYTES = 16
 PROOF_BYTES = 16
 PROOFS_MAX = 32
@@ -47,16 +47,16 @@ def build_response(data: bytes, secrets: Sequence[bytes], host: str, port: int) 
         for start in range(0, len(proofs), PROOF_BYTES):
             if hmac.compare_digest(expected, proofs[start : start + PROOF_BYTES]):
                 address = port.to_bytes(_PORT_BYTES, "big") + host.encode()
-                return ANSWER + nonce + _hmac_proof(secret, ANSWER, nonce + address) + address
+                return RESPONSE_MAGIC + nonce + _hmac_proof(secret, RESPONSE_MAGIC, nonce + address) + address
     return None
 
 
 def verify_response(data: bytes, secrets: Iterable[bytes], nonce: bytes) -> tuple[str, int]:
     """Verify a response to the query with this nonce and return the sender's address. Raises DecodeError if invalid."""
     proof, address = data[_HEADER_BYTES : _HEADER_BYTES + PROOF_BYTES], data[_HEADER_BYTES + PROOF_BYTES :]
-    if data[:_HEADER_BYTES] != ANSWER + nonce or not _PORT_BYTES < len(address) <= _PORT_BYTES + HOST_BYTES_MAX:
+    if data[:_HEADER_BYTES] != RESPONSE_MAGIC + nonce or not _PORT_BYTES < len(address) <= _PORT_BYTES + HOST_BYTES_MAX:
         raise DecodeError("packet is not a response to this agent's discovery query")
-    if not any(hmac.compare_digest(_hmac_proof(secret, ANSWER, nonce + address), proof) for secret in secrets):
+    if not any(hmac.compare_digest(_hmac_proof(secret, RESPONSE_MAGIC, nonce + address), proof) for secret in secrets):
         raise DecodeError("discovery response failed authentication")
     try:
         host = str(ipaddress.ip_address(address[_PORT_BYTES:].decode("ascii")))

@@ -74,14 +74,14 @@ class DecodedRuns:
         """The runs by the type of their list."""
 
 
-def decode_in_steps(form: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:
+def decode_in_steps(target_type: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:
     """Decode like `msgpack.decode`, yielding between slices. Raises DecodeError."""
     if len(data) <= LARGE_BYTES:
-        return decode(form, data)
+        return decode(target_type, data)
     yield
     reader = _SlicedDecoder(data, known_runs or DecodedRuns(0))
     try:
-        value: T = yield from reader.read(form)
+        value: T = yield from reader.read(target_type)
     except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
     if reader.unpacker.tell() != len(data):
@@ -107,42 +107,42 @@ class _SlicedDecoder:
         )
         self._last_pause_offset = 0
 
-    def read(self, form: Any) -> Steps[Any]:
+    def read(self, target_type: Any) -> Steps[Any]:
         unpacker = self.unpacker
         offset = unpacker.tell()
         if offset - self._last_pause_offset > SLICE_BYTES:
             self._last_pause_offset = offset
             yield
-        container, inner = _slicing_plan(form)
+        container, inner_type = _slicing_plan(target_type)
         if (
             container is None
             or offset >= len(self._data)
             or self._data[offset] not in (_ARRAY_MARKERS if container is tuple else _MAP_MARKERS)
         ):
             unpacker.skip()
-            return decode(form, self._data[offset : unpacker.tell()])
-        if container is tuple and _slicing_plan(inner)[0] is None:
-            return (yield from self._read_rows(form))
+            return decode(target_type, self._data[offset : unpacker.tell()])
+        if container is tuple and _slicing_plan(inner_type)[0] is None:
+            return (yield from self._read_rows(target_type))
         if container is tuple:
             rows = []
             for _ in range(unpacker.read_array_header()):
-                rows.append((yield from self.read(inner)))  # noqa: PERF401 - a comprehension cannot yield
+                rows.append((yield from self.read(inner_type)))  # noqa: PERF401 - a comprehension cannot yield
             return tuple(rows)
         values = {}
         for _ in range(unpacker.read_map_header()):
             key = unpacker.unpack()
             if container is dict:
-                values[build(str, key)] = yield from self.read(inner)
-            elif key in inner:
-                name, hint = inner[key]
+                values[build(str, key)] = yield from self.read(inner_type)
+            elif key in inner_type:
+                name, hint = inner_type[key]
                 values[name] = yield from self.read(hint)
             else:
                 unpacker.skip()
         return values if container is dict else container(**values)
 
-    def _read_rows(self, form: Any) -> Steps[tuple[Any, ...]]:
+    def _read_rows(self, row_type: Any) -> Steps[tuple[Any, ...]]:
         """Read an array whose rows need no slicing themselves. Each new run is decoded as an array of its own."""
-        unpacker, data, known_runs = self.unpacker, self._data, self._known_runs.runs.get(form)
+        unpacker, data, known_runs = self.unpacker, self._data, self._known_runs.runs.get(row_type)
         rows: list[Any] = []
         rows_left = unpacker.read_array_header()
         bounds = [unpacker.tell()]  # the start of the rows that are not decoded yet, and the end of each
@@ -151,8 +151,8 @@ class _SlicedDecoder:
             start, end = bounds[-1], unpacker.tell()
             run = known_runs.get(data[start:end]) if known_runs else None
             if run is not None and len(run[1]) <= rows_left and data.startswith(run[0], start):
-                rows += self._decode_run(form, bounds)
-                rows += self._cache_run(form, start, end, run)
+                rows += self._decode_run(row_type, bounds)
+                rows += self._cache_run(row_type, start, end, run)
                 rows_left -= len(run[1])
                 bounds = [start + len(run[0])]
                 unpacker.read_bytes(bounds[0] - end)
@@ -162,40 +162,40 @@ class _SlicedDecoder:
                 bounds.append(end)
                 if rows_left and end - bounds[0] < RUN_BYTES:
                     continue
-                rows += self._decode_run(form, bounds)
+                rows += self._decode_run(row_type, bounds)
                 bounds = [end]
             if bounds[0] - self._last_pause_offset > SLICE_BYTES:
                 self._last_pause_offset = bounds[0]
                 yield
         return tuple(rows)
 
-    def _decode_run(self, form: Any, bounds: list[int]) -> tuple[Any, ...]:
+    def _decode_run(self, row_type: Any, bounds: list[int]) -> tuple[Any, ...]:
         if len(bounds) == 1:
             return ()
-        encoded = self._data[bounds[0] : bounds[-1]]
-        rows = decode(form, _ARRAY_32 + (len(bounds) - 1).to_bytes(4, "big") + encoded)
-        return self._cache_run(form, bounds[0], bounds[1], (encoded, rows))
+        encoded_rows = self._data[bounds[0] : bounds[-1]]
+        rows = decode(row_type, _ARRAY_32 + (len(bounds) - 1).to_bytes(4, "big") + encoded_rows)
+        return self._cache_run(row_type, bounds[0], bounds[1], (encoded_rows, rows))
 
-    def _cache_run(self, form: Any, start: int, first_end: int, run: _DecodedRun) -> tuple[Any, ...]:
+    def _cache_run(self, row_type: Any, start: int, first_end: int, run: _DecodedRun) -> tuple[Any, ...]:
         if start + len(run[0]) <= self._known_runs.bytes_max:
-            self.runs.setdefault(form, {})[self._data[start:first_end]] = run
+            self.runs.setdefault(row_type, {})[self._data[start:first_end]] = run
         return run[1]
 
 
 @cache
-def _slicing_plan(form: Any) -> tuple[Any, Any]:
+def _slicing_plan(target_type: Any) -> tuple[Any, Any]:
     """Describe how to decode a type in slices.
 
     Return `tuple` or `dict` with the item type, a `HoldsRows` class with its fields by wire name, or (None, None).
     """
-    origin, arguments = typing.get_origin(form), typing.get_args(form)
+    origin, arguments = typing.get_origin(target_type), typing.get_args(target_type)
     if origin in (types.UnionType, typing.Union) and arguments[1:] == (type(None),):
         return _slicing_plan(arguments[0])
     if origin is tuple:
         return tuple, arguments[0]
     if origin in (Mapping, dict):
         return dict, arguments[1]
-    if origin is None and isinstance(form, type) and issubclass(form, HoldsRows):
-        hints, kind = typing.get_type_hints(form), typing.cast(Any, form)
-        return form, {field.metadata["wire"].encode(): (field.name, hints[field.name]) for field in fields(kind)}
+    if origin is None and isinstance(target_type, type) and issubclass(target_type, HoldsRows):
+        hints, kind = typing.get_type_hints(target_type), typing.cast(Any, target_type)
+        return target_type, {field.metadata["wire"].encode(): (field.name, hints[field.name]) for field in fields(kind)}
     return None, None

@@ -49,8 +49,8 @@ PADDING_BYTES_MAX = 64 * 1024
 
 GZIP_MAGIC = b"\x1f\x8b\x08"
 GZIP_HEAD_BYTES = 10
-READ_FAILED = "failed to read snapshot file: "
-READING_FAILED = "failed reading snapshot: "
+READ_ERROR_PREFIX = "failed to read snapshot file: "
+ARCHIVE_ERROR_PREFIX = "failed reading snapshot: "
 
 
 # --- meta.json --------------------------------------------------------------------------------------------------
@@ -124,8 +124,8 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
 
 
 def _decode_configuration(document: dict[str, Any]) -> Configuration:
-    outer = document.get("Configuration")
-    rows = (outer.get("Servers") if isinstance(outer, dict) else None) or []
+    raw_configuration = document.get("Configuration")
+    rows = (raw_configuration.get("Servers") if isinstance(raw_configuration, dict) else None) or []
     if not isinstance(rows, list) or len(rows) > SERVERS_MAX or not all(isinstance(row, dict) for row in rows):
         raise DecodeError("meta.json: Servers is not a list of servers")
     return Configuration(
@@ -198,11 +198,11 @@ def crc64(data: bytes, previous: int = 0) -> int:
 
 def write_archive(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
     """Yield the archive in pieces. Raises ValueError unless `state` yields exactly `meta.size` bytes."""
-    deflate = zlib.compressobj(wbits=31)
+    compressor = zlib.compressobj(wbits=31)
     for chunk in _tar_pieces(meta, state, modified_unix_s):
-        if gzip_data := deflate.compress(chunk):
+        if gzip_data := compressor.compress(chunk):
             yield gzip_data
-    yield deflate.flush()
+    yield compressor.flush()
 
 
 def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int) -> Iterator[bytes]:
@@ -319,7 +319,7 @@ class ArchiveReader:
             STATE_NAME: "failed to read or write snapshot data: ",
             SUMS_NAME: "failed to read snapshot hashes: ",
         }
-        return READ_FAILED + (member_prefixes[self._member] if self._bytes_left else READING_FAILED)
+        return READ_ERROR_PREFIX + (member_prefixes[self._member] if self._bytes_left else ARCHIVE_ERROR_PREFIX)
 
     def finish(self) -> SnapshotMeta:
         """Verify the complete archive and return its metadata. Raises DecodeError."""
@@ -329,14 +329,14 @@ class ArchiveReader:
             raise DecodeError(f"{self._error_prefix()}unexpected EOF")
         if self._trailing_data:
             raise DecodeError("unexpected EOF")
-        self._check_sums()
+        self._verify_checksums()
         try:
             meta, _ = decode_meta(bytes(self._small_members[META_NAME]))
         except DecodeError as error:
-            raise DecodeError(f"{READ_FAILED}failed to decode snapshot metadata: {error}") from error
+            raise DecodeError(f"{READ_ERROR_PREFIX}failed to decode snapshot metadata: {error}") from error
         if meta.size != self._member_sizes[STATE_NAME]:
             raise DecodeError(
-                f"{READ_FAILED}state.bin has {self._member_sizes[STATE_NAME]} bytes, meta.json says {meta.size}"
+                f"{READ_ERROR_PREFIX}state.bin has {self._member_sizes[STATE_NAME]} bytes, meta.json says {meta.size}"
             )
         return meta
 
@@ -351,7 +351,9 @@ class ArchiveReader:
         if self._has_ended:
             self._bytes_after_end += len(buffer)
             if any(buffer) or self._bytes_after_end > PADDING_BYTES_MAX:
-                raise DecodeError(f"{READ_FAILED}{READING_FAILED}unexpected data after the last file in the archive")
+                raise DecodeError(
+                    f"{READ_ERROR_PREFIX}{ARCHIVE_ERROR_PREFIX}unexpected data after the last file in the archive"
+                )
             buffer.clear()
             return False
         if self._bytes_left:
@@ -377,17 +379,17 @@ class ArchiveReader:
 
     def _begin_member(self, block: bytes) -> None:
         if sum(block[:148]) + sum(block[156:]) + 8 * 32 != _parse_octal(block[148:156]):
-            raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")
+            raise DecodeError(f"{READ_ERROR_PREFIX}{ARCHIVE_ERROR_PREFIX}archive/tar: invalid tar header")
         name = block[:100].rstrip(b"\x00").decode("utf-8", "replace")
         limits = {META_NAME: META_BYTES_MAX, STATE_NAME: self._state_bytes_max, SUMS_NAME: SUMS_BYTES_MAX}
         has_prefix = block[257:262] == b"ustar" and any(block[345:500])
         if name not in limits or has_prefix or block[156:157] not in (b"0", b"\x00"):
-            raise DecodeError(f'{READ_FAILED}unexpected file "{name}" in snapshot')
+            raise DecodeError(f'{READ_ERROR_PREFIX}unexpected file "{name}" in snapshot')
         if name in self._member_sizes:
-            raise DecodeError(f'{READ_FAILED}file "{name}" appears twice in snapshot')
+            raise DecodeError(f'{READ_ERROR_PREFIX}file "{name}" appears twice in snapshot')
         size = _parse_octal(block[124:136])
         if size > limits[name]:
-            raise DecodeError(f'{READ_FAILED}file "{name}" in snapshot is larger than {limits[name]} bytes')
+            raise DecodeError(f'{READ_ERROR_PREFIX}file "{name}" in snapshot is larger than {limits[name]} bytes')
         self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % TAR_BLOCK_BYTES
         self._member_sizes[name] = size
 
@@ -400,8 +402,8 @@ class ArchiveReader:
         else:
             self._small_members[self._member] += chunk
 
-    def _check_sums(self) -> None:
-        prefix = f"{READ_FAILED}failed checking integrity of snapshot: "
+    def _verify_checksums(self) -> None:
+        prefix = f"{READ_ERROR_PREFIX}failed checking integrity of snapshot: "
         seen_names = set()
         for line in self._small_members[SUMS_NAME].decode("utf-8", "replace").splitlines():
             parts = line.split("  ", 1)
@@ -421,5 +423,5 @@ def _parse_octal(field: bytes) -> int:
     """Parse a tar number: octal digits terminated by NUL or a space. Base 256 and signs are rejected."""
     text = field.rstrip(b"\x00 ").lstrip(b" ")
     if not text or not all(0x30 <= digit <= 0x37 for digit in text):
-        raise DecodeError(f"{READ_FAILED}{READING_FAILED}archive/tar: invalid tar header")
+        raise DecodeError(f"{READ_ERROR_PREFIX}{ARCHIVE_ERROR_PREFIX}archive/tar: invalid tar header")
     return int(text, 8)

@@ -44,13 +44,13 @@ class _DecodePlan(Record):
 
 
 @cache
-def typed_decoder(form: Any) -> Callable[[bytes], Any] | None:
-    """Return a decoder for `form`, or None if the type is not supported.
+def typed_decoder(target_type: Any) -> Callable[[bytes], Any] | None:
+    """Return a decoder for `target_type`, or None if the type is not supported.
 
     The decoder raises one of `FALLBACK_ERRORS`.
     """
     try:
-        plan = _plan_for_type(form)
+        plan = _plan_for_type(target_type)
     except _Unsupported:
         return None
     decode, finish = msgspec.msgpack.Decoder(plan.decoded).decode, plan.finish
@@ -87,16 +87,16 @@ def _container_plan(hint: Any) -> _DecodePlan:
 
 
 def _struct_plan(kind: Any) -> _DecodePlan:
-    hints, zero = field_types(kind), kind()
-    plans, needs_twin = {}, False
+    hints, zero_struct = field_types(kind), kind()
+    plans, needs_mirror = {}, False
     for name in (field.name for field in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
         is_recursive = _can_contain(hint, kind, set())
         plans[name] = _DecodePlan(hint, _raise_for_fallback) if is_recursive else _plan_for_type(hint)
         # Nil means the field's default, but msgspec would store None in any field that allows it.
-        loses_default = (hint is Any or _is_optional(hints[name])) and getattr(zero, name) is not None
-        needs_twin |= loses_default or plans[name].decoded != hint
-    if needs_twin:
+        loses_default = (hint is Any or _is_optional(hints[name])) and getattr(zero_struct, name) is not None
+        needs_mirror |= loses_default or plans[name].decoded != hint
+    if needs_mirror:
         return _mirror_struct_plan(kind, plans)
     checks = {f"check_{name}": plan.finish for name, plan in plans.items() if plan.finish}
     lines = [f"if value.{name} is not None: check_{name}(value.{name})" for name, plan in plans.items() if plan.finish]

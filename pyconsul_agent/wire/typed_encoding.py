@@ -31,8 +31,8 @@ _write = msgspec.msgpack.encode
 class TypedEncoder:
     """Encodes structs, containers and strings. All other values are passed to `general`."""
 
-    def __init__(self, general: Callable[[Any], bytes]) -> None:
-        self._fallback_encode = general
+    def __init__(self, fallback_encode: Callable[[Any], bytes]) -> None:
+        self._fallback_encode = fallback_encode
         self._preparers = FunctionsByType(self._preparer)
 
     def encode(self, value: object) -> bytes:
@@ -78,10 +78,10 @@ class TypedEncoder:
     def _struct_preparer(self, kind: type) -> Callable[[Any], Any]:
         template: dict[str, Raw] = {}
         names: dict[str, Any] = {"template": template, "by_type": self._preparers}
-        zero, lines = kind(), ["result = template.copy()"]
+        zero_struct, lines = kind(), ["result = template.copy()"]
         for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
             key, item, hint = field.metadata["wire"], f"value.{field.name}", field_types(kind)[field.name]
-            default = names[f"zero_{field.name}"] = getattr(zero, field.name)
+            default = names[f"zero_{field.name}"] = getattr(zero_struct, field.name)
             template[key] = Raw(self._fallback_encode(default))
             expression = f"by_type[type({item})]({item})"
             if hint is str:

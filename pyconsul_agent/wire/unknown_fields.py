@@ -17,46 +17,48 @@ T = TypeVar("T")
 NAME_BYTES_MAX = 64
 
 
-def build_noting_unknown(form: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
+def build_noting_unknown(struct_type: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
     """Build a struct and return it with the sorted `Struct.Field` names of its unknown fields. Raises DecodeError.
 
     With `lost_only`, the fields that an `Open` struct keeps are not named.
     """
     try:
         try:
-            return build_strictly(form, value), ()  # fast path: nearly every message needs only one pass
+            return build_strictly(struct_type, value), ()  # fast path: nearly every message needs only one pass
         except MayLoseFields:
-            return build(form, value), _unknown_fields(form, value, lost_only)
+            return build(struct_type, value), _unknown_fields(struct_type, value, lost_only)
     except RecursionError:
         raise DecodeError("a message is nested too deeply") from None
 
 
-def _unknown_fields(form: Any, value: Any, lost_only: bool) -> list[str]:
-    if form is ConfigEntryRequest:
+def _unknown_fields(struct_type: Any, value: Any, lost_only: bool) -> list[str]:
+    if struct_type is ConfigEntryRequest:
         from pyconsul_agent.wire.config_entry import unpack_request
 
         kind, value = unpack_request(value)
-        if (form := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
+        if (struct_type := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []
     names: set[str] = set()
-    _collect_unknown(form, value, names, lost_only)
+    _collect_unknown(struct_type, value, names, lost_only)
     return sorted(names)
 
 
-def _collect_unknown(form: Any, value: Any, unknown_names: set[str], lost_only: bool) -> None:
+def _collect_unknown(struct_type: Any, value: Any, unknown_names: set[str], lost_only: bool) -> None:
     if type(value) is list:
         for element in value:
-            _collect_unknown(form, element, unknown_names, lost_only)
+            _collect_unknown(struct_type, element, unknown_names, lost_only)
     elif type(value) is dict:
-        known_keys, nested_fields = struct_shape(form)
-        if not known_keys.issuperset(value) and not (lost_only and issubclass(form, Open)):
+        known_keys, nested_fields = struct_shape(struct_type)
+        if not known_keys.issuperset(value) and not (lost_only and issubclass(struct_type, Open)):
             unknown_names.update(
-                f"{form.__name__}.{printable_name(key)}" for key in value.keys() - known_keys if is_set(key, value[key])
+                f"{struct_type.__name__}.{printable_name(key)}"
+                for key in value.keys() - known_keys
+                if is_set(key, value[key])
             )
-        for key, inner, is_map in nested_fields:
+        for key, inner_type, is_map in nested_fields:
             if item := value.get(key):
                 _collect_unknown(
-                    inner, list(item.values()) if is_map and type(item) is dict else item, unknown_names, lost_only
+                    inner_type, list(item.values()) if is_map and type(item) is dict else item, unknown_names, lost_only
                 )
 
 

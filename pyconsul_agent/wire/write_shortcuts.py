@@ -15,7 +15,7 @@ TRUE, FALSE = b"\xc3", b"\xc2"
 """The encoded responses of `KVS.Apply`."""
 
 _KEY, _VALUE = b"\xa3Key", b"\xa5Value"
-_EMPTY, _NIL = b"\xa0", b"\xc0"
+_EMPTY_STRING, _NIL = b"\xa0", b"\xc0"
 
 
 class WriteTemplate(NamedTuple):
@@ -28,10 +28,10 @@ class WriteTemplate(NamedTuple):
 
 def template_of(request: KVSRequest) -> WriteTemplate | None:
     """Return the template of a request, or None if another field contains bytes that look like a placeholder."""
-    blank = msgpack.encode(replace(request, dir_ent=replace(request.dir_ent, key=b"", value=None)))
-    if blank.count(_KEY + _EMPTY) != 1 or blank.count(_VALUE + _NIL) != 1:
+    blank_request = msgpack.encode(replace(request, dir_ent=replace(request.dir_ent, key=b"", value=None)))
+    if blank_request.count(_KEY + _EMPTY_STRING) != 1 or blank_request.count(_VALUE + _NIL) != 1:
         return None
-    before_key, _, rest = blank.partition(_KEY + _EMPTY)
+    before_key, _, rest = blank_request.partition(_KEY + _EMPTY_STRING)
     before_value, _, after_value = rest.partition(_VALUE + _NIL)
     return WriteTemplate(before_key + _KEY, before_value + _VALUE, after_value)
 

@@ -30,10 +30,10 @@ def parse_object(text: str) -> Document:
         raise ValueError("not a JSON object")
     level: list[Any] = [document]
     for _ in range(DEPTH_MAX):
-        inner = (
+        child_items = (
             item for container in level for item in (container.values() if isinstance(container, dict) else container)
         )
-        level = [item for item in inner if isinstance(item, dict | list)]
+        level = [item for item in child_items if isinstance(item, dict | list)]
     if level:
         raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
     return document
@@ -49,9 +49,9 @@ def parse(message: str, text: str) -> Document:
 
 def _parse_message(message: str, source: Document, path: str) -> Document:
     fields, document = message_fields(message), {}
-    spellings = {re.sub(r"_(.)", lambda letter: letter[1].upper(), name): name for name in fields}
+    names_by_spelling = {re.sub(r"_(.)", lambda match: match[1].upper(), name): name for name in fields}
     for key, value in source.items():
-        name = spellings.get(key, key)
+        name = names_by_spelling.get(key, key)
         if name not in fields:
             raise ValueError(f"unknown field {path}{key[:SHOWN_CHARACTERS_MAX]}")
         if value is not None:
@@ -76,15 +76,15 @@ def _parse_value(kind: str, value: Any, path: str) -> Any:
 
 
 def _parse_any(value: Document, path: str) -> Document:
-    url, rest = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
+    url, other_fields = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]
     if is_known_message(message):
-        return typed_any(message, _parse_message(message, rest, f"{path}."))
+        return typed_any(message, _parse_message(message, other_fields, f"{path}."))
     if message == "udpa.type.v1.TypedStruct":
-        return typed_any(TYPED_STRUCT, _parse_message(TYPED_STRUCT, rest, f"{path}."))
-    return typed_any(TYPED_STRUCT, {"type_url": url, "value": rest})
+        return typed_any(TYPED_STRUCT, _parse_message(TYPED_STRUCT, other_fields, f"{path}."))
+    return typed_any(TYPED_STRUCT, {"type_url": url, "value": other_fields})
 
 
 def _parse_scalar(kind: str, value: Any) -> Any:

@@ -89,7 +89,7 @@ class Session:
         self._closing_streams: dict[int, float] = {}
         self._events: list[Event] = []
         self._end_reason: str | None = None
-        self._peer_went_away = False
+        self._received_go_away = False
         self._sent_go_away = False
         # input
         self._partial_header = bytearray()
@@ -120,7 +120,7 @@ class Session:
 
         If false, it may become true later, unless the peer sent go-away or the session ended.
         """
-        return self._end_reason is None and not self._peer_went_away and len(self._opening_streams) < ACCEPT_BACKLOG
+        return self._end_reason is None and not self._received_go_away and len(self._opening_streams) < ACCEPT_BACKLOG
 
     @property
     def accepts_new_streams(self) -> bool:
@@ -128,16 +128,16 @@ class Session:
 
         False after go-away or the session's end, when the caller must reconnect.
         """
-        return self._end_reason is None and not self._peer_went_away
+        return self._end_reason is None and not self._received_go_away
 
-    def open(self, first: bytes, now: float) -> int:
-        """Open a stream and send `first`, which must not be empty (see the module docstring).
+    def open(self, initial_data: bytes, now: float) -> int:
+        """Open a stream and send `initial_data`, which must not be empty (see the module docstring).
 
         Raises ValueError unless `can_open`.
         """
         if not self.can_open:
             raise ValueError("the session does not accept new streams")
-        if not first:
+        if not initial_data:
             raise ValueError("a stream must be opened with data")
         number = self._next_id
         self._next_id += 2
@@ -145,7 +145,7 @@ class Session:
         self._streams[number] = stream
         self._opening_streams[number] = now + OPEN_TIMEOUT_S
         self._pending_window_updates[number] = None
-        self.send(number, first)
+        self.send(number, initial_data)
         return number
 
     def accept(self, number: int) -> None:
@@ -366,8 +366,8 @@ class Session:
     def _emit_window_update(self, stream: _Stream, out: bytearray, now: float) -> None:
         """Emit a window update with the stream's pending flags. A SYN is immediately followed by data."""
         flags = (SYN if stream.must_syn else 0) | (ACK if stream.must_ack else 0)
-        must_finish = stream.finish_wanted and not stream.queued and not stream.finish_sent
-        if must_finish:
+        must_send_fin = stream.finish_wanted and not stream.queued and not stream.finish_sent
+        if must_send_fin:
             flags |= FIN
         if flags or stream.delta:
             out += encode_header(FrameType.WINDOW_UPDATE, flags, stream.id, stream.delta)
@@ -377,7 +377,7 @@ class Session:
             self._schedule_send(stream)
             if stream.finish_wanted and not stream.queued:
                 self._emit_window_update(stream, out, now)
-        if must_finish:
+        if must_send_fin:
             stream.finish_sent = True
             if stream.peer_finished:
                 self._remove_stream(stream)
@@ -420,15 +420,15 @@ class Session:
     def _process_data_frames(self, data: bytes) -> int:
         """Process the leading complete, data-only frames, which carry nearly all RPCs. Return the offset after them."""
         position, size = 0, len(data)
-        while (begin := position + HEADER.size) < size:
+        while (payload_start := position + HEADER.size) < size:
             version, kind, flags, number, length = HEADER.unpack_from(data, position)
             stream = self._streams.get(number)
             if version != VERSION or kind != _DATA_FRAME or flags or stream is None or stream.peer_finished:
                 break
-            if not 0 < length <= size - begin or not self._charge_window(stream, length):
+            if not 0 < length <= size - payload_start or not self._charge_window(stream, length):
                 break
-            position = begin + length
-            self._events.append(StreamData(number, data[begin:position]))
+            position = payload_start + length
+            self._events.append(StreamData(number, data[payload_start:position]))
         return position
 
     def _charge_window(self, stream: _Stream, length: int) -> bool:
@@ -457,11 +457,11 @@ class Session:
         else:
             self.end(f"invalid frame type {kind}")
 
-    def _on_go_away(self, code: int) -> None:
-        if code != GoAwayCode.NORMAL:
-            self.end(f"remote end went away with code {code}")
+    def _on_go_away(self, error_code: int) -> None:
+        if error_code != GoAwayCode.NORMAL:
+            self.end(f"remote end went away with code {error_code}")
             return
-        self._peer_went_away = True
+        self._received_go_away = True
         self._events.append(GoneAway())
 
     def _on_stream_frame(self, kind: int, flags: int, number: int, length: int) -> None:
@@ -477,13 +477,13 @@ class Session:
                 stream = None
         if self._end_reason is not None:
             return
-        finishes = bool(flags & FIN) and stream is not None
-        if finishes and stream is not None and stream.peer_finished:
+        has_fin = bool(flags & FIN) and stream is not None
+        if has_fin and stream is not None and stream.peer_finished:
             self.end("second FIN on a stream")
         elif kind == FrameType.WINDOW_UPDATE:
-            self._on_window_update(stream, length, finishes)
+            self._on_window_update(stream, length, has_fin)
         else:
-            self._on_data(stream, length, finishes)
+            self._on_data(stream, length, has_fin)
 
     def _on_syn(self, number: int) -> None:
         if number == 0 or number in self._streams:
@@ -495,7 +495,7 @@ class Session:
             self._unaccepted_count += 1
             self._events.append(StreamOpened(number))
 
-    def _on_window_update(self, stream: _Stream | None, delta: int, finishes: bool) -> None:
+    def _on_window_update(self, stream: _Stream | None, delta: int, has_fin: bool) -> None:
         if stream is None:
             return
         stream.send_window += delta
@@ -503,16 +503,16 @@ class Session:
             self.end("send window overflow")
             return
         self._schedule_send(stream)
-        if finishes:
-            self._on_finish(stream)
+        if has_fin:
+            self._on_fin(stream)
 
-    def _on_data(self, stream: _Stream | None, length: int, finishes: bool) -> None:
+    def _on_data(self, stream: _Stream | None, length: int, has_fin: bool) -> None:
         """Handle a data frame's header. The window is checked here, without waiting for the announced payload."""
         if stream is not None and not self._charge_window(stream, length):
             return
-        self._payload_stream, self._payload_left, self._payload_has_fin = stream, length, finishes
-        if not length and finishes and stream is not None:
-            self._on_finish(stream)
+        self._payload_stream, self._payload_left, self._payload_has_fin = stream, length, has_fin
+        if not length and has_fin and stream is not None:
+            self._on_fin(stream)
 
     def _on_payload(self, chunk: memoryview) -> None:
         self._payload_left -= len(chunk)
@@ -522,9 +522,9 @@ class Session:
         if not stream.peer_finished:
             self._events.append(StreamData(stream.id, bytes(chunk)))
         if not self._payload_left and self._payload_has_fin:
-            self._on_finish(stream)
+            self._on_fin(stream)
 
-    def _on_finish(self, stream: _Stream) -> None:
+    def _on_fin(self, stream: _Stream) -> None:
         stream.peer_finished = True
         self._events.append(StreamFinished(stream.id))
         if stream.finish_sent:

@@ -12,8 +12,8 @@ from typing import Any, get_type_hints
 class FunctionsByType(dict[type, Callable[[Any], Any]]):
     """A codec's function for each type, which `choose` provides at first use. A lookup makes no Python call."""
 
-    def __init__(self, choose: Callable[[Any], Callable[[Any], Any]]) -> None:
-        self._choose_function = choose
+    def __init__(self, choose_function: Callable[[Any], Callable[[Any], Any]]) -> None:
+        self._choose_function = choose_function
 
     def __missing__(self, kind: type) -> Callable[[Any], Any]:
         self[kind] = self._choose_function(kind)
@@ -21,9 +21,9 @@ class FunctionsByType(dict[type, Callable[[Any], Any]]):
 
 
 @cache
-def field_types(form: Any) -> Mapping[str, Any]:
+def field_types(struct_type: Any) -> Mapping[str, Any]:
     """Return the types of a struct's fields. Evaluating them is slow, so the codecs share the result."""
-    return get_type_hints(form)
+    return get_type_hints(struct_type)
 
 
 def dict_source_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
@@ -35,10 +35,10 @@ def dict_source_lines(members: Sequence[tuple[str, str, str]]) -> list[str]:
     return lines
 
 
-def compile_function(title: str, lines: Sequence[str], names: dict[str, Any]) -> Callable[[Any], Any]:
-    """Compile `lines` into a function of `value` with the globals `names`. Tracebacks show its source under `title`."""
+def compile_function(source_name: str, lines: Sequence[str], names: dict[str, Any]) -> Callable[[Any], Any]:
+    """Compile `lines` into a function of `value` with the globals `names`. Tracebacks call it `source_name`."""
     source = "\n    ".join(["def function(value):", *lines]) + "\n"
-    file = f"generated:{title}"
+    file = f"generated:{source_name}"
     linecache.cache[file] = len(source), None, source.splitlines(keepends=True), file
     exec(compile(source, file, "exec"), names)  # noqa: S102 - contains no user input
     function: Callable[[Any], Any] = names["function"]

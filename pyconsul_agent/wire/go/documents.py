@@ -29,7 +29,7 @@ CODE_PAGE = "Windows-1252"
 """The encoding assumed for non-Unicode Western European text. It includes ISO 8859-1."""
 
 _CONTROL_CHARACTER = patterns.pattern(r"[\x00-\x08\x0b\x0e-\x1f]")
-_WORD_AROUND_MAX = 20
+_CONTEXT_CHARACTERS_MAX = 20
 
 
 # --- text ----------------------------------------------------------------------------------------------------------
@@ -42,9 +42,9 @@ def decode_text(data: bytes, warnings: list[str] | None = None) -> str:
 
 
 def _decode_text(data: bytes, warnings: list[str] | None) -> str:
-    for mark, encoding in BYTE_ORDER_MARKS.items():
-        if data.startswith(mark):
-            return _decode_as(data[len(mark) :], encoding)
+    for bom, encoding in BYTE_ORDER_MARKS.items():
+        if data.startswith(bom):
+            return _decode_as(data[len(bom) :], encoding)
     if 0 in data[:2] and any(data[:2]):  # JSON and HCL begin with an ASCII character
         return _decode_as(data, "utf-16-le" if data[0] else "utf-16-be")
     try:
@@ -81,21 +81,21 @@ def _decode_code_page(data: bytes, offset: int, warnings: list[str] | None) -> s
 
 def _word_at(text: str, offset: int) -> str:
     """Return the word around an offset."""
-    before = re.search(r"[^\s\"']*\Z", text[max(0, offset - _WORD_AROUND_MAX) : offset])
-    after = re.match(r"[^\s\"']*", text[offset : offset + _WORD_AROUND_MAX])
-    return (before.group() if before else "") + (after.group() if after else "")
+    match_before = re.search(r"[^\s\"']*\Z", text[max(0, offset - _CONTEXT_CHARACTERS_MAX) : offset])
+    match_after = re.match(r"[^\s\"']*", text[offset : offset + _CONTEXT_CHARACTERS_MAX])
+    return (match_before.group() if match_before else "") + (match_after.group() if match_after else "")
 
 
 # --- values --------------------------------------------------------------------------------------------------------
 
-_BEGINS_AS_JSON = patterns.pattern(r"(?:\s|#[^\n]*|//[^\n]*|/\*.*?\*/)*+\{", re.DOTALL)
+_JSON_START_PATTERN = patterns.pattern(r"(?:\s|#[^\n]*|//[^\n]*|/\*.*?\*/)*+\{", re.DOTALL)
 _COMMENT_PATTERN = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|#[^\n]*|//[^\n]*|/\*.*?\*/', re.DOTALL)
 _TRAILING_COMMA = patterns.pattern(r'("(?:[^"\\\n]|\\.)*+")|,(?=\s*+[}\]])')
 
 
 def detect_language(text: str, name: str) -> str:
     """Return the actual language of a text. A text declared as `hcl` may be JSON."""
-    return "json" if name == "hcl" and _BEGINS_AS_JSON.match(text) else name
+    return "json" if name == "hcl" and _JSON_START_PATTERN.match(text) else name
 
 
 def read(text: str, language: str, warnings: list[str]) -> Any:
@@ -126,9 +126,9 @@ def _duplicate_keys(block: hcl.Block) -> Iterator[str]:
 
 
 def _parse_json(text: str, duplicate_keys: list[str]) -> Any:
-    def pairs(found: list[tuple[str, Any]]) -> dict[str, Any]:
+    def pairs(items: list[tuple[str, Any]]) -> dict[str, Any]:
         members: dict[str, Any] = {}
-        for name, value in found:
+        for name, value in items:
             if name in members:
                 duplicate_keys.append(name)
             members[name] = value
@@ -152,9 +152,12 @@ def _parse_lenient_json(text: str, pairs: Any) -> Any:
 
 def _parse_single_value(text: str, pairs: Any) -> Any:
     value, end = scan(text, pairs)
-    rest = text[end:].lstrip(" \t\r\n")
-    if rest:
-        raise Malformed(f"invalid character {quote_character(rest[0])} after top-level value", len(text) - len(rest))
+    trailing_text = text[end:].lstrip(" \t\r\n")
+    if trailing_text:
+        raise Malformed(
+            f"invalid character {quote_character(trailing_text[0])} after top-level value",
+            len(text) - len(trailing_text),
+        )
     return value
 
 

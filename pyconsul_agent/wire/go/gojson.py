@@ -53,9 +53,9 @@ def encode(value: object, *, pretty: bool = False) -> bytes:
 
 def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
     """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
-    depth, buffer, compact = 0, b"", _encode_pieces(value, each)
+    depth, buffer, compact_pieces = 0, b"", _encode_pieces(value, each)
     del value
-    for chunk in compact:
+    for chunk in compact_pieces:
         buffer += chunk
         if len(chunk) > 1 and not buffer.endswith((b"[", b"{")):  # `_indent_piece` looks at what follows these
             buffer, depth = _indent_piece(buffer, depth) if pretty else (buffer, 0)
@@ -69,13 +69,13 @@ def _encode_pieces(value: Any, render_row: Render | None = None) -> Iterator[byt
         yield dump(render(value))
     elif isinstance(value, list | tuple):
         yield b"["
-        comma, pending_batches = b"", deque(batches(value))
+        separator, pending_batches = b"", deque(batches(value))
         del value  # free the rows slice by slice, because freeing 50,000 at once takes 0.1 s
         while pending_batches:
             rows = pending_batches.popleft() if render_row is None else list(map(render_row, pending_batches.popleft()))
-            yield comma
+            yield separator
             yield from _encode_pieces(rows[0]) if len(rows) == 1 else (dump(render(rows))[1:-1],)
-            comma = b","
+            separator = b","
         yield b"]"
     else:
         yield from _object_pieces(value)
@@ -84,10 +84,10 @@ def _encode_pieces(value: Any, render_row: Render | None = None) -> Iterator[byt
 def _object_pieces(value: Any) -> Iterator[bytes]:
     if isinstance(value, HoldsRows):
         holder: Any = value
-        large = [field for field in fields(holder) if _is_splittable(getattr(holder, field.name))]
-        value = Ordered(render(replace(holder, **{field.name: (0,) for field in large})))
+        large_fields = [field for field in fields(holder) if _is_splittable(getattr(holder, field.name))]
+        value = Ordered(render(replace(holder, **{field.name: (0,) for field in large_fields})))
         value.update(
-            {field.metadata.get("json", field.metadata["wire"]): getattr(holder, field.name) for field in large}
+            {field.metadata.get("json", field.metadata["wire"]): getattr(holder, field.name) for field in large_fields}
         )
     keys = list(value) if type(value) is Ordered else sorted(value, key=_sort_key)
     if len(keys) > LARGE_ROW_COUNT:
@@ -206,8 +206,8 @@ def _plain_float32(value: float) -> Any:
     with contextlib.suppress(OverflowError):  # the value does not fit in a float32
         float_bytes = struct.pack("<f", value)
         for digits in range(1, 10):
-            if struct.pack("<f", shorter := float(f"{value:.{digits}g}")) == float_bytes:
-                return _plain_float(shorter)
+            if struct.pack("<f", rounded_value := float(f"{value:.{digits}g}")) == float_bytes:
+                return _plain_float(rounded_value)
     return _plain_float(float(value))
 
 
@@ -320,15 +320,15 @@ def _render_key(item: bytes) -> str:
 _TOKEN_PATTERN = patterns.pattern(rb'"[^"\\]*(?:\\.[^"\\]*)*"|[{}\[\],:]|[^"{}\[\],:]+')
 
 
-def indent(compact: bytes) -> bytes:
+def indent(compact_json: bytes) -> bytes:
     """Indent compact JSON by four spaces per level and add a final newline. Empty containers stay on one line."""
-    return _indent_piece(compact, 0)[0] + b"\n"
+    return _indent_piece(compact_json, 0)[0] + b"\n"
 
 
-def _indent_piece(compact: bytes, depth: int) -> tuple[bytes, int]:
+def _indent_piece(compact_json: bytes, depth: int) -> tuple[bytes, int]:
     """Indent a piece that starts at `depth`. Return it with the depth at its end."""
     parts: list[bytes] = []
-    tokens = _TOKEN_PATTERN.findall(compact)
+    tokens = _TOKEN_PATTERN.findall(compact_json)
     position, count = 0, len(tokens)
     while position < count:
         token = tokens[position]

@@ -29,7 +29,7 @@ T = TypeVar("T")
 DEPTH_MAX = 100
 NUMBER_DIGITS_MAX = 308
 """The maximum digits of an integer. float64 ends at 1.8e308, so Go accepts some 309-digit numbers that this rejects."""
-NUMBER_SHOWN_MAX = 64
+SHOWN_CHARACTERS_MAX = 64
 
 
 def parse(body: bytes) -> Any:
@@ -80,7 +80,7 @@ class Truncated(Malformed):
 
 
 def _number_range_error(text: str) -> Malformed:
-    return Malformed(f"json: cannot unmarshal number {text[:NUMBER_SHOWN_MAX]} into Go value of type float64")
+    return Malformed(f"json: cannot unmarshal number {text[:SHOWN_CHARACTERS_MAX]} into Go value of type float64")
 
 
 def _parse_integer(text: str) -> int:
@@ -164,10 +164,10 @@ class SyntaxErrorFinder:
 
     def _scan_object(self, depth: int) -> None:
         self._position += 1
-        first = True
+        is_first = True
         while True:
             character = self._peek()
-            if character == "}" and first:
+            if character == "}" and is_first:
                 self._position += 1
                 return
             if character != '"':
@@ -184,7 +184,7 @@ class SyntaxErrorFinder:
             if character != ",":
                 self._raise_invalid("after object key:value pair")
             self._position += 1
-            first = False
+            is_first = False
 
     def _scan_array(self, depth: int) -> None:
         self._position += 1
@@ -239,12 +239,12 @@ class SyntaxErrorFinder:
 # --- into structs ---------------------------------------------------------------------------------------------
 
 
-def decode(form: type[T], value: Any, *, lenient: bool = False, snake: bool = True) -> T:
-    """Convert a parsed value to the struct `form`. Without `snake`, accept only Go names, as transactions do.
+def decode(target_type: type[T], value: Any, *, lenient: bool = False, snake: bool = True) -> T:
+    """Convert a parsed value to the struct `target_type`. Without `snake`, accept only Go names, as transactions do.
 
     Raises ValueError with Go's message.
     """
-    record: T = _decode_struct(form, _DECODE_RULES_BY_MODE[lenient, snake], value, "")
+    record: T = _decode_struct(target_type, _DECODE_RULES_BY_MODE[lenient, snake], value, "")
     return record
 
 
@@ -289,17 +289,17 @@ class _Field(NamedTuple):
 
 
 @cache
-def _fields(form: Any, rules: _DecodeRules) -> dict[str, _Field]:
+def _fields(struct_type: Any, rules: _DecodeRules) -> dict[str, _Field]:
     """Return the struct's fields, keyed by lowercase name."""
-    hints = typing.get_type_hints(form)
+    hints = typing.get_type_hints(struct_type)
     fields_by_name: dict[str, _Field] = {}
-    for field in fields(form):
+    for field in fields(struct_type):
         if field.metadata.get("json_hidden"):
             continue
         go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
-        if convert is _decode_duration and issubclass(form, CheckType):
+        if convert is _decode_duration and issubclass(struct_type, CheckType):
             convert = _decode_check_duration
-        elif form is Expectation and field.name == "status":
+        elif struct_type is Expectation and field.name == "status":
             convert = partial(_decode_status_codes, convert)
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
@@ -316,25 +316,25 @@ def _decode_status_codes(convert: Convert, value: Any, path: str) -> Any:
         raise ValueError("Expect.Status takes a status code or a list of them, such as [200, 401]") from None
 
 
-def _decode_struct(form: Any, rules: _DecodeRules, value: Any, path: str) -> Any:
+def _decode_struct(struct_type: Any, rules: _DecodeRules, value: Any, path: str) -> Any:
     if value is None:
-        return form()
+        return struct_type()
     if not isinstance(value, dict):
-        raise type_mismatch_error(value, path, f"structs.{form.__name__}")
-    fields = _fields(form, rules)
+        raise type_mismatch_error(value, path, f"structs.{struct_type.__name__}")
+    fields = _fields(struct_type, rules)
     values: dict[str, Any] = {}
     snake_values: dict[str, Any] = {}
     for name, item in value.items():
         field = fields.get(name.lower())
         if field is None:
-            if not _is_ignored_field(form, name.lower(), rules):
+            if not _is_ignored_field(struct_type, name.lower(), rules):
                 raise UnknownField(name)
         elif item is not None:
             attribute, go_name, convert, is_snake = field
             (snake_values if is_snake else values)[attribute] = convert(item, f"{path}.{go_name}" if path else go_name)
     if snake_values:
         values.update({attribute: item for attribute, item in snake_values.items() if not values.get(attribute)})
-    return form(**values)
+    return struct_type(**values)
 
 
 class UnknownField(ValueError):
@@ -345,11 +345,11 @@ class UnknownField(ValueError):
         self.name = name
 
 
-def _is_ignored_field(form: Any, name: str, rules: _DecodeRules) -> bool:
+def _is_ignored_field(struct_type: Any, name: str, rules: _DecodeRules) -> bool:
     """Return whether Consul ignores this unknown field. It decodes some structs separately and less strictly."""
-    if rules.lenient or form is HealthCheckDefinition or (form is ServiceConnect and rules.snake):
+    if rules.lenient or struct_type is HealthCheckDefinition or (struct_type is ServiceConnect and rules.snake):
         return True
-    return form is CheckType and name in IGNORED_CHECK_KEYS
+    return struct_type is CheckType and name in IGNORED_CHECK_KEYS
 
 
 _GO_TYPES: dict[Any, str] = {str: "string", int: "int", bool: "bool", float: "float64", bytes: "string"}
@@ -363,8 +363,8 @@ def _converter(hint: Any, rules: _DecodeRules) -> Convert:
         return partial(_decode_struct, hint, rules)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (types.UnionType, typing.Union):
-        inner = next(argument for argument in arguments if argument is not type(None))
-        return _decode_base64 if inner is bytes else _converter(inner, rules)
+        inner_type = next(argument for argument in arguments if argument is not type(None))
+        return _decode_base64 if inner_type is bytes else _converter(inner_type, rules)
     if origin is tuple:
         return partial(_list, _item_converter(arguments[0], rules), _GO_TYPES.get(arguments[0], "struct"))
     if origin is not None and issubclass(origin, Mapping):

@@ -37,17 +37,17 @@ def decode_time(data: bytes) -> GoTime:
         return GoTime()
     if len(data) not in (15, 16) or data[0] != len(data) - 14:
         raise DecodeError(f"not a Go time: {len(data)} bytes")
-    _, since_year_one, nanoseconds, offset = _BINARY_LAYOUT.unpack_from(data)
-    return GoTime(since_year_one + ZERO_TIME_UNIX_SECONDS, nanoseconds, offset)
+    _, since_year_one_s, nanoseconds, offset = _BINARY_LAYOUT.unpack_from(data)
+    return GoTime(since_year_one_s + ZERO_TIME_UNIX_SECONDS, nanoseconds, offset)
 
 
 def format_time(value: GoTime) -> str:
     """Format a time as RFC 3339 like Go's JSON: nanoseconds without trailing zeros, and `Z` for UTC."""
     offset = 0 if value.offset_minutes == -1 else value.offset_minutes
-    moment = _EPOCH + datetime.timedelta(seconds=value.unix_seconds, minutes=offset)
+    timestamp = _EPOCH + datetime.timedelta(seconds=value.unix_seconds, minutes=offset)
     fraction = f".{value.nanoseconds:09d}".rstrip("0") if value.nanoseconds else ""
     zone = f"{'-' if offset < 0 else '+'}{abs(offset) // 60:02d}:{abs(offset) % 60:02d}" if offset else "Z"
-    return f"{moment.isoformat()}{fraction}{zone}"
+    return f"{timestamp.isoformat()}{fraction}{zone}"
 
 
 def parse_time(text: str) -> GoTime:
@@ -57,11 +57,11 @@ def parse_time(text: str) -> GoTime:
         if match is None:
             raise ValueError
         day, clock, fraction, sign, hours, minutes = match.groups()
-        moment = datetime.datetime.fromisoformat(f"{day}T{clock}")
+        timestamp = datetime.datetime.fromisoformat(f"{day}T{clock}")
         if int(hours or 0) > 23 or int(minutes or 0) > 59:
             raise ValueError
     except ValueError:
         raise ValueError(f'parsing time {quote(text)} as "2006-01-02T15:04:05Z07:00": cannot parse it') from None
     offset = (int(hours or 0) * 60 + int(minutes or 0)) * (-1 if sign == "-" else 1)
     nanoseconds = int((fraction or "0")[:9].ljust(9, "0"))
-    return GoTime(int((moment - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)
+    return GoTime(int((timestamp - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)

@@ -39,17 +39,17 @@ def quote(text: str) -> str:
     """Quote `text` like Go's %q, to the extent that error messages need."""
     parts = []
     for character in text:
-        code = ord(character)
+        code_point = ord(character)
         if character in '"\\':
             parts.append("\\" + character)
         elif character in _QUOTE_ESCAPES:
             parts.append(_QUOTE_ESCAPES[character])
-        elif code < 0x20 or code == 0x7F:
-            parts.append(f"\\x{code:02x}")
-        elif 0xDC80 <= code <= 0xDCFF:
-            parts.append(f"\\x{code - 0xDC00:02x}")
+        elif code_point < 0x20 or code_point == 0x7F:
+            parts.append(f"\\x{code_point:02x}")
+        elif 0xDC80 <= code_point <= 0xDCFF:
+            parts.append(f"\\x{code_point - 0xDC00:02x}")
         elif not character.isprintable():
-            parts.append(f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}")
+            parts.append(f"\\u{code_point:04x}" if code_point < 0x10000 else f"\\U{code_point:08x}")
         else:
             parts.append(character)
     return '"' + "".join(parts) + '"'
@@ -102,10 +102,10 @@ def _parse_fraction(scale: int, digits: str) -> int:
     """Convert a decimal fraction of a unit. Like Go, use floating point and only the digits that fit into 63 bits."""
     value, divisor = 0, 1.0
     for digit in digits:
-        longer = value * 10 + int(digit)
-        if longer > DURATION_MAX:
+        next_value = value * 10 + int(digit)
+        if next_value > DURATION_MAX:
             break
-        value, divisor = longer, divisor * 10
+        value, divisor = next_value, divisor * 10
     return int(value * (scale / divisor))
 
 
@@ -129,10 +129,10 @@ def format_duration(value: int) -> str:
 
 
 def _format_fraction(value: int, scale: int) -> str:
-    integer_part, rest = divmod(value, scale)
-    if not rest:
+    integer_part, remainder = divmod(value, scale)
+    if not remainder:
         return str(integer_part)
-    return f"{integer_part}.{str(rest).rjust(len(str(scale)) - 1, '0').rstrip('0')}"
+    return f"{integer_part}.{str(remainder).rjust(len(str(scale)) - 1, '0').rstrip('0')}"
 
 
 def parse_uint(text: str, bits: int = 64) -> int:

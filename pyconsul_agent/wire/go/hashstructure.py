@@ -19,7 +19,7 @@ _FNV_OFFSET = 0xCBF29CE484222325
 _FNV_PRIME = 0x100000001B3
 _UINT64_MASK = 0xFFFF_FFFF_FFFF_FFFF
 IGNORED_FIELDS = ("", "Hash", "CreateIndex", "ModifyIndex")
-WITH_ENTERPRISE_META = frozenset(
+ENTERPRISE_META_STRUCTS = frozenset(
     {"UpstreamConfig", "IngressService", "LinkedService", "SourceIntention"}
     | {"ResourceReference", "HTTPService", "TCPService"}
 )
@@ -74,14 +74,14 @@ def hash_value(value: Any, bits: int = 64) -> int:
 
 
 def _hash_fields(value: Any) -> int:
-    form: Any = type(value)
-    name = form.__name__
+    struct_type: Any = type(value)
+    name = struct_type.__name__
     field_hashes = {}
-    for attribute, field, bits, is_container in _fields(form):
+    for attribute, field, bits, is_container in _fields(struct_type):
         item = getattr(value, attribute)
         if item or (name, field) not in AFTER_1_16:  # other entries keep the hash that Consul 1.16 gives them
             field_hashes[field] = 0 if item is None and is_container else hash_value(item, bits)
-    if name in WITH_ENTERPRISE_META or name.endswith("ConfigEntry"):
+    if name in ENTERPRISE_META_STRUCTS or name.endswith("ConfigEntry"):
         field_hashes["EnterpriseMeta"] = hash_struct("EnterpriseMeta")
     if name == "ProxyConfigEntry":  # Consul fills this field in after it has hashed the entry
         field_hashes["Protocol"] = hash_value("")
@@ -89,7 +89,7 @@ def _hash_fields(value: Any) -> int:
 
 
 @cache
-def _fields(form: Any) -> list[tuple[str, str, int, bool]]:
+def _fields(struct_type: Any) -> list[tuple[str, str, int, bool]]:
     return [
         (
             field.name,
@@ -97,6 +97,6 @@ def _fields(form: Any) -> list[tuple[str, str, int, bool]]:
             32 if field.type == "Float32" else field.metadata.get("bits", 64),
             str(field.type).startswith(("tuple", "Mapping", "bytes")),
         )
-        for field in fields(form)
+        for field in fields(struct_type)
         if field.metadata["wire"] not in IGNORED_FIELDS
     ]

@@ -66,8 +66,8 @@ def to_plain_values(block: Block) -> dict[str, Any]:
             for label in reversed(item.keys[1:]):
                 value = [{label: value}] if isinstance(value, list) else [{label: [value]}]
             value = value if isinstance(value, list) else [value]
-            before = result.get(key)
-            result[key] = [*before, *value] if isinstance(before, list) else value
+            existing_value = result.get(key)
+            result[key] = [*existing_value, *value] if isinstance(existing_value, list) else value
         else:
             result[key] = value
     return result
@@ -252,22 +252,22 @@ class _Parser:
         if match is None:
             raise self.fail("illegal char escape")
         self.at = match.end()
-        letter, octal, byte, short, long = match.groups()
+        letter, octal, hex_byte, short_unicode, long_unicode = match.groups()
         if letter is not None:
             return _ESCAPE_VALUES[letter]
-        code = int(octal, 8) if octal is not None else int(byte or short or long, 16)
-        if code > 0x10FFFF or 0xD800 <= code <= 0xDFFF:
+        code_point = int(octal, 8) if octal is not None else int(hex_byte or short_unicode or long_unicode, 16)
+        if code_point > 0x10FFFF or 0xD800 <= code_point <= 0xDFFF:
             raise self.fail("illegal char escape: invalid Unicode code point", match.start())
-        return chr(code)
+        return chr(code_point)
 
     def interpolation(self, start: int) -> str:
-        begin, braces = self.at, 0
+        start_offset, brace_depth = self.at, 0
         for position in range(self.at, len(self.text)):
             character = self.text[position]
-            braces += (character == "{") - (character == "}")
-            if character == "}" and braces == 0:
+            brace_depth += (character == "{") - (character == "}")
+            if character == "}" and brace_depth == 0:
                 self.at = position + 1
-                return self.text[begin : self.at]
+                return self.text[start_offset : self.at]
         raise self.fail("literal not terminated", start)
 
     def heredoc(self) -> str:

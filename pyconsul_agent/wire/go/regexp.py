@@ -22,12 +22,12 @@ An expression of this size compiles in at most 0.1 s.
 """
 UNICODE_CLASS_SIZE = 32
 """The size charged for a class such as `\\pL`, for which RE2 needs a thousand instructions."""
-MEMORY_BYTES = 128 * 1024
+BASE_MEMORY_BYTES = 128 * 1024
 MEMORY_BYTES_PER_SIZE = 768
-"""The memory that RE2 may use per unit of expression size, on top of `MEMORY_BYTES`. The total is at most 3.2 MiB."""
+"""RE2's memory per unit of expression size, on top of `BASE_MEMORY_BYTES`. The total is at most 3.2 MiB."""
 SMALL_SIZE_MAX = 256
-SMALL_KEPT_MAX = 128
-LARGE_KEPT_MAX = 4
+SMALL_CACHE_SIZE = 128
+LARGE_CACHE_SIZE = 4
 """The number of large compiled expressions to cache. All cached expressions together use at most 53 MiB."""
 
 STEPS_MAX = 1 << 22
@@ -90,7 +90,7 @@ def compile_regexp(text: str, *, groups: bool = False) -> Regexp:
     return (_compile_small if size <= SMALL_SIZE_MAX else _compile_large)(text, size, width, groups)
 
 
-@lru_cache(SMALL_KEPT_MAX)
+@lru_cache(SMALL_CACHE_SIZE)
 def re2_syntax_error(text: str) -> str | None:
     """Return the syntax error that RE2 itself, and therefore Envoy, finds in an expression, or None.
 
@@ -102,7 +102,7 @@ def re2_syntax_error(text: str) -> str | None:
         return None
     options = re2.Options()
     options.log_errors = False
-    options.max_mem = MEMORY_BYTES  # RE2 parses first, and then gives up early on a large expression
+    options.max_mem = BASE_MEMORY_BYTES  # RE2 parses first, and then gives up early on a large expression
     try:
         re2.compile(_encode_utf8(text), options)
     except re2.error as error:
@@ -124,17 +124,17 @@ def _encode_utf8(text: str) -> bytes:
         return _SURROGATE_PATTERN.sub("\ufffd", text).encode()
 
 
-def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
+def _compile(text: str, size: int, width: int, captures_groups: bool) -> Regexp:
     import re2
 
-    if invalid := _SURROGATE_PATTERN.search(text):
-        raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[invalid.start() :]}`")
+    if surrogate_match := _SURROGATE_PATTERN.search(text):
+        raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[surrogate_match.start() :]}`")
     if size > SIZE_MAX:
         raise BadRegexp(_too_large_message(text))
     options = re2.Options()
     options.log_errors = False
-    options.never_capture = not groups
-    options.max_mem = MEMORY_BYTES + MEMORY_BYTES_PER_SIZE * size
+    options.never_capture = not captures_groups
+    options.max_mem = BASE_MEMORY_BYTES + MEMORY_BYTES_PER_SIZE * size
     try:
         return Regexp(re2.compile(text.encode(), options), size, width)
     except re2.error as error:
@@ -143,8 +143,8 @@ def _compile(text: str, size: int, width: int, groups: bool) -> Regexp:
         re2.purge()  # the library's cache limits entries, not bytes
 
 
-_compile_small = lru_cache(SMALL_KEPT_MAX)(_compile)
-_compile_large = lru_cache(LARGE_KEPT_MAX)(_compile)
+_compile_small = lru_cache(SMALL_CACHE_SIZE)(_compile)
+_compile_large = lru_cache(LARGE_CACHE_SIZE)(_compile)
 
 _GO_MESSAGES = {
     "missing ]": "missing closing ]",
@@ -184,15 +184,15 @@ REPEAT_MAX = 1000
 """RE2's limit on counted repeats. RE2 itself reports the error for larger counts."""
 
 
-@lru_cache(SMALL_KEPT_MAX)
+@lru_cache(SMALL_CACHE_SIZE)
 def _size_and_width(text: str) -> tuple[int, int]:
     """Return the size and width of an expression before RE2 compiles it. Syntax errors are left for RE2 to report.
 
     In a run of literals, the active positions cannot outnumber the occurrences of the run's first character.
     """
-    size, width, first = 0, 1, ""
+    size, width, first_literal = 0, 1, ""
     open_groups: list[tuple[int, int]] = []
-    before = size, width  # the totals before the element that a repeat operator would apply to
+    previous_totals = size, width  # the totals before the element that a repeat operator would apply to
     for token in _SYNTAX_TOKEN.finditer(text):
         kind, word = token.lastgroup, token[0]
         if word == r"\C":  # matches a single byte, which RE2 supports but Go does not
@@ -201,23 +201,23 @@ def _size_and_width(text: str) -> tuple[int, int]:
             open_groups.append((size, width))
             size += 1
         elif kind == "close":
-            before = open_groups.pop() if open_groups else before
+            previous_totals = open_groups.pop() if open_groups else previous_totals
         elif kind in ("least", "most"):
-            times = int(token["most"] or token["least"])
-            if 1 < times <= REPEAT_MAX and size <= SIZE_MAX:
-                size = before[0] + (size - before[0]) * times
-                width = before[1] + max(width - before[1], 1) * times
+            repeat_count = int(token["most"] or token["least"])
+            if 1 < repeat_count <= REPEAT_MAX and size <= SIZE_MAX:
+                size = previous_totals[0] + (size - previous_totals[0]) * repeat_count
+                width = previous_totals[1] + max(width - previous_totals[1], 1) * repeat_count
         elif kind == "operator":
             size, width = size + 1, width + 1
         elif kind == "literal":
-            before = size, width
-            first = first or word.casefold()
-            size, width = size + 1, width + (word.casefold() == first)
+            previous_totals = size, width
+            first_literal = first_literal or word.casefold()
+            size, width = size + 1, width + (word.casefold() == first_literal)
         elif kind != "flags" and word != r"\Q\E":
-            before = size, width
-            classes = word.count(r"\p") + word.count(r"\P")
-            size += len(word) if kind == "quoted" else UNICODE_CLASS_SIZE * classes or 1
-            width += len(word) if kind == "quoted" else 1 + 4 * classes
+            previous_totals = size, width
+            unicode_class_count = word.count(r"\p") + word.count(r"\P")
+            size += len(word) if kind == "quoted" else UNICODE_CLASS_SIZE * unicode_class_count or 1
+            width += len(word) if kind == "quoted" else 1 + 4 * unicode_class_count
         if kind != "literal":
-            first = ""
+            first_literal = ""
     return size, width
