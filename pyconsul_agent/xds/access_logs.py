@@ -48,9 +48,11 @@ def _access_logger(name: str, config: AccessLogsConfig) -> Document:
     sink = config.type or "stdout"
     if sink not in EXTENSION_TYPE_BY_SINK:
         raise ValueError(f'unknown type of access log "{sink}"')
-    form: Document = {"json_format": parse_object(config.json_format) if config.json_format else DEFAULT_FORMAT}
+    log_format: Document = {"json_format": parse_object(config.json_format) if config.json_format else DEFAULT_FORMAT}
     if config.text_format and not config.json_format:
-        form = {"text_format_source": {"inline_string": config.text_format.removesuffix("\n") + "\n"}}
+        log_format = {"text_format_source": {"inline_string": config.text_format.removesuffix("\n") + "\n"}}
     return extension(
-        name, EXTENSION_TYPE_BY_SINK[sink], {"log_format": form, **({"path": config.path} if sink == "file" else {})}
+        name,
+        EXTENSION_TYPE_BY_SINK[sink],
+        {"log_format": log_format, **({"path": config.path} if sink == "file" else {})},
     )

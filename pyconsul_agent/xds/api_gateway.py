@@ -50,13 +50,15 @@ class PortListeners(Record):
 
 def group_by_port(gateway: APIGateway) -> list[PortListeners]:
     """Group the listeners by port. Routes come oldest first."""
-    by_number: dict[int, list[APIGatewayListener]] = {}
+    listeners_by_port: dict[int, list[APIGatewayListener]] = {}
     for listener in gateway.entry.listeners or ():
-        by_number.setdefault(listener.port, []).append(listener)
+        listeners_by_port.setdefault(listener.port, []).append(listener)
     ports = []
-    for number, sharing in by_number.items():
-        routes = {route.name: route for listener in sharing for route in gateway.routes[listener.name]}
-        ports.append(PortListeners(number, sharing, sorted(routes.values(), key=lambda route: route.create_index)))
+    for number, same_port_listeners in listeners_by_port.items():
+        routes = {route.name: route for listener in same_port_listeners for route in gateway.routes[listener.name]}
+        ports.append(
+            PortListeners(number, same_port_listeners, sorted(routes.values(), key=lambda route: route.create_index))
+        )
     return ports
 
 
@@ -70,14 +72,14 @@ def route_upstreams(gateway: APIGateway) -> list[Upstream]:
         if port.has_conflict:
             continue
         for service in (backend for route in port.routes for backend in route_services(route)):
-            of_service = limits_by_service.setdefault(service.name, [])
+            service_limits = limits_by_service.setdefault(service.name, [])
             if isinstance(service, HTTPService) and service.limits is not None:
-                of_service.append(service.limits)
+                service_limits.append(service.limits)
     upstreams = []
-    for name, of_service in limits_by_service.items():
+    for name, service_limits in limits_by_service.items():
         limits = {}
         for key in LIMIT_FIELDS:
-            values = [value for service in of_service if (value := getattr(service, key))]
+            values = [value for service in service_limits if (value := getattr(service, key))]
             if value := min(values, default=getattr(gateway.entry.defaults, key, None)):
                 limits[key] = value
         upstreams.append(Upstream(destination_name=name, config={"limits": limits}))
@@ -100,7 +102,7 @@ def route_table(snapshot: ProxySnapshot, port: PortListeners, report: Callable[[
 
 
 def listeners_and_secrets(
-    snapshot: ProxySnapshot, port: PortListeners, review: int
+    snapshot: ProxySnapshot, port: PortListeners, file_reload_count: int
 ) -> tuple[list[Document], list[Document]]:
     """Build the port's listener on each address of the gateway, and its certificates. Raises ValueError."""
     if not port.routes:
@@ -114,11 +116,13 @@ def listeners_and_secrets(
     certificates = _certificates(snapshot, port)
     if forward is None or certificates is None:
         return [], []
-    secrets = [_secret(certificate, review) for certificate in certificates]
+    secrets = [_secret(certificate, file_reload_count) for certificate in certificates]
     chains = [{"filters": [forward], "transport_socket": _transport_socket(snapshot, port, secrets)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
-    places = (elements.address(host, port.number) for host in hosts)
-    return [listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in places], secrets
+    socket_addresses = (elements.address(host, port.number) for host in hosts)
+    return [
+        listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in socket_addresses
+    ], secrets
 
 
 def _require_known_fields(snapshot: ProxySnapshot, port: PortListeners) -> None:
@@ -127,11 +131,11 @@ def _require_known_fields(snapshot: ProxySnapshot, port: PortListeners) -> None:
     It may be a restriction, such as a listener's JWT policy.
     """
     assert snapshot.api_gateway is not None
-    unknown = unserved_features(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
+    unknown_features = unserved_features(replace(snapshot.api_gateway.entry, listeners=tuple(port.listeners)))
     if port.protocol == "tcp":
-        unknown += [part for route in port.routes for part in unserved_features(route)]
-    if unknown:
-        raise ValueError(f"{unknown[0]} cannot be honored, so the port is closed")
+        unknown_features += [part for route in port.routes for part in unserved_features(route)]
+    if unknown_features:
+        raise ValueError(f"{unknown_features[0]} cannot be honored, so the port is closed")
 
 
 def _http_filter(snapshot: ProxySnapshot, port: PortListeners) -> Document:
@@ -167,22 +171,22 @@ def _tcp_filter(snapshot: ProxySnapshot, port: PortListeners) -> tuple[str, Docu
 def _certificates(snapshot: ProxySnapshot, port: PortListeners) -> list[Certificate] | None:
     """Return the port's certificates, or None while one is being looked up. The port never opens without them."""
     assert snapshot.api_gateway is not None
-    by_reference = snapshot.api_gateway.certificates
+    certificates_by_reference = snapshot.api_gateway.certificates
     references = dict.fromkeys(
         reference for listener in port.listeners for reference in listener.tls.certificates or ()
     )
     for reference in references:
-        if reference not in by_reference and not snapshot.is_complete:
+        if reference not in certificates_by_reference and not snapshot.is_complete:
             return None
-        if reference not in by_reference:
+        if reference not in certificates_by_reference:
             raise ValueError(f"{reference.kind} {reference.name} is not available")
-        if by_reference[reference].private_key == HIDDEN_KEY:
+        if certificates_by_reference[reference].private_key == HIDDEN_KEY:
             raise ValueError(f"the gateway's token is not allowed to read the private key of {reference.name}")
-    return [by_reference[reference] for reference in references]
+    return [certificates_by_reference[reference] for reference in references]
 
 
-def _secret(certificate: Certificate, review: int) -> Document:
-    """Build the secret of a certificate. For files, each `review` makes Envoy read them again.
+def _secret(certificate: Certificate, file_reload_count: int) -> Document:
+    """Build the secret of a certificate. For files, each `file_reload_count` makes Envoy read them again.
 
     Envoy watches only for files that are moved into place, so it misses replaced symlinks and overwritten files. It
     also ignores a secret that equals the last one, even if it rejected that one. The path therefore alternates between
@@ -191,7 +195,7 @@ def _secret(certificate: Certificate, review: int) -> Document:
     source, chain = "inline_string", certificate.certificate
     if isinstance(certificate, FileSystemCertificateConfigEntry):
         source = "filename"
-        if review % 2:
+        if file_reload_count % 2:
             directory, slash, name = chain.rpartition("/")
             chain = f"{directory}{slash}./{name}"
     pair = {"certificate_chain": {source: chain}, "private_key": {source: certificate.private_key}}

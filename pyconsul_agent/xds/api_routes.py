@@ -52,7 +52,7 @@ def virtual_hosts(
     listener: APIGatewayListener, routes: Sequence[HTTPRouteConfigEntry], chains: Chains, report: ReportProblem
 ) -> list[Document]:
     """Build one virtual host for each host name. Of two matches with the same rank, the earlier one wins."""
-    by_host: dict[str, list[_Matcher]] = {}
+    matchers_by_host: dict[str, list[_Matcher]] = {}
     for route in routes:
         if problem := next(envoy_routes.host_problems(route), None):
             report(f"http-route {route.name}: {problem}")
@@ -61,12 +61,12 @@ def virtual_hosts(
         for problem in problems:
             report(f"http-route {route.name}: {problem}")
         for host in route_hosts(route, listener):
-            by_host.setdefault(host, []).extend(matchers)
+            matchers_by_host.setdefault(host, []).extend(matchers)
     hosts = []
     # Envoy has to compare ports if any host has one. The other hosts must then still match with every port, which
     # Envoy tries after the exact domains.
-    port = WILDCARD if any(":" in host for host in by_host) else listener.port
-    for host, matchers in sorted(by_host.items()):
+    port = WILDCARD if any(":" in host for host in matchers_by_host) else listener.port
+    for host, matchers in sorted(matchers_by_host.items()):
         domains = [host] if host == WILDCARD or ":" in host else [host, f"{host}:{port}"]
         rows = [row for matcher in sorted(matchers, key=_Matcher.rank) for row in matcher.rows]
         hosts.append({"name": host, "domains": domains, "routes": rows})
@@ -79,16 +79,18 @@ def _build_matchers(route: HTTPRouteConfigEntry, chains: Chains) -> tuple[list[_
     Leaving the rule out would pass its requests to another rule with a shorter prefix.
     """
     # An unknown field may be a restriction, such as a JWT filter.
-    unknown = unserved_features(replace(route, rules=None))
-    problems = [f"{part} cannot be honored, so the route is closed" for part in unknown]
+    unknown_features = unserved_features(replace(route, rules=None))
+    problems = [f"{part} cannot be honored, so the route is closed" for part in unknown_features]
     matchers = []
     for position, rule in enumerate(route.rules or ()):
         causes = list(envoy_routes.rule_problems(rule))
         causes += [
-            f"{part} cannot be honored" for part in unserved_features(replace(route, rules=(rule,))) if not unknown
+            f"{part} cannot be honored"
+            for part in unserved_features(replace(route, rules=(rule,)))
+            if not unknown_features
         ]
         problems += [f"Rule[{position}] is closed: {cause}" for cause in causes]
-        usable_chains = {} if unknown or causes else chains
+        usable_chains = {} if unknown_features or causes else chains
         matchers += [
             _Matcher(match, _routes_for_match(rule, match, usable_chains, problems.append))
             for match in rule.matches or (ANY_REQUEST,)
@@ -109,7 +111,7 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
     """Build the routes for one match. Every request that matches is handled by them, even if only with a 503."""
     condition = _route_match(match)
     services = [service for service in rule.services or () if service.weight > 0] or rule.services or ()
-    shares = []
+    weighted_routes = []
     for service in services:
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
@@ -117,12 +119,12 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
                 rows = merge_router_routes(condition, _merge_filters(rule, service), _http_routes(chains[service.name]))
             except ValueError as error:
                 report(f"service {service.name}: {error}")
-        shares.append((max(service.weight, 1), rows))
-    if not shares:
+        weighted_routes.append((max(service.weight, 1), rows))
+    if not weighted_routes:
         return [{"match": condition, **UNAVAILABLE}]
-    if len(shares) == 1:
-        return shares[0][1]
-    return _as_weighted_clusters(shares) or _fractional_routes(shares)
+    if len(weighted_routes) == 1:
+        return weighted_routes[0][1]
+    return _as_weighted_clusters(weighted_routes) or _fractional_routes(weighted_routes)
 
 
 def _http_routes(chain: CompiledDiscoveryChain) -> list[Document]:
@@ -178,8 +180,8 @@ def _merge_filters(rule: HTTPRouteRule, service: HTTPService) -> ServiceRouteDes
     )
 
 
-def _merge_header_modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
-    filters = [modifier for filter_list in lists for modifier in filter_list or ()]
+def _merge_header_modifiers(*filter_lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHeaderModifiers:
+    filters = [modifier for filter_list in filter_lists for modifier in filter_list or ()]
     return HTTPHeaderModifiers(
         add={name.lower(): value for modifier in filters for name, value in (modifier.add or {}).items()},
         set={name.lower(): value for modifier in filters for name, value in (modifier.set or {}).items()},
@@ -190,37 +192,37 @@ def _merge_header_modifiers(*lists: Iterable[HTTPHeaderFilter] | None) -> HTTPHe
 # --- several services -------------------------------------------------------------------------------------------
 
 
-def _as_weighted_clusters(shares: Sequence[tuple[int, list[Document]]]) -> list[Document] | None:
+def _as_weighted_clusters(weighted_routes: Sequence[tuple[int, list[Document]]]) -> list[Document] | None:
     """Combine the services into one route. Return None if they differ in more than their clusters and headers."""
-    if any(len(rows) != 1 or "route" not in rows[0] for _, rows in shares):
+    if any(len(rows) != 1 or "route" not in rows[0] for _, rows in weighted_routes):
         return None
-    total = sum(weight for weight, _ in shares)
-    clusters, rests = [], []
-    for weight, (row,) in shares:
+    total = sum(weight for weight, _ in weighted_routes)
+    clusters, base_routes = [], []
+    for weight, (row,) in weighted_routes:
         action = dict(row["route"])
         name, split = action.pop("cluster", None), action.pop("weighted_clusters", None)
-        rests.append({"match": row["match"], "route": action})
+        base_routes.append({"match": row["match"], "route": action})
         targets = split["clusters"] if split else [{"name": name, "weight": 1}]
         inner_total = sum(target["weight"] for target in targets)
         for target in targets:
-            share = round(WEIGHT_SUM * weight * target["weight"] / (total * inner_total))
-            clusters.append({"name": target["name"], "weight": max(share, 1), **header_fields(row, target)})
-    if any(rest != rests[0] for rest in rests):
+            scaled_weight = round(WEIGHT_SUM * weight * target["weight"] / (total * inner_total))
+            clusters.append({"name": target["name"], "weight": max(scaled_weight, 1), **header_fields(row, target)})
+    if any(base_route != base_routes[0] for base_route in base_routes):
         return None
-    return [{**rests[0], "route": {**rests[0]["route"], "weighted_clusters": {"clusters": clusters}}}]
+    return [{**base_routes[0], "route": {**base_routes[0]["route"], "weighted_clusters": {"clusters": clusters}}}]
 
 
-def _fractional_routes(shares: Sequence[tuple[int, list[Document]]]) -> list[Document]:
+def _fractional_routes(weighted_routes: Sequence[tuple[int, list[Document]]]) -> list[Document]:
     """Give each service its own routes, which match only a fraction of the requests.
 
     Envoy draws one random number for a request and compares it with the fraction of every route. So the fractions are
     cumulative, and the last service takes the rest.
     """
-    total = sum(weight for weight, _ in shares)
+    total = sum(weight for weight, _ in weighted_routes)
     fractional_rows: list[Document] = []
     cumulative_weight = 0
-    for weight, rows in shares[:-1]:
+    for weight, rows in weighted_routes[:-1]:
         cumulative_weight += weight
         fraction = {"default_value": {"numerator": MILLION * cumulative_weight // total, "denominator": "MILLION"}}
         fractional_rows += [{**row, "match": {**row["match"], "runtime_fraction": fraction}} for row in rows]
-    return fractional_rows + shares[-1][1]
+    return fractional_rows + weighted_routes[-1][1]

@@ -40,22 +40,26 @@ def merge_router_routes(
 
     The gateway's timeouts and retries replace those of the router. Its header changes come before the router's.
     """
-    handling = {name: value for name, value in outbound.route_action_fields(filters).items() if value is not None}
+    action_fields = {name: value for name, value in outbound.route_action_fields(filters).items() if value is not None}
     rows = []
-    for inner in inner_rows:
-        headers = _header_conditions(inner["match"].get("headers", ()), filters.request_headers)
+    for inner_route in inner_rows:
+        headers = _header_conditions(inner_route["match"].get("headers", ()), filters.request_headers)
         if headers is None:
             continue
-        path = _join_paths(match, filters.prefix_rewrite, inner["match"], inner["route"].get("prefix_rewrite") or "")
+        path = _join_paths(
+            match, filters.prefix_rewrite, inner_route["match"], inner_route["route"].get("prefix_rewrite") or ""
+        )
         if path is None:
             continue
         joined_match = {
             **path.match,
             "headers": [*match["headers"], *headers, *path.conditions],
-            "query_parameters": [*match["query_parameters"], *inner["match"].get("query_parameters", ())],
+            "query_parameters": [*match["query_parameters"], *inner_route["match"].get("query_parameters", ())],
         }
-        action = {**inner["route"], **handling, "prefix_rewrite": None, **path.rewrite}
-        rows.append({"match": joined_match, "route": action, **header_fields(elements.header_changes(filters), inner)})
+        action = {**inner_route["route"], **action_fields, "prefix_rewrite": None, **path.rewrite}
+        rows.append(
+            {"match": joined_match, "route": action, **header_fields(elements.header_changes(filters), inner_route)}
+        )
         if joined_match == match:
             return rows  # this route matches all requests
     return [*rows, {"match": match, **UNAVAILABLE}]
@@ -64,17 +68,19 @@ def merge_router_routes(
 def header_fields(first: Document, second: Document) -> Document:
     """Merge the header changes of two routes or clusters, as if the second were applied after the first."""
     fields: Document = {}
-    for side in ("request", "response"):
-        add, remove = f"{side}_headers_to_add", f"{side}_headers_to_remove"
-        removed_names = {name.lower() for name in second.get(remove, ())}
+    for direction in ("request", "response"):
+        add_key, remove_key = f"{direction}_headers_to_add", f"{direction}_headers_to_remove"
+        removed_names = {name.lower() for name in second.get(remove_key, ())}
         removed_names |= {
             header["header"]["key"].lower()
-            for header in second.get(add, ())
+            for header in second.get(add_key, ())
             if header["append_action"] == "OVERWRITE_IF_EXISTS_OR_ADD"
         }
-        kept_headers = [header for header in first.get(add, ()) if header["header"]["key"].lower() not in removed_names]
-        fields[add] = [*kept_headers, *second.get(add, ())]
-        fields[remove] = [*first.get(remove, ()), *second.get(remove, ())]
+        kept_headers = [
+            header for header in first.get(add_key, ()) if header["header"]["key"].lower() not in removed_names
+        ]
+        fields[add_key] = [*kept_headers, *second.get(add_key, ())]
+        fields[remove_key] = [*first.get(remove_key, ()), *second.get(remove_key, ())]
     return fields
 
 
@@ -91,7 +97,7 @@ def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifi
     added_headers, removed_names = changes.add or {}, changes.remove or ()
     fixed_values: dict[str, str | None] = {name: added_headers.get(name) for name in removed_names}
     fixed_values |= changes.set or {}
-    remaining = []
+    remaining_conditions = []
     for condition in conditions:
         name = condition["name"].lower()
         if name in fixed_values:
@@ -102,8 +108,8 @@ def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifi
         elif name in added_headers and condition.get("invert_match"):
             return None
         else:
-            remaining.append(condition)
-    return remaining
+            remaining_conditions.append(condition)
+    return remaining_conditions
 
 
 def _header_matches(condition: Document, value: str | None) -> bool:
@@ -153,23 +159,23 @@ def _join_below_prefix(prefix: str, rewrite: str, inner: Document, inner_rewrite
     field = "prefix" if "prefix" in inner else "path"
     if not _fold_case(inner, inner[field]).startswith(_fold_case(inner, rewritten_prefix)):
         return None
-    rest = inner[field][len(rewritten_prefix) :]
-    action = _rewrite_fields(inner_rewrite or (rewrite and rewrite + rest))
+    path_suffix = inner[field][len(rewritten_prefix) :]
+    action = _rewrite_fields(inner_rewrite or (rewrite and rewrite + path_suffix))
     if inner.get("case_sensitive") is False:
         if rewrite and not inner_rewrite:  # the rest must keep the client's letter case
             action = _prefix_replacement(re.escape(prefix), rewrite)
         return _JoinedPath(
-            {field: prefix + rest, "case_sensitive": False}, action, [_path_header_matcher({"prefix": prefix})]
+            {field: prefix + path_suffix, "case_sensitive": False}, action, [_path_header_matcher({"prefix": prefix})]
         )
-    return _JoinedPath({field: prefix + rest}, action)
+    return _JoinedPath({field: prefix + path_suffix}, action)
 
 
 def _regex_below_prefix(prefix: str, rewritten_prefix: str, regex: str) -> _JoinedPath | None:
     if rewritten_prefix == prefix:
         return _JoinedPath({"safe_regex": {"regex": regex}}, {}, [_path_header_matcher({"prefix": prefix})])
-    literal, rest = elements.split_literal_prefix(regex)
+    literal, regex_suffix = elements.split_literal_prefix(regex)
     if literal.startswith(rewritten_prefix):
-        outer_regex = re.escape(prefix + literal[len(rewritten_prefix) :]) + rest
+        outer_regex = re.escape(prefix + literal[len(rewritten_prefix) :]) + regex_suffix
         return _JoinedPath(
             {"safe_regex": {"regex": outer_regex}}, _prefix_replacement(re.escape(prefix), rewritten_prefix)
         )

@@ -81,8 +81,10 @@ def listener_and_routes(
         forward = outbound.tcp_filter(snapshot, upstreams[0].upstream, upstreams[0].chain)
         chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, listener_config)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
-    places = (elements.address(host, listener_config.port) for host in hosts)
-    return [listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in places], tables
+    socket_addresses = (elements.address(host, listener_config.port) for host in hosts)
+    return [
+        listeners.listener(snapshot.service, name, address, "OUTBOUND", chains) for address in socket_addresses
+    ], tables
 
 
 def _http(
@@ -149,8 +151,10 @@ def _service_domains(upstreams: Sequence[ResolvedUpstream]) -> dict[str, list[st
     }
     for upstream in definitions:
         hosts = upstream.ingress_hosts or (f"{upstream.destination_name}.ingress.*",)
-        with_port = (f"{host}:{upstream.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD)
-        domains[upstream.destination_name] += _claim_new_hosts([*hosts, *with_port], seen_hosts)
+        hosts_with_port = (
+            f"{host}:{upstream.local_bind_port}" for host in hosts if ":" not in host and host != WILDCARD
+        )
+        domains[upstream.destination_name] += _claim_new_hosts([*hosts, *hosts_with_port], seen_hosts)
     return domains
 
 

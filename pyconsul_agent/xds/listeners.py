@@ -93,5 +93,5 @@ def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
         addresses.append((name, block.text("address"), block.number("port") or 0))
     if not addresses:
         raise ValueError("envoy_gateway_no_default_bind leaves the gateway without an address")
-    first = {(host, port): name for name, host, port in sorted(addresses, reverse=True)}
-    return sorted((name, host, port) for (host, port), name in first.items())
+    names_by_address = {(host, port): name for name, host, port in sorted(addresses, reverse=True)}
+    return sorted((name, host, port) for (host, port), name in names_by_address.items())

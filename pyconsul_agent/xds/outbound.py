@@ -72,8 +72,10 @@ def listener(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscove
         if not re.fullmatch(r"0?[0-7]{1,3}", mode):
             raise ValueError("local_bind_socket_mode must be octal, such as 0600")
         address = {"pipe": {"path": upstream.local_bind_socket_path, "mode": int(mode, 8)}}
-    balance = Settings(upstream.config).text("balance_outbound_connections")
-    return listeners.listener(snapshot.service, name, address, "OUTBOUND", [{"filters": [forward]}], balance=balance)
+    balance_mode = Settings(upstream.config).text("balance_outbound_connections")
+    return listeners.listener(
+        snapshot.service, name, address, "OUTBOUND", [{"filters": [forward]}], balance=balance_mode
+    )
 
 
 def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
@@ -141,13 +143,13 @@ def _forwarding_action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) 
     hash_policy = hash_policies(node.load_balancer)
     if not node.splits:
         return {"cluster": cluster_name(chain, node), "hash_policy": hash_policy}
-    shares = [
+    weighted_clusters = [
         {"name": cluster_name(chain, (chain.nodes or {})[split.next_node]), "weight": weight}
         | elements.header_changes(split.definition or ServiceSplit())
         for split in node.splits
         if (weight := round(split.weight * 100))
     ]
-    return {"weighted_clusters": {"clusters": shares}, "hash_policy": hash_policy}
+    return {"weighted_clusters": {"clusters": weighted_clusters}, "hash_policy": hash_policy}
 
 
 def _hash_source(policy: HashPolicy) -> Document | None:
@@ -164,17 +166,20 @@ def _hash_source(policy: HashPolicy) -> Document | None:
 
 def route_action_fields(destination: ServiceRouteDestination) -> Document:
     """Return the fields of a route's action for its rewrite, timeouts and retries."""
-    codes = list(destination.retry_on_status_codes or ())
-    causes = [*(destination.retry_on or ()), *(["connect-failure"] if destination.retry_on_connect_failure else [])]
-    causes += ["retriable-status-codes"] if codes else []
-    retries = {
-        "retry_on": ",".join(dict.fromkeys(causes)),
+    status_codes = list(destination.retry_on_status_codes or ())
+    retry_conditions = [
+        *(destination.retry_on or ()),
+        *(["connect-failure"] if destination.retry_on_connect_failure else []),
+    ]
+    retry_conditions += ["retriable-status-codes"] if status_codes else []
+    retry_policy = {
+        "retry_on": ",".join(dict.fromkeys(retry_conditions)),
         "num_retries": destination.num_retries or None,
-        "retriable_status_codes": codes,
+        "retriable_status_codes": status_codes,
     }
     return {
         "prefix_rewrite": destination.prefix_rewrite or None,
         "timeout": max(destination.request_timeout, 0) if destination.request_timeout else None,
         "idle_timeout": max(destination.idle_timeout, 0) if destination.idle_timeout else None,
-        "retry_policy": retries if causes or destination.num_retries else None,
+        "retry_policy": retry_policy if retry_conditions or destination.num_retries else None,
     }

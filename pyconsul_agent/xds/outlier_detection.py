@@ -31,7 +31,7 @@ def for_gateways(passive_check: Settings, gateways: Sequence[Document], *, can_f
     """Return the outlier detection for endpoints that are mesh gateways. Explicit settings win. Raises ValueError."""
     detection = for_instances(passive_check)
     if detection["max_ejection_percent"] is None:
-        detection["max_ejection_percent"] = 100 if can_fail_over else _all_but_one_percent(gateways)
+        detection["max_ejection_percent"] = 100 if can_fail_over else _max_ejection_percent(gateways)
     if detection["consecutive_5xx"] is None and detection["enforcing_consecutive_5xx"] is None:
         # A 500 comes from the application, so the path works. Count only 502, 503, 504 and failed connections.
         detection |= {"enforcing_consecutive_5xx": 0, "enforcing_consecutive_gateway_failure": 100}
@@ -40,7 +40,7 @@ def for_gateways(passive_check: Settings, gateways: Sequence[Document], *, can_f
     return detection
 
 
-def _all_but_one_percent(gateways: Sequence[Document]) -> int:
+def _max_ejection_percent(gateways: Sequence[Document]) -> int:
     """Return the share that leaves one healthy gateway. Envoy counts unhealthy endpoints in the total."""
     spare_count = sum(gateway["health_status"] == "HEALTHY" for gateway in gateways) - 1
     return math.ceil(100 * spare_count / len(gateways)) if spare_count > 0 else 0

@@ -63,12 +63,12 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
         ]
         peer_intentions.sort(key=lambda intention: intention.action != "deny")
         if is_http:
-            of_peer = _restrict_policies(
+            peer_policies = _restrict_policies(
                 policies(peer_intentions, _match_forwarded), _gateway_conditions(trust, callers)
             )
         else:
-            of_peer = _restrict_policies(policies(peer_intentions), _origin_conditions(trust, callers))
-        all_policies |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in of_peer.items()}
+            peer_policies = _restrict_policies(policies(peer_intentions), _origin_conditions(trust, callers))
+        all_policies |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in peer_policies.items()}
     return {"action": "ALLOW", "policies": all_policies}
 
 

@@ -22,7 +22,7 @@ def name_tags(*, include_deprecated: bool, of_1_16: bool) -> Iterator[Document]:
     if of_1_16:
         pattern = rf"^cluster\.({LABEL}\.(?:{LABEL}\.)?({LABEL})\.external\.{LABEL}\.consul\.)"
         yield {"regex": pattern, "tag_name": "consul.destination.peer"}
-    for part, pattern in (_upstream_patterns_of_1_16() if of_1_16 else _upstream_patterns()).items():
+    for part, pattern in (_upstream_patterns_1_16() if of_1_16 else _upstream_patterns()).items():
         yield {"regex": rf"^(?:tcp|http)\.{pattern}", "tag_name": f"consul.upstream.{part}"}
     for part in (*CLUSTER_PARTS, *TARGET_PARTS) if include_deprecated else ():
         yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
@@ -35,7 +35,7 @@ def _upstream_patterns() -> dict[str, str]:
     }
 
 
-def _upstream_patterns_of_1_16() -> dict[str, str]:
+def _upstream_patterns_1_16() -> dict[str, str]:
     parts = ("service", "namespace", "partition", "datacenter")
     patterns = {}
     for part in parts:

@@ -28,15 +28,15 @@ OWN_LEAF, OWN_ROOTS = "leaf", "roots"
 def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> Document:
     """Return the TLS parameters, each from the first config that sets it. The minimum version defaults to 1.2."""
     present_configs = [config for config in configs if config is not None]
-    lowest = next((config.tls_min_version for config in present_configs if config.tls_min_version), "")
-    highest = next((config.tls_max_version for config in present_configs if config.tls_max_version), "")
+    min_version = next((config.tls_min_version for config in present_configs if config.tls_min_version), "")
+    max_version = next((config.tls_max_version for config in present_configs if config.tls_max_version), "")
     ciphers = next((config.cipher_suites for config in present_configs if config.cipher_suites), ())
-    if unknown := {lowest, highest}.difference(VERSIONS, [""]) | set(ciphers).difference(CIPHER_SUITES):
-        raise ValueError(f"unknown TLS version or cipher suite {min(unknown)}")
+    if unknown_values := {min_version, max_version}.difference(VERSIONS, [""]) | set(ciphers).difference(CIPHER_SUITES):
+        raise ValueError(f"unknown TLS version or cipher suite {min(unknown_values)}")
     return {
-        "tls_minimum_protocol_version": lowest or "TLSv1_2",
+        "tls_minimum_protocol_version": min_version or "TLSv1_2",
         # As a client, Envoy's maximum defaults to 1.2, which would conflict with a higher minimum.
-        "tls_maximum_protocol_version": highest or (lowest if lowest == "TLSv1_3" else None),
+        "tls_maximum_protocol_version": max_version or (min_version if min_version == "TLSv1_3" else None),
         "cipher_suites": [CIPHER_SUITES[cipher] for cipher in ciphers],
     }
 
