@@ -91,7 +91,7 @@ def test_lock_is_exclusive_and_reports_loss(client, admin):
         assert second.wait_lost(PATIENCE_S)
 
 
-def test_settings_follow_changes_and_refuse_hidden_keys(client, admin):
+def test_live_settings_track_changes_and_raise_on_denied_keys(client, admin):
     with client.live_settings(Shop, "shop") as settings:
         admin.kv.put("shop/capacity", "2")
         wait_for(lambda: settings.value.capacity == 2, "the new value")

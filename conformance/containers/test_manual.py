@@ -130,7 +130,7 @@ def test_compose_file_starts_cluster(round_):
 
 
 @pytest.mark.long
-def test_ui_login_works_in_secure_compose_started_after_plain_compose():
+def test_secure_compose_ui_login_works_after_plain_compose_run():
     with run_compose("compose.yml") as plain_compose:
         run([*plain_compose, "down"])
         with run_compose("compose.secure.yml"):

@@ -20,6 +20,6 @@ def test_sequence_responses_match_recording(name):
     assert list(unequal(answers, json.loads(recording.read_text()))) == [], sequence.about
 
 
-def test_every_recording_has_its_sequence():
+def test_no_recording_is_orphaned():
     """A renamed sequence leaves none behind."""
     assert {path.stem for path in sequences.RECORDINGS.glob("*.json")} <= set(sequences.list_names())

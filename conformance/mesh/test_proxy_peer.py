@@ -33,11 +33,11 @@ OTHER = {"ours": "real", "real": "ours"}
 PAYLOAD = bytes(range(251)) * 4000
 
 
-def test_both_proxies_work_with_pyconsul_agent(real: tuple[str, ...]) -> None:
+def test_consul_and_pyconsul_proxies_work_with_pyconsul_agent(real: tuple[str, ...]) -> None:
     _check_both_directions(real, OURS, "127.25.28.1")
 
 
-def test_both_proxies_work_with_consul_agent(real: tuple[str, ...]) -> None:
+def test_consul_and_pyconsul_proxies_work_with_consul_agent(real: tuple[str, ...]) -> None:
     _check_both_directions(real, real, "127.25.28.2")
 
 

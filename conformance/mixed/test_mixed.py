@@ -114,7 +114,7 @@ def test_consul_server_survives_loss_of_pyconsul_leader(start: Start, real: Prog
 
 
 @pytest.mark.process
-def test_consul_server_survives_leader_tracking_missing_services(start: Start, real: Program, net: str) -> None:
+def test_missing_service_tracking_does_not_crash_consul_server(start: Start, real: Program, net: str) -> None:
     """Consul before 1.9 crashes on system metadata, whether it was written before or after it joined."""
     our_servers = start_servers(start, OURS, [f"{net}.20", f"{net}.21"], "ours", FAST_TIMING_FLAG)
     settle(our_servers)

@@ -104,7 +104,7 @@ def test_dialer_learns_server_addresses_in_mixed_cluster(kind, sets_port, start,
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_client_agent_peers_through_other_implementation(kind, start, net, programs):
+def test_peering_works_with_mixed_consul_and_pyconsul_client_and_server(kind, start, net, programs):
     server = founder(start, programs[OTHER[kind]], "server", f"{net}.1")
     client = member(start, programs[kind], "client", f"{net}.2", server)
     peer_server = founder(start, OURS, "far", f"{net}.11")

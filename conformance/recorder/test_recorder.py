@@ -67,7 +67,7 @@ def test_cloud_auto_join_scenario_is_rejected_before_start(tmp_path):
     ("name", "width"),
     [("http/transcripts/kv/basic.json", http_scenarios.WIDTH), ("1.16/dns/cases/zone-apex.json", dns_scenarios.WIDTH)],
 )
-def test_new_recordings_have_the_layout_of_the_stored_ones(name, width):
+def test_new_recordings_match_stored_layout(name, width):
     stored_text = (GOLDEN / name).read_text()
     assert format_json(json.loads(stored_text), width) + "\n" == stored_text
 

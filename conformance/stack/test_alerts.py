@@ -49,7 +49,7 @@ def ntfy(lan):
     lan.provide("ntfy", program("ntfy"))
 
 
-def test_each_outage_is_one_incident_with_its_reason(ntfy, lived_in):
+def test_each_outage_opens_one_incident_with_its_cause(ntfy, lived_in):
     server, client = lived_in.servers[0], lived_in.client
     server.start("ntfy", "ntfy", "serve", f"--listen-http={NTFY}")
     for machine in lived_in.servers:

@@ -240,7 +240,7 @@ def test_request_data_is_never_reflected_as_html(agent):
     send_request("PUT", "/v1/agent/service/deregister/x")
 
 
-def test_tokens_and_control_characters_do_not_reach_the_log(agent):
+def test_log_omits_tokens_and_control_characters(agent):
     forged_line = "\r\n2026-01-01T00:00:00.000Z [ERROR] forged\x1b[31m"
     for target in ("/v1/kv/x?token=very-secret&index=abc", "/v1/kv/x?token=very-secret&acquire=x"):
         send_request("PUT", target, b"")

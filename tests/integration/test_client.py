@@ -246,7 +246,7 @@ async def test_lock_is_abandoned_when_watch_is_denied(consul):
             await asyncio.sleep(PATIENCE_S)
 
 
-async def test_instances_of_one_agent_are_found_by_dns_and_by_prepared_query(running):
+async def test_dns_and_prepared_query_resolve_all_instances_on_one_agent(running):
     async with running(), Consul(URL) as consul, contextlib.AsyncExitStack() as stack:
         places = {(HOST, port) for port in range(8001, 8006)}
         for _, port in places:

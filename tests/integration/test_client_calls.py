@@ -349,7 +349,7 @@ def test_node_in_maintenance_has_no_passing_instance(client):
     until(client, client.instances, "consul")
 
 
-def test_every_kind_of_check_is_registered_alone_and_with_a_service(client, url):
+def test_every_check_type_registers_as_node_and_service_check(client, url):
     agent_address = url.removeprefix("http://")
     rarely = {"interval": "1h", "timeout": 1.5, "failures_before_critical": 2}
     kinds = {

@@ -34,7 +34,7 @@ async def has_no_services(agent):
     return not await agent.client.agent.services()
 
 
-async def test_both_clients_read_from_the_next_agent_while_the_first_is_frozen(agents, monkeypatch):
+async def test_sync_and_async_reads_fail_over_from_frozen_agent(agents, monkeypatch):
     monkeypatch.setattr(failover, "FAILOVER_TIMEOUT_S", 0.2)
     home, other = agents
     await other.kv.put("color", "blue")
@@ -76,7 +76,7 @@ async def test_service_with_same_id_on_other_host_is_left_unchanged(agents):
     assert (await other.client.agent.services())["web"].address == "10.0.0.2"
 
 
-async def test_lock_waits_for_node_where_sessions_are_permitted(agents):
+async def test_lock_waits_for_agent_where_token_can_create_sessions(agents):
     home, other = agents
     rules = f'key "job" {{ policy = "write" }} session "{home.name}" {{ policy = "write" }}'
     await other.client.acl.create_policy("job", rules)

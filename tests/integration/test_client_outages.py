@@ -202,7 +202,7 @@ def test_invalid_token_file_keeps_last_token_and_logs_once(tmp_path, monkeypatch
     assert connection.headers["X-Consul-Token"] == "second"
 
 
-async def test_new_certificate_files_are_used_by_both_clients(tmp_path, monkeypatch):
+async def test_sync_and_async_clients_reload_certificate_files(tmp_path, monkeypatch):
     async def leader(request):
         return web.json_response("a")
 
@@ -242,7 +242,7 @@ async def test_new_certificate_files_are_used_by_both_clients(tmp_path, monkeypa
         ("http://user:pass,word@a", ["http://a"]),
     ],
 )
-def test_addresses_are_separated_by_commas(text, urls):
+def test_address_list_is_comma_separated(text, urls):
     connection = with_fallbacks({"CONSUL_HTTP_ADDR": text})
     assert [candidate.url for candidate in (connection, *connection.fallbacks)] == urls
 

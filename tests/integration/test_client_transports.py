@@ -150,7 +150,7 @@ async def test_connections_are_released_after_burst(connect, server, monkeypatch
     await until(lambda: len(server.open) <= lanes.IDLE_MAX + 1)
 
 
-async def test_watches_beyond_the_limit_poll_with_one_warning(connect, server, monkeypatch, caplog):
+async def test_excess_watches_fall_back_to_polling_and_warn_once(connect, server, monkeypatch, caplog):
     monkeypatch.setattr(delivery, "POLL_S", 0.01)
     client = connect(limits=Limits(watches=2))
     watches = [client.ask("GET", WATCH) for _ in range(2)]

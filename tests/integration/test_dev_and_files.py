@@ -39,7 +39,7 @@ def log_time_s(out: str, text: str) -> float:
     return int(match[1]) * 60 + float(match[2])
 
 
-def test_dev_agent_leads_immediately_and_leaves_no_files(make, tmp_path):
+def test_dev_agent_becomes_leader_immediately_and_leaves_no_files(make, tmp_path):
     agent = make("-dev", "-data-dir", "").start()
     assert agent.wait_leader() == f"{IP}:8300"
     for _ in range(2):

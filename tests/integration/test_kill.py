@@ -12,7 +12,7 @@ from tests.support.waiting import wait_for
 pytestmark = pytest.mark.process
 
 
-def test_no_acknowledged_write_is_lost_when_servers_are_killed_and_paused(tmp_path):
+def test_server_kills_and_pauses_lose_no_acknowledged_write(tmp_path):
     torture = Torture(tmp_path, seed=20260723, faults=5, writes=200, first_ip=31)
     try:
         history = torture.run()

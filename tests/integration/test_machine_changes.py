@@ -143,7 +143,7 @@ def test_repeated_upgrade_restarts_nothing(site):
     assert site.client.shown("MainPID") == before
 
 
-def test_client_keeps_address_and_services_after_new_bridges(site):
+def test_new_network_bridges_do_not_disrupt_restarted_client(site):
     for name, address in (("docker0", "172.17.0.1/16"), ("br0", "192.168.9.1/24")):
         site.client.ok(f"ip link add {name} up type bridge && ip address add {address} dev {name}")
     with site.assert_no_disruption("new bridges and a restart", site.client):
@@ -198,14 +198,14 @@ def test_server_needed_for_quorum_is_not_restarted(site):
     assert (result.returncode, site.first.shown("MainPID")) == (1, before)
 
 
-def test_rollback_to_0_3_0_works_on_changed_machines(site):
+def test_rollback_to_0_3_0_works_after_host_changes(site):
     for machine in reversed(site.members):
         with site.assert_no_disruption("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
 
 
-def test_client_is_promoted_and_departed_server_retired(site):
+def test_promoted_client_replaces_retired_server(site):
     for machine in site.members:
         machine.ok(f"sudo {CHECKOUT}/scripts/install")
     admin = site.first.ok("cat /var/lib/pyconsul/admin.token")

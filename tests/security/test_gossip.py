@@ -130,7 +130,7 @@ COUNTS = [
 
 @pytest.mark.parametrize(("nodes", "user_bytes"), COUNTS)
 @pytest.mark.parametrize("finish", [True, False])
-def test_push_pull_counts_are_not_trusted(agents, nodes, user_bytes, finish):
+def test_push_pull_with_bogus_counts_gets_no_reply(agents, nodes, user_bytes, finish):
     message = push_pull(nodes, user_bytes)
     assert len(message) <= 40, "what ends Consul 1.10.11 is as short as this"
     assert exchange(SERVER, message, finish=finish) == b""
@@ -140,7 +140,7 @@ def test_node_count_does_not_preallocate(agents):
     assert exchange(SERVER, push_pull(1_000_000, 20 * MIB)) == b""
 
 
-def test_concurrent_oversized_push_pulls_are_harmless(agents):
+def test_server_survives_concurrent_oversized_push_pulls(agents):
     sockets = []
     for _ in range(200):
         connection = dial(SERVER, LAN_PORT)
@@ -155,7 +155,7 @@ def test_concurrent_oversized_push_pulls_are_harmless(agents):
 
 
 @pytest.mark.parametrize("length", [-1, 20 * MIB + 1, 0x7FFFFFFF, 2**63 - 1])
-def test_user_message_length_is_not_trusted(agents, length):
+def test_user_message_with_bogus_length_closes_stream(agents, length):
     assert exchange(SERVER, b"\x08" + pack_fields(UserMsgLen=length), finish=False) == b""
 
 
@@ -370,7 +370,7 @@ def test_unencrypted_stream_gets_encrypted_error(agents, request_, error):
 
 
 @pytest.mark.parametrize("length", [0, 28, 20 * MIB + 1, 0xFFFFFFFF])
-def test_encrypted_stream_length_is_not_trusted(agents, length):
+def test_bogus_encrypted_stream_length_gets_no_plaintext_reply(agents, length):
     answer = exchange(SEALED, b"\x0a" + struct.pack(">I", length) + b"x" * 100)
     assert answer == b"" or answer[0] == 10
 
@@ -407,7 +407,7 @@ def test_stale_and_unknown_node_messages_are_ignored(agents, stranger, name):
 
 
 @pytest.mark.parametrize("kind", [Dead, Suspect])
-def test_accusations_against_local_agent_are_refuted(agents, stranger, kind):
+def test_agent_stays_alive_after_forged_suspect_or_dead_message(agents, stranger, kind):
     for incarnation in (1, 7, 1000):
         stranger.send(SERVER, encode_message(kind(incarnation, "server", "client")))
         assert stranger.is_answered(SERVER, "server")
@@ -433,7 +433,7 @@ def test_duplicate_event_is_delivered_once(agents, stranger):
     assert len(server.get("/v1/event/list?name=once")) <= 2, "the stranger's own copy, at most, but not five"
 
 
-def test_relays_do_not_amplify(agents, stranger):
+def test_relays_do_not_amplify_traffic(agents, stranger):
     """An indirect ping makes one small packet; nothing else goes where the stranger says."""
     host, port = stranger.socket.getsockname()
     inner = b"\x08" + bytes((3,)) + pack_fields(LTime=1, Name="x", Payload=b"x" * 400, CC=False)
@@ -451,7 +451,7 @@ def test_relays_do_not_amplify(agents, stranger):
 
 
 @pytest.mark.parametrize("own_id", [True, False])
-def test_name_stays_with_responding_address(agents, stranger, own_id):
+def test_forged_alive_cannot_hijack_live_member_name(agents, stranger, own_id):
     """Whether the stranger copies the member's ID or has its own."""
     tags = dict(view(agents["server"])["client"][3])
     if not own_id:
@@ -496,7 +496,7 @@ VALUES = {
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_msgpack_packet_values_are_bounded_by_input_size(agents, stranger, name):
+def test_server_survives_malformed_msgpack_packets(agents, stranger, name):
     for kind in (*range(14), 244):
         stranger.send(SERVER, bytes((kind,)) + VALUES[name])
     for kind in range(10):  # inside a user message: serf's own
@@ -505,13 +505,13 @@ def test_msgpack_packet_values_are_bounded_by_input_size(agents, stranger, name)
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_msgpack_stream_values_are_bounded_by_input_size(agents, name):
+def test_server_survives_malformed_msgpack_streams(agents, name):
     for kind in (0, 6, 8, 9):
         exchange(SERVER, bytes((kind,)) + VALUES[name])
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_msgpack_serf_state_values_are_bounded_by_input_size(agents, name):
+def test_push_pull_with_malformed_serf_state_gets_reply(agents, name):
     state = b"\x02" + VALUES[name]
     server_node = pack_fields(
         Name="server", Addr=socket.inet_aton(SERVER), Port=8301, Meta=None, Incarnation=0, State=0, Vsn=VERSIONS

@@ -217,7 +217,7 @@ def test_window_overflow_closes_session(agent):
         assert peer.is_closed(CLOSE_S)
 
 
-def test_unread_response_holds_no_session_or_memory(agent):
+def test_unread_responses_neither_block_session_nor_exhaust_memory(agent):
     rss = agent.rss()
     with Yamux() as peer:
         request = encode({"Datacenter": "dc1", "Key": "big/"})

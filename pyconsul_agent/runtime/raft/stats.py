@@ -26,7 +26,7 @@ def raft_stats(raft: Raft, local_server: Server, applier: Applier, config: RaftC
         "last_snapshot_index": str(snapshot.index if snapshot else 0),
         "last_snapshot_term": str(snapshot.term if snapshot else 0),
         "latest_configuration": _format_configuration(raft.configuration),
-        # compat: 1.10.11 always shows 0 here (test_stats_have_the_keys_of_consul_info).
+        # compat: 1.10.11 always shows 0 here (test_stats_keys_match_consul_info).
         "latest_configuration_index": "0",
         "num_peers": str(_count_other_voters(raft.configuration, local_server.id)),
         "protocol_version": str(config.protocol_version),

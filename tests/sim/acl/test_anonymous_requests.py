@@ -229,7 +229,7 @@ class Walk:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("caches_queries", [True, False])
-def test_anonymous_requests_write_nothing_and_cost_no_more_with_hidden_rows(caches_queries):
+def test_anonymous_requests_are_read_only_and_not_slowed_by_hidden_rows(caches_queries):
     async def scenario(site):
         walk = await Walk.start(site)
         walk.server._query_cache._is_enabled = caches_queries

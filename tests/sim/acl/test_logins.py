@@ -37,7 +37,7 @@ async def refusal(api, credential, status=500):
     return reply[1]
 
 
-def test_every_algorithm_is_verified_with_its_own_kind_of_key():
+def test_jwt_login_requires_algorithm_to_match_key():
     keys = {"ES256": KEY, "EdDSA": ed25519_key(), "RS256": rsa_key(), "RS512": rsa_key(), "PS384": rsa_key()}
     keys |= {"ES384": ec.generate_private_key(ec.SECP384R1()), "ES512": ec.generate_private_key(ec.SECP521R1())}
 
@@ -83,7 +83,7 @@ def test_invalid_credentials_are_rejected_and_not_logged():
     simulate(scenario)
 
 
-def test_login_token_ends_on_logout_expiry_or_method_deletion():
+def test_login_token_is_invalid_after_logout_expiry_or_method_deletion():
     async def scenario(site):
         api = await start_login_server(site, jwt_method(JWTValidationPubKeys=[public_pem(KEY)]) | {"MaxTokenTTL": "1m"})
         for end in (

@@ -92,7 +92,7 @@ def test_deny_rule_is_case_insensitive(denial):
     simulate(scenario)
 
 
-def test_grant_does_not_cover_name_stored_in_other_case():
+def test_acl_grant_is_case_sensitive():
     async def scenario(site):
         api = await server_with_bank(site)
         token = await api.token(on_every_kind("", "BANK", "write"))

@@ -54,7 +54,7 @@ def test_secondary_server_registers_once_primary_is_up():
     simulate(scenario)
 
 
-def test_outages_and_unknown_secrets_are_not_cached():
+def test_failed_token_lookups_are_not_cached():
     async def scenario(site):
         server = await site.server()
         client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "1h", "role_ttl": "1h"})
@@ -256,7 +256,7 @@ def test_replication_handles_swapped_names_and_recreated_token():
     simulate(scenario)
 
 
-def test_tokens_are_not_copied_without_their_secrets():
+def test_token_replication_skips_redacted_secrets():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, replication="", enable_token_replication=True)
         secondary.node.agent._own_tokens.set_secret("replication", await primary.token('acl = "read"'))

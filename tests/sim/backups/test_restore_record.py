@@ -65,7 +65,7 @@ def test_restore_is_hidden_from_unauthorized_caller():
     simulate(scenario)
 
 
-def test_position_before_a_restore_is_rejected_without_the_gaps_file():
+def test_pre_restore_position_is_rejected_without_gaps_file():
     """An earlier release does not read that list."""
 
     async def scenario(site):
@@ -147,7 +147,7 @@ def test_agent_replaces_restored_instances_within_seconds(role):
     enrollment_support.simulate(scenario)
 
 
-def test_agents_sync_after_a_restore_that_fails_after_its_commit(monkeypatch):
+def test_agents_resync_when_restore_fails_after_commit(monkeypatch):
     put_in_place = Snapshots._put_in_place
 
     async def fail_after_commit(*arguments):

@@ -84,7 +84,7 @@ def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
     simulate(scenario)
 
 
-def test_without_pruning_nothing_is_deleted():
+def test_no_copy_is_deleted_when_pruning_is_disabled():
     async def scenario(site):
         store, node = await found_with_bucket(site, s3={**S3, "prune": False})
         await asyncio.sleep(90)
@@ -162,7 +162,7 @@ def test_damaged_local_backup_does_not_affect_remote_copy():
 
 
 @pytest.mark.long
-def test_shared_bucket_mirrors_all_servers_and_upload_failures_reach_client():
+def test_all_servers_upload_to_shared_bucket_and_report_failures():
     async def scenario(site):
         store, add = Store(site), site.add
         site.add = lambda *args, **kwargs: store.serve(add(*args, **kwargs))

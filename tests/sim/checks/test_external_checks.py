@@ -251,7 +251,7 @@ def test_inaccessible_check_turns_critical_with_reason():
     simulate(scenario)
 
 
-def test_checks_turn_critical_when_server_token_cannot_participate():
+def test_checks_turn_critical_when_runner_token_lacks_permissions():
     async def scenario(site):
         server = await site.server(external_checks={"enabled": True, "token": "anonymous"})
         check = {**http("a"), "Status": "passing"}
@@ -415,7 +415,7 @@ def test_missing_permissions_are_logged():
     simulate(scenario)
 
 
-def test_token_seeing_no_external_nodes_is_logged_once():
+def test_runner_logs_once_when_no_external_nodes_are_visible():
     async def scenario(site):
         server = await site.server()
         rights = rule("key_prefix", "_external-checks/", "write") + rule("session", "client", "write")

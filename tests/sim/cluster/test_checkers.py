@@ -149,7 +149,7 @@ def test_write_with_unknown_outcome_may_or_may_not_apply():
     no_lost_write.check(history(unknown), truth(kv(9, "set", "a", "1")))
 
 
-def test_each_acknowledged_delete_needs_an_entry_of_its_own():
+def test_each_acknowledged_delete_requires_separate_log_entry():
     delete = operation("delete", 0, 1, key="a", applied_before=4, applied_after=6)
     no_lost_write.check(history(delete, delete), truth(kv(5, "delete", "a"), kv(6, "delete", "a")))
     with pytest.raises(Violation, match="delete lost"):

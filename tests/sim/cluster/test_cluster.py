@@ -181,7 +181,7 @@ def test_different_seeds_give_different_runs():
     assert run_seed(1, PROFILES["quick"]).digest != run_seed(2, PROFILES["quick"]).digest
 
 
-def test_acknowledged_change_is_in_catalog():
+def test_agent_write_reaches_catalog_before_response():
     async def scenario(run):
         changes = [
             ("service/register", b'{"Name": "web", "Check": {"TTL": "1h"}}', ["critical"]),

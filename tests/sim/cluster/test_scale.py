@@ -15,5 +15,5 @@ def test_operation_cost_is_constant_at_tenfold_size(cause):
 
 
 @pytest.mark.parametrize("streaming", [True, False])
-def test_fifty_agents_see_a_change_of_a_service_within_a_second(streaming):
+def test_service_change_reaches_50_agents_within_1s(streaming):
     assert 0 < fan_out(50, streaming=streaming).virtual_s <= SEEN_WITHIN_S

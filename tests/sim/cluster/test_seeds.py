@@ -27,7 +27,7 @@ def test_example_cluster_keeps_invariants_over_tls(seed):
 
 
 @pytest.mark.parametrize("seed", seed_params([634631994, 634632013], LONG, long=300))
-def test_readers_of_the_journal_get_every_change_once(seed):
+def test_journal_readers_receive_each_change_once(seed):
     assert journal_run.run_seed(seed).total()
 
 

@@ -59,7 +59,7 @@ def test_client_is_accepted_after_root_rotation():
 
 
 @pytest.mark.heavy
-def test_client_renews_at_unconfigured_server():
+def test_client_renews_certificate_after_server_address_changes():
     async def scenario(site):
         server, client = await started(site)
         await server.node.stop()

@@ -48,7 +48,7 @@ def test_secondary_follows_rotation_and_signs_without_primary():
     simulate(scenario)
 
 
-def test_servers_of_two_datacenters_may_have_the_same_node_name():
+def test_server_node_name_can_be_reused_across_datacenters():
     async def scenario(site):
         primary = await site.server(connect=ON)
         flags = {"datacenter": "dc2", "retry_join_wan": [primary.node.ip], "tokens": {"replication": ROOT}}
@@ -168,7 +168,7 @@ def test_ca_initializes_after_vault_unseals_and_rejects_invalid_config():
 
 
 @pytest.mark.heavy
-def test_secondary_warns_of_an_entry_that_is_hidden_but_not_of_a_deleted_one():
+def test_secondary_warns_about_unreadable_but_not_deleted_entries():
     async def scenario(site):
         primary = await site.server(connect=ON)
         for name in ("db", "web"):

@@ -240,7 +240,7 @@ def test_vault_outage_and_recovery_are_each_logged_once():
 
 
 @pytest.mark.heavy
-def test_sealed_vault_is_a_finding_until_it_is_unsealed():
+def test_sealed_vault_raises_finding_until_unsealed():
     async def scenario(site):
         vault, api = await start_vault(site), await site.server(connect=ON_VAULT)
         await active(api)

@@ -203,7 +203,7 @@ def test_malformed_query_matches_or_falls_back_to_general_parser():
     assert parsed_count > 500
 
 
-def test_burst_streams_close_promptly():
+def test_excess_idle_rpc_streams_close_after_query_burst():
     async def scenario(site):
         node = site.place("client before leader")
         await query_dns(node, question("n1.node.consul."))

@@ -181,7 +181,7 @@ def test_prepared_query_gets_servfail_when_failover_datacenter_is_down():
     run_example(scenario, **FLAGS)
 
 
-def test_reverse_lookup_gets_servfail_not_recursor_nxdomain_without_servers(monkeypatch):
+def test_reverse_lookup_without_servers_returns_servfail(monkeypatch):
     async def deny(recursor, data, query, peer, *, tcp):
         return data[:2] + bytes([0x81, 0x80 | dns.NXDOMAIN]) + data[4:]
 

@@ -99,7 +99,7 @@ def test_promotion_survives_restore_of_older_snapshot():
     simulate(scenario)
 
 
-def test_certificates_use_https_names_of_servers_not_of_clients():
+def test_certificate_https_names_come_only_from_server_config():
     async def scenario(site):
         server = await site.found(enrollment={"https_names": ["consul.service.consul", "192.0.2.7"]})
         client = await site.join(await site.token(), enrollment={"https_names": ["bank.example"]})
@@ -123,7 +123,7 @@ def test_certificates_use_https_names_of_servers_not_of_clients():
         *("", "a b", "a:8501", "bü.de", "10.0.0.256", "10.0.1", "fe80::1%eth0"),
     ],
 )
-def test_malformed_and_reserved_names_are_rejected(name):
+def test_malformed_and_reserved_https_names_are_rejected(name):
     check_https_names(["*.service.consul", "consul.service.dc1.consul", "::1"], "dc1", "consul.")
     with pytest.raises(ConfigError, match="https_names"):
         check_https_names([name], "dc1", "consul.")

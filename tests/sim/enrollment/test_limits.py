@@ -137,7 +137,7 @@ def test_invalid_token_flood_causes_no_writes_logs_or_lockout():
 
 
 @pytest.mark.parametrize("end", ["revoked", "used up"])
-def test_restore_does_not_revive_ended_join_token(end):
+def test_restore_does_not_revive_revoked_or_used_join_token(end):
     async def scenario(site):
         await site.found()
         token = await site.token(Uses=1)

@@ -65,7 +65,7 @@ def test_retiring_server_removes_voter_and_keeps_secrets():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("way", ["restore", "recover"])
-def test_servers_that_were_lost_with_the_quorum_can_be_retired_and_replaced(way):
+def test_lost_servers_can_be_retired_and_replaced_after_quorum_loss(way):
     async def scenario(site):
         *servers, client = await site.whole(**QUIET)
         archive, disk = await site.snapshot(), copy_credentials(site, servers[2])

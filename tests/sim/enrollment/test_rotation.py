@@ -287,7 +287,7 @@ def test_removal_rejects_quorum_loss_and_unknown_name():
 
 
 @pytest.mark.heavy
-def test_removing_reaped_server_drops_its_vote():
+def test_removing_reaped_server_removes_raft_voter():
     async def scenario(site):
         *survivors, dead, client = await site.whole(autopilot={"cleanup_dead_servers": False}, log_level="INFO")
         for node in (*survivors, dead, client):

@@ -435,7 +435,7 @@ def test_separately_bootstrapped_server_is_reported_everywhere():
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("calm_s", [pytest.param(90, id="16-minutes"), in_full(420, id="an-hour")])
-def test_healthy_cluster_reports_only_restarts(calm_s, monkeypatch):
+def test_healthy_cluster_has_no_findings_except_during_restarts(calm_s, monkeypatch):
     """Raft and gossip send less often than by default: their idle packets would take minutes to simulate."""
     monkeypatch.setattr(replication, "HEARTBEAT_S", 1.0)
 

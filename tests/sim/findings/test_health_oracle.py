@@ -130,7 +130,7 @@ def test_oracle_detects_lost_write():
     simulate(scenario)
 
 
-def test_wiped_founder_yields_to_leaderless_servers():
+def test_wiped_founder_rejects_writes_after_finding_original_servers():
     async def scenario(site):
         oracle = await start_cluster(site, is_enrolled=False, has_founder=True)
         founder, follower, _ = site.cluster.servers

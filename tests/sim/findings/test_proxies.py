@@ -98,7 +98,7 @@ def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
     simulate(scenario)
 
 
-def test_service_that_terminating_gateway_may_not_represent_is_reported_until_unlinked():
+def test_unauthorized_terminating_gateway_service_is_reported_until_unlinked():
     async def scenario(site):
         api = await site.server(**ON)
         gateway = {"Name": "egress", "Kind": "terminating-gateway"}

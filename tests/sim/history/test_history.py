@@ -116,7 +116,7 @@ def test_hidden_rows_do_not_leak_by_content_count_or_wakeup():
 
 
 @pytest.mark.parametrize("from_files", [False, True])
-def test_large_delete_is_never_split_across_pages_and_stream_resumes_inside_it(monkeypatch, from_files):
+def test_large_delete_stays_on_one_page_and_stream_resumes_mid_commit(monkeypatch, from_files):
     if from_files:
         monkeypatch.setattr(journal, "TAIL_BYTES", 0)
         monkeypatch.setattr(blocks, "BLOCK_BYTES", 1000)

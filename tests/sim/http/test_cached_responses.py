@@ -72,7 +72,7 @@ def test_revoked_caller_gets_no_cached_response():
     example(scenario, acl=ACLS)
 
 
-def test_nothing_is_stored_when_the_agent_cache_is_off():
+def test_responses_are_not_cached_when_agent_cache_is_disabled():
     async def scenario(site):
         line = await site.line(site.client)
         assert "x-cache" not in (await line.warm(HEALTH)).headers

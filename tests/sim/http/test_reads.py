@@ -159,7 +159,7 @@ def test_leaderless_routes_serve_only_stale_reads_within_max_stale(place):
 
 
 @pytest.mark.heavy
-def test_long_wait_is_not_cut_by_rpc_timeout():
+def test_rpc_timeout_does_not_interrupt_long_blocking_query():
     limits = {"max_query_time": "20m"}
 
     async def waited(api, line):

@@ -69,7 +69,7 @@ def test_node_without_services_wakes_summary_query():
 
 
 @pytest.mark.heavy
-def test_summary_at_a_client_waits_for_a_leader_only_once():
+def test_client_health_summary_waits_for_leader_only_once():
     async def scenario(office):
         survivor = next(node for node in office.servers if not node.is_leader)
         for node in office.servers:

@@ -11,7 +11,7 @@ from tests.support.watching.run import watch_seed
 ROUTES = Path(__file__).parents[3] / "docs" / "reference" / "http.md"
 
 
-def test_every_blocking_route_is_watched():
+def test_watcher_tests_cover_every_blocking_route():
     patterns = re.findall(r"^\| `GET (\S+)` .*\| yes \|$", ROUTES.read_text(), re.MULTILINE)
     watched_paths = [path.partition("?")[0] for path in paths.ALL_PATHS]
 

@@ -260,12 +260,12 @@ def test_long_outage_is_reported_until_it_ends(seed):
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
-def test_routine_work_causes_no_critical_message(seed):
+def test_routine_operations_send_no_critical_notification(seed):
     run_routine_work(seed)
 
 
 @pytest.mark.long
-def test_oracle_detects_a_forgotten_service(monkeypatch):
+def test_oracle_detects_unreported_missing_service(monkeypatch):
     monkeypatch.setattr(ExpectationTracker, "committed", lambda self, index, replaced_rows: None)
     with pytest.raises(Unreported, match="db has been down"):
         run_outage(1, shut_down_machine)
@@ -281,7 +281,7 @@ def test_oracle_detects_an_early_resolution(monkeypatch):
 
 
 @pytest.mark.long
-def test_oracle_detects_a_heartbeat_without_a_commit(monkeypatch):
+def test_oracle_detects_heartbeat_sent_without_commit(monkeypatch):
     async def beat_without_commit(self):
         await self._call(self.url)
         return True
@@ -292,7 +292,7 @@ def test_oracle_detects_a_heartbeat_without_a_commit(monkeypatch):
 
 
 @pytest.mark.long
-def test_oracle_detects_a_message_without_a_delay(monkeypatch):
+def test_oracle_detects_premature_notification(monkeypatch):
     monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: self.is_failing)
     with pytest.raises(FalseAlarm):
         run_routine_work(1, [deploy])

@@ -18,7 +18,7 @@ LEFT_WITH_DB = ("critical", "Node n4 has left the cluster. No healthy instance i
 
 
 @pytest.mark.heavy
-def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
+def test_departed_machine_is_reported_across_restarts_until_retired():
     async def scenario(office):
         site = office.site
         await office.n4.leave()
@@ -63,7 +63,7 @@ def test_machine_that_left_is_reported_across_restarts_until_it_is_retired():
 
 
 @pytest.mark.heavy
-def test_restarting_service_without_checks_is_one_incident():
+def test_restarting_service_without_checks_opens_one_incident():
     async def scenario(office):
         for gap_s in (15, 15, 30, 60):
             await office.register(office.n5, "checkout")
@@ -167,7 +167,7 @@ def test_failed_machine_is_still_reported_after_force_leave():
 
 
 @pytest.mark.heavy
-def test_returned_machine_is_resolved_once_its_failing_service_has_an_incident():
+def test_node_incident_resolves_only_after_service_incident_opens():
     async def scenario(office):
         office.n4.kill()
         await office.until_sent(1)
@@ -210,7 +210,7 @@ def test_problem_list_reports_missing_leader():
 
 
 @pytest.mark.heavy
-def test_dismissal_right_after_the_loss_reaches_every_server():
+def test_immediate_dismissal_of_missing_service_reaches_all_servers():
     """The leader stores losses once a second, so the delays put the dismissal before and just after that write."""
 
     async def scenario(office):
@@ -226,7 +226,7 @@ def test_dismissal_right_after_the_loss_reaches_every_server():
 
 
 @pytest.mark.heavy
-def test_dismissed_crash_loop_is_counted_from_zero_on_every_server():
+def test_dismissal_resets_crash_loop_count_on_all_servers():
     async def scenario(office):
         async def run_briefly():
             await office.register(office.n5, "job")
@@ -246,7 +246,7 @@ def test_dismissed_crash_loop_is_counted_from_zero_on_every_server():
 
 
 @pytest.mark.heavy
-def test_followers_forget_a_loss_that_ended_before_it_was_stored():
+def test_briefly_missing_service_leaves_no_problem_on_followers():
     async def scenario(office):
         await office.register(office.n5, "job", "critical")
         await office.deregister(office.n5, "job")
@@ -353,7 +353,7 @@ def test_restore_into_new_cluster_keeps_missing_service_problems():
 
 
 @pytest.mark.heavy
-def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
+def test_leader_loss_incident_is_not_duplicated_by_reporter_restarts():
     async def scenario(office):
         survivor, *other_servers = office.servers
         office.site.files(survivor).write_atomic(
@@ -378,7 +378,7 @@ def test_missing_leader_is_one_incident_across_restarts_of_its_reporter():
 
 
 @pytest.mark.heavy
-def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
+def test_machine_is_not_reported_healthy_right_after_power_loss():
     async def scenario(office):
         async def findings():
             diagnosis = await office.site.ok("GET /v1/status/diagnosis")
@@ -393,7 +393,7 @@ def test_machine_that_has_just_lost_power_is_not_reported_as_healthy():
 
 
 @pytest.mark.heavy
-def test_leader_logs_once_that_the_incident_limit_holds_back_notifications(monkeypatch):
+def test_leader_logs_once_when_incident_limit_is_reached(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.server.notifications.channel.INCIDENTS_MAX", 1)
 
     async def scenario(office):
@@ -425,7 +425,7 @@ async def problem_names(site):
 
 
 @pytest.mark.parametrize(("status", "expected"), [("passing", []), ("critical", ["job"])])
-def test_missing_service_is_reported_again_only_if_its_short_lived_replacement_fails(status, expected):
+def test_missing_service_problem_reopens_only_if_replacement_fails(status, expected):
     async def scenario(site):
         await site.serving(await site.found())
         await register_job(site, "critical")
@@ -442,7 +442,7 @@ def test_missing_service_is_reported_again_only_if_its_short_lived_replacement_f
 
 
 @pytest.mark.parametrize(("run_s", "expected"), [(STABLE_RUN_S - 1, ["job"]), (STABLE_RUN_S + 0.01, [])])
-def test_crash_loop_ends_with_a_stable_run_even_if_the_instance_stops_right_after_it(run_s, expected):
+def test_stable_run_clears_crash_loop_even_if_instance_then_stops(run_s, expected):
     async def scenario(site):
         await site.serving(await site.found())
         for _ in range(CRASH_LOOP_RUNS):
@@ -510,7 +510,7 @@ def test_short_lived_instance_is_reported_with_check_output():
     simulate(scenario)
 
 
-def test_problem_list_says_when_missing_services_are_being_forgotten(monkeypatch):
+def test_problem_list_warns_at_missing_service_tracking_limit(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.server.problems.expected.LOSSES_MAX", 1)
 
     async def scenario(site):

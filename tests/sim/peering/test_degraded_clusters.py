@@ -202,7 +202,7 @@ def test_oversized_instance_is_skipped_and_others_updated():
     simulate(scenario)
 
 
-def test_tokens_and_updates_have_the_wan_addresses_of_the_servers():
+def test_peering_tokens_and_updates_include_server_wan_addresses():
     async def scenario(east, west):
         await export_and_peer(east, west)
         east.add(server=True, advertise_addr_wan="192.0.2.9")

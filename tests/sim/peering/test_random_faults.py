@@ -101,7 +101,7 @@ async def watch(site, other, service, seen):
 
 
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.heavy), *map(in_full, range(2, 21))])
-def test_imports_equal_exports_once_the_faults_end(seed):
+def test_imports_converge_to_exports_after_faults(seed):
     async def scenario(east, west):
         draw, pairs, observed = east.lab.world.draw("faults"), ((east, west), (west, east)), {}
         for site, other in pairs:

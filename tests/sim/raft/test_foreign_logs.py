@@ -89,7 +89,7 @@ def test_stray_founder_joins_after_raft_directory_is_deleted():
 
 
 @pytest.mark.heavy
-def test_foreign_disk_is_rejected_without_log_id():
+def test_foreign_log_without_log_id_is_rejected():
     async def scenario(run):
         stray = await found_another_cluster(run)
         await stray.stop()
@@ -204,7 +204,7 @@ def test_damaged_follower_of_idle_cluster_recovers_automatically():
 
 
 @pytest.mark.heavy
-def test_two_damaged_servers_of_three_wait_for_an_operator():
+def test_two_of_three_damaged_servers_require_manual_recovery():
     async def scenario(run):
         await run.equal()
         for node in run.cluster.servers:

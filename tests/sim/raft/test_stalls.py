@@ -103,7 +103,7 @@ def test_slow_disks_cause_election_only_with_faster_quorum(leader_s, followers_s
     run_example(scenario)
 
 
-def test_three_second_pause_is_not_stall():
+def test_three_second_disk_pause_causes_no_election():
     async def scenario(run):
         disk, elections = run.cluster.leader.host.disk, record_elections(run)
         for _ in range(3):

@@ -262,7 +262,7 @@ def test_recovery_confirms_restore_when_client_cannot_reach_old_server():
 
 
 @pytest.mark.heavy
-def test_interrupted_recovery_resumes_and_reports_a_client_that_is_off():
+def test_interrupted_recovery_resumes_and_reports_offline_client():
     async def scenario(site):
         server, *other_nodes = await start_cluster(site)
         for node in other_nodes:

@@ -118,7 +118,7 @@ def test_recovery_fixture_has_divergent_logs():
     [pytest.param(subset, marks=[pytest.mark.heavy] if len(subset) > 3 else []) for subset in SUBSETS],
     ids=lambda subset: "".join(map(str, subset)),
 )
-def test_survivors_keep_every_acknowledged_write_in_any_order_of_starts(survivors):
+def test_survivors_keep_acknowledged_writes_in_any_start_order(survivors):
     async def scenario(order, world):
         cluster = stopped_cluster(world)
         for number in survivors:
@@ -137,7 +137,7 @@ def servers_by_progress():
     return tuple(sorted(NUMBERS, key=lambda number: len(writes_by_server[number]))[:3])
 
 
-def test_survivors_keep_their_terms_and_wait_through_restarts():
+def test_survivors_stay_in_recovery_across_restarts_without_raising_term():
     survivors = former, lagging, best = servers_by_progress()
 
     async def scenario(world):

@@ -38,7 +38,7 @@ async def save_disks_and_write(site, servers):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("later_restarts", [0, 2], ids=["later term", "earlier term"])
-def test_client_reports_revert_of_all_servers_but_not_their_restart(later_restarts):
+def test_client_distinguishes_cluster_revert_from_restart(later_restarts):
     async def scenario(site):
         *servers, client = await site.whole(**QUIET)
         images = await save_disks_and_write(site, servers)

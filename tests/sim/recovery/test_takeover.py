@@ -30,7 +30,7 @@ async def has_later(site, node):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("clock_s", [300, -300])
-def test_drill_cluster_captures_no_clients_after_power_loss(clock_s):
+def test_clients_do_not_join_drill_cluster_after_power_loss(clock_s):
     async def scenario(site):
         server, client, archive = await start_small_cluster(site)
         for node in (server, client):

@@ -237,7 +237,7 @@ def test_client_of_other_restore_is_reported_until_fixed(first, remedy):
 
 
 @pytest.mark.heavy
-def test_removed_sole_server_that_returns_with_a_leader_is_reported():
+def test_removed_sole_server_is_reported_when_it_restarts_as_leader():
     async def scenario(site):
         site.flags = QUIET
         server = await site.found()

@@ -32,7 +32,7 @@ def test_both_response_encoders_include_error_code():
     assert type(received_error(decoded.error, decoded.code)) is LivenessUnknown
 
 
-def test_errors_that_consul_defines_are_sent_without_a_code():
+def test_consul_defined_errors_have_no_error_code():
     assert b"Code" not in netrpc.echo_response(netrpc.encode_request(7, "A.B", b"")[1:], NoLeader())
 
 

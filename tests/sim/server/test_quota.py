@@ -72,7 +72,7 @@ def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypa
     simulate(scenario)
 
 
-def test_small_tables_still_grow_while_keys_are_refused():
+def test_full_server_accepts_small_sessions_locks_and_tokens():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 20 * MIB)
@@ -85,7 +85,7 @@ def test_small_tables_still_grow_while_keys_are_refused():
     simulate(scenario)
 
 
-def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
+def test_full_server_allows_few_small_keys_next_to_held_lock(monkeypatch):
     monkeypatch.setattr(growth, "SMALL_DIRECTORY_KEYS", 4)
 
     async def scenario(site):
@@ -107,7 +107,7 @@ def test_lock_holder_can_publish_a_few_small_keys_near_its_lock(monkeypatch):
     simulate(scenario)
 
 
-def test_deleted_lock_fails_over_while_other_program_leaks_lock_keys(monkeypatch):
+def test_leaked_lock_keys_do_not_block_failover_of_deleted_lock(monkeypatch):
     monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 3)
     monkeypatch.setattr(growth, "RESERVED_LOCKS", 3)
     monkeypatch.setattr(growth, "RESERVED_LOCKS_PER_DIRECTORY", 2)
@@ -181,7 +181,7 @@ def test_early_quota_finding_names_largest_prefix_and_writer():
     simulate(scenario)
 
 
-def test_burst_between_two_measurements_cannot_exceed_the_headroom():
+def test_write_burst_cannot_exceed_headroom_between_measurements():
     async def scenario(site):
         api = await site.server()
         await set_free_space(api, 34 * MIB)  # 2 MiB above the reserve, which is room for 0.5 MiB of state
@@ -201,7 +201,7 @@ async def start_three_servers(site):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("restarted", [1, 3])
-def test_new_leader_of_full_servers_refuses_its_first_write(restarted):
+def test_new_leader_enforces_quota_from_first_write(restarted):
     async def scenario(site):
         servers = await start_three_servers(site)
         for number in range(10):
@@ -221,7 +221,7 @@ def test_new_leader_of_full_servers_refuses_its_first_write(restarted):
 
 
 @pytest.mark.heavy
-def test_only_a_quorum_of_full_servers_causes_a_refusal():
+def test_writes_are_rejected_only_when_no_quorum_has_free_space():
     async def scenario(site):
         leader, first, second = await start_three_servers(site)
         await set_free_space(first, 20 * MIB)

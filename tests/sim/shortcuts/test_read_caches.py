@@ -247,7 +247,7 @@ def test_comparison_detects_a_reply_shared_with_a_restricted_token(monkeypatch):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("place", ["client before leader", "leader"])
-def test_other_tokens_and_unrelated_commits_cause_no_query_and_no_rendering(place):
+def test_cached_response_is_reused_across_tokens_and_unrelated_commits(place):
     async def scenario(site):
         headers = [f"X-Consul-Token: {await site.api.token(rules)}\r\n" for rules in POLICIES[:2]]
         line = await site.line(site.place(place))
@@ -316,7 +316,7 @@ def test_large_gzip_response_is_not_rendered_twice(place, monkeypatch):
     example(scenario)
 
 
-def test_without_trial_budget_request_is_cached_only_when_repeated(monkeypatch):
+def test_only_repeated_requests_are_cached_without_trial_budget(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
 
     async def scenario(site):

@@ -222,7 +222,7 @@ def test_responses_track_token_permissions_and_default_token(place):
     example(scenario, acl=ACLS)
 
 
-def test_blocked_endpoints_and_rate_limits_hold_for_repeated_requests():
+def test_blocked_endpoints_and_rate_limits_apply_to_repeated_requests():
     async def scenario(site):
         line = await site.line(site.follower)
         assert [(await line.warm(f"/v1/kv/{key}")).status for key in ("a", "private/a")] == [200, 403]

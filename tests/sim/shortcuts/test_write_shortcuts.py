@@ -129,7 +129,7 @@ def test_each_write_is_authorized_with_current_permissions(fast):
     example(scenario, acl=ACLS)
 
 
-def test_cached_request_form_cannot_bypass_blocked_key(fast):
+def test_write_shortcut_respects_block_endpoints(fast):
     async def scenario(site):
         assert [await compare_paths(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
 
@@ -188,7 +188,7 @@ def test_metrics_match_general_path(fails, fast):
 
 @pytest.mark.heavy_variants
 @BOTH_PATHS
-def test_without_a_quorum_a_write_is_neither_acknowledged_nor_repeated(general, fast):
+def test_write_without_quorum_is_neither_acknowledged_nor_retried(general, fast):
     async def scenario(site):
         line, cluster = await warm_line(site, fast), site.site.cluster
         for node in cluster.servers:

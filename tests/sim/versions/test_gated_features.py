@@ -46,7 +46,7 @@ def test_default_version_has_overview_but_no_manual_ips_or_namespaces():
 
 
 @pytest.mark.parametrize(("version", "status"), [("", 200), ("1.16.4", 400)])
-def test_newer_client_config_entries_are_accepted_by_default_but_not_as_1_16(version, status):
+def test_newer_entry_fields_are_accepted_by_default_and_rejected_in_1_16(version, status):
     def route(**filters):
         rule = {"Filters": UNSET | filters, "ResponseFilters": {"Headers": None}}
         return {"Kind": "http-route", "Name": "r", "Rules": [rule]}

@@ -47,7 +47,7 @@ def test_permissive_rate_limit_only_counts():
     with_agents(scenario, disable_coordinates=True, limits=limits, telemetry={"prometheus_retention_time": "1h"})
 
 
-def test_rpc_client_timeout_spares_blocking_queries():
+def test_rpc_client_timeout_exempts_blocking_queries():
     async def scenario(run):
         await run.put("client1", "k", "v")
         assert await run.get("client1", "k", "&index=999&wait=5s") == "v"
@@ -82,7 +82,7 @@ def test_idle_http_client_times_out_as_configured(key, sent):
 
 
 @pytest.mark.parametrize(("strategy", "asked"), [("sequential", {53}), ("random", {53, 54})])
-def test_recursor_strategy_decides_which_recursor_is_asked_first(strategy, asked):
+def test_recursor_strategy_determines_query_order(strategy, asked):
     async def scenario(run):
         queried_ports, sockets = set(), {}
 

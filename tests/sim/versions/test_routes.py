@@ -34,7 +34,7 @@ def test_leadership_transfers_to_named_or_any_server():
     run_example(scenario)
 
 
-def test_usage_counts_this_datacenter_or_all():
+def test_usage_reports_local_or_global_counts():
     async def scenario(run):
         remote_server = run.cluster.add(
             "far", "10.0.0.31", server=True, bootstrap=True, datacenter="dc2", retry_join_wan=["10.0.0.11"]

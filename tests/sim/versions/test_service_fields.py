@@ -57,7 +57,7 @@ def test_locality_and_ports_are_returned_and_persisted():
     with_agents(scenario, "1.22", ports={"dns": DNS_PORT})
 
 
-def test_bad_ports_are_refused_by_agent_and_catalog():
+def test_agent_and_catalog_reject_invalid_ports():
     cases = {
         "cannot be empty": {"Ports": [{"Port": 1, "Default": True}]},
         "between 1 and 65535": {"Ports": [{"Name": "a", "Port": 65536, "Default": True}]},
@@ -149,7 +149,7 @@ def test_failing_check_turns_warning_then_critical_at_thresholds():
 
 
 @pytest.mark.parametrize("use_tls", [True, False])
-def test_h2ping_use_tls_is_written_only_when_it_is_off(use_tls):
+def test_h2ping_use_tls_is_encoded_only_when_false(use_tls):
     check = CheckType(h2ping_use_tls=use_tls)
     packed, text = msgpack.encode(check), gojson.encode(check)
     assert (b"H2PingUseTLS" in packed) is (b"H2PingUseTLS" in text) is not use_tls

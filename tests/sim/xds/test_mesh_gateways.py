@@ -189,7 +189,7 @@ def test_central_config_selects_route_to_peer_upstream():
     simulate(scenario, **ON)
 
 
-def test_gateway_routes_to_proxy_only_service_in_any_case():
+def test_gateway_routes_to_mixed_case_proxy_only_service():
     async def scenario(east, _):
         await add_gateway(east, "192.0.2.1")
         proxy = {"Kind": "connect-proxy", "Name": "front", "Port": 7, "Proxy": {"DestinationServiceName": "Shop"}}

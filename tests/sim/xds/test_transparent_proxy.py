@@ -334,7 +334,7 @@ async def set_health(api, number, status):
 
 
 @pytest.mark.parametrize("has_client", [False, True])
-def test_health_change_costs_work_only_for_its_own_upstream(has_client):
+def test_health_change_rebuilds_only_affected_upstream(has_client):
     async def scenario(site):
         async def work_for_failure(number):
             """Return the number of snapshots, resolved upstreams and built upstreams."""
@@ -360,7 +360,7 @@ def test_health_change_costs_work_only_for_its_own_upstream(has_client):
     simulate(scenario)
 
 
-def test_resources_after_health_changes_equal_those_of_a_new_stream():
+def test_incremental_health_updates_match_fresh_stream():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")
         await api.ok(REGISTER, web(Mode="transparent", Upstreams=[{"DestinationName": "s0", "LocalBindPort": 9000}]))

@@ -166,7 +166,7 @@ def test_decisions_match_reference_model(policies, default_allow, name):
         assert evaluate_permission(authz, "intention", access, "*") == reference.intention_for_all(access)
 
 
-def test_management_grants_more_than_default_allow():
+def test_management_token_grants_acl_access_but_default_allow_does_not():
     open_to_all = authorizer([], default_allow=True)
     assert open_to_all.operator_write()
     assert open_to_all.key_write_prefix(b"")
@@ -189,7 +189,7 @@ def test_mesh_and_peering_default_to_operator_rule():
     assert not authz.peering_write()
 
 
-def test_recovery_token_grants_only_local_agent():
+def test_recovery_token_cannot_access_other_agents():
     authz = authorizer([parse_rules(agent_recovery_rules('n"1'))], default_allow=False)
     assert authz.agent_write('n"1')
     assert authz.node_read("other")

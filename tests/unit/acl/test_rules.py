@@ -105,7 +105,7 @@ RECORDED_TRANSLATIONS = [
 
 
 @pytest.mark.parametrize(("rules", "status", "body"), RECORDED_TRANSLATIONS)
-def test_old_rules_are_translated_as_recorded(rules, status, body):
+def test_legacy_rule_translation_matches_recording(rules, status, body):
     if status == 200:
         assert translate(rules) == (body or "")
     else:

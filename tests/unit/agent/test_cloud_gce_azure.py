@@ -124,7 +124,7 @@ def test_gce_unreachable_zone_is_not_treated_as_empty():
     simulate(scenario)
 
 
-def test_gce_logs_in_with_the_key_of_a_service_account():
+def test_gce_authenticates_with_service_account_key():
     key = issuing.make_key("rsa", 2048)
 
     async def scenario(site):
@@ -148,7 +148,7 @@ def test_gce_logs_in_with_the_key_of_a_service_account():
         ("/home/.config/gcloud/application_default_credentials.json", {"HOME": "/home"}),
     ],
 )
-def test_gce_finds_the_default_credentials_of_a_user(path, variables):
+def test_gce_uses_default_user_credentials(path, variables):
     async def scenario(site):
         site.pages, user = [{}], {"type": "authorized_user", "client_id": "a", "refresh_token": REFRESH_TOKEN}
         site.write(path, site.credentials(**user, client_secret="HUSH-old"))
@@ -210,7 +210,7 @@ def test_azure_pages_through_tagged_interfaces_with_managed_identity():
 
 
 @pytest.mark.parametrize("prefix", ["ARM", "AZURE"])
-def test_azure_lists_a_scale_set_with_a_client_secret_from_the_environment(prefix):
+def test_azure_lists_scale_set_with_environment_client_secret(prefix):
     async def scenario(site):
         site.pages = [[interface("10.1.0.1")], [interface("10.1.0.2")]]
         assert await site.find(site.azure("resource_group=g vm_scale_set=s")) == ["10.1.0.1", "10.1.0.2"]
@@ -240,7 +240,7 @@ def test_azure_incomplete_credentials_do_not_use_managed_identity(variables, cau
     simulate(scenario, **variables)
 
 
-def test_retry_after_is_honored_also_by_the_next_lookups():
+def test_retry_after_applies_to_later_lookups():
     async def scenario(site):
         site.pages, started_at = [[]], now()
         site.trouble = {3: (429, "Retry-After: 17\r\n", ""), 7: (429, "Retry-After: 300\r\n", "")}

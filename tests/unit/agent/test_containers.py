@@ -73,7 +73,7 @@ def test_udp_port_gets_one_udp_tag():
         assert (udp.service.tags, tcp.service.tags) == (("eu", "udp"), ())
 
 
-def test_unsupported_check_label_is_error_only_without_another_check():
+def test_unsupported_check_label_fails_unless_another_check_is_defined():
     labels = {"SERVICE_CHECK_CMD": "/ready"}
     with pytest.raises(ValueError, match="SERVICE_CHECK_CMD does not define a supported check"):
         derive_services(ports={"80/tcp": 8000}, labels=labels)
@@ -83,7 +83,7 @@ def test_unsupported_check_label_is_error_only_without_another_check():
     assert registration.ignored == ("SERVICE_CHECK_CMD", "SERVICE_CHECK_TCP")
 
 
-def test_label_for_port_that_container_lacks_is_logged(tmp_path):
+def test_label_for_unknown_container_port_is_logged(tmp_path):
     async def scenario(engine, registry, log):
         labels = {"SERVICE_8001_CHECK_HTTP": "/", "SERVICE_80_NAME": "shop", "SERVICE_443_NAME": "unpublished"}
         engine.run("shop", ports={"80/tcp": 8001, "443/tcp": None}, labels=labels)
@@ -219,7 +219,7 @@ def test_unavailable_engine_at_startup_clears_old_services(tmp_path):
     run_async(whole())
 
 
-def test_containers_are_registered_again_when_their_token_has_changed(tmp_path):
+def test_token_change_reregisters_containers(tmp_path):
     async def whole():
         registry, tokens = Registry(), iter("aab")
         async with fake_engine(tmp_path / "docker.sock") as engine:

@@ -88,7 +88,7 @@ def test_service_check_ignores_service_and_token_fields():
         ({"check": {"script_args": ["x"]}}, ["service.check.script_args"]),
     ],
 )  # fmt: skip
-def test_unknown_keys_are_refused_with_their_path(block, keys):
+def test_unknown_key_error_includes_path(block, keys):
     text = refusal({"service": {"name": "web", **block}})
     count = "1 error" if len(keys) == 1 else f"{len(keys)} errors"
     assert text.startswith(f"failed to parse x.json: {count} occurred:\n")

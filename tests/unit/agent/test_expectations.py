@@ -46,7 +46,7 @@ def run_check(expect, body=b"", status=200, head=b""):
     return result.status, *failures.splitlines()
 
 
-def test_listed_status_codes_pass_and_no_others():
+def test_only_listed_status_codes_pass():
     assert run_check({"Status": [200, 401]}, status=401) == ("passing",)
     assert run_check({"Status": [200, 401]}, status=204) == ("critical", "Expect.Status: wanted 200 or 401, got 204")
     assert run_check({"Status": [200]}, status=429) == ("critical", "Expect.Status: wanted 200, got 429")
@@ -168,7 +168,7 @@ def test_config_file_expectations_are_parsed_and_validated():
         parse_options(check.replace("status", "stauts"))
 
 
-def test_container_label_defines_expectations():
+def test_check_expect_label_sets_expected_http_response():
     def check_of(**labels):
         inspection = container("web.0", ports={"80/tcp": 8000}, labels=labels)
         return container_services(inspection, "published", node="n1", address="10.0.0.1")[0].checks[0]

@@ -109,7 +109,7 @@ def test_observations_produce_expected_findings(seen, found):
     )
 
 
-def test_missing_leader_names_the_server_whose_reason_is_shown():
+def test_no_leader_finding_names_reporting_server():
     fault = ReportedFault(kind="no-leader", severity="critical", node="b", summary="This server has no log.")
     (finding,) = make_tracker(leaderless="cut", peers=(make_peer("b", 0, fault),)).findings
     assert (finding.node, finding.summary) == ("", "This server has no log. Reported by b.")
@@ -122,7 +122,7 @@ def test_stalled_cluster_omits_failure_tolerance_warning():
 
 
 @pytest.mark.parametrize(("peers", "is_warned"), [((), True), ((make_peer("b"),), False)])
-def test_unknown_callers_suggest_wiped_founder(peers, is_warned):
+def test_unknown_gossip_key_finding_hints_at_wiped_founder(peers, is_warned):
     ledger = make_tracker(
         **leader_observations(A), is_enrolled=True, peers=peers, wrong_keys={"10.0.0.2": NO_MATCHING_KEY_ERROR}
     )
@@ -198,7 +198,7 @@ def test_invalid_report_is_ignored(body):
 
 
 @pytest.mark.parametrize("state", [PeeringState.ACTIVE, PeeringState.FAILING])
-def test_findings_about_peerings_do_not_reveal_service_names_to_other_agents(state):
+def test_shared_peering_findings_omit_service_names(state):
     peering = Peering(name="west", state=state, stream_status=StreamStatus(cause='cannot store "payroll"'))
     ledger = make_tracker(
         **leader_observations(A, peerings=(peering,), unknown_peers={"north": "The export of payroll"})

@@ -148,7 +148,7 @@ def test_leave_responds_after_completion():
     run(scenario)
 
 
-def test_wan_join_of_a_client_agent_is_refused():
+def test_wan_join_is_rejected_on_client_agent():
     async def scenario(world):
         client = await (await world.dial()).greet()
         answer = await client.ask("join", ipc.Join(existing=("x",), wan=True), ipc.Joined)
@@ -456,7 +456,7 @@ def test_monitor_ends_on_shutdown():
     run(scenario)
 
 
-def test_clients_of_a_unix_socket_are_served():
+def test_server_accepts_unix_socket_clients():
     async def scenario(world):
         await world.server.start([("unix:///run/consul.sock", 8400)])
         loop = asyncio.get_running_loop()

@@ -70,7 +70,7 @@ def test_identical_registration_resyncs_only_on_new_token_or_denial():
     assert register("other") == [(("web1",), ("c",))]
 
 
-def test_services_that_changed_together_are_written_together():
+def test_simultaneous_service_changes_are_batched():
     async def scenario(world, state, sync, servers):
         await asyncio.sleep(1)
         call = servers.call
@@ -439,7 +439,7 @@ def test_new_server_triggers_sync():
     drive(scenario)
 
 
-def test_sync_that_overlaps_a_restore_does_not_count_as_a_comparison():
+def test_full_sync_is_repeated_if_it_overlaps_restore():
     async def scenario(world, state, sync, servers):
         call = servers.call
 

@@ -217,7 +217,7 @@ def redirect_response(to, status=302):
     return b"HTTP/1.1 %d Moved\r\nLocation: %s\r\nContent-Length: 6\r\n\r\nmoved!" % (status, to.encode())
 
 
-def test_redirects_forward_only_data_meant_for_target():
+def test_cross_host_redirect_drops_authorization_and_host_headers():
     headers = (("Host", "virtual.example"), ("Authorization", "secret"), ("X-A", "1"))
     request = Request(url=f"http://{THERE}/a", method="POST", headers=headers, body=b"b")
     replies = {"/a": redirect_response("/b", 307), "/b": redirect_response(f"http://{THIRD}/c"), "/c": OK}

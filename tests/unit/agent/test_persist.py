@@ -391,7 +391,7 @@ def test_subsecond_check_interval_logs_below_minimum_warning(folder):
     run_with_registry(folder, scenario, log=log)
 
 
-def test_check_with_several_kinds_logs_the_ignored_ones_once(folder, monkeypatch):
+def test_check_with_multiple_types_logs_ignored_types_once(folder, monkeypatch):
     log = Recorder()
 
     def scenario(registry):

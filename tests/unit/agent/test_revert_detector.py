@@ -41,7 +41,7 @@ REVERTS = {
 
 
 @pytest.mark.parametrize("case", HARMLESS)
-def test_positions_that_raft_can_reach_are_not_a_revert(case):
+def test_valid_raft_positions_are_not_reported_as_revert(case):
     assert detector_after(*HARMLESS[case]).lost_index(0.0) == 0
 
 
@@ -50,7 +50,7 @@ def test_revert_names_the_highest_lost_index(case):
     assert detector_after(*REVERTS[case]).lost_index(0.0) == 100
 
 
-def test_revert_expires_while_the_reverted_cluster_continues():
+def test_revert_report_expires_despite_new_positions():
     detector = detector_after(position(6, 50, 50))
     detector.observe(position(7, 60, 70), REVERT_SHOWN_S - 1)
     assert detector.lost_index(REVERT_SHOWN_S - 1) == 100

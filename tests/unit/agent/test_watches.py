@@ -262,7 +262,7 @@ def test_stopping_watch_kills_process_group(tmp_path, uvloop):
 # --- the own API ---------------------------------------------------------------------------------------------------
 
 
-def test_watch_queries_api_like_client():
+def test_local_fetcher_passes_path_query_and_token_to_handler():
     requests = []
 
     async def handler(request):

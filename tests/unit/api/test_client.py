@@ -68,7 +68,7 @@ def requests_of_all_operations():
                 yield f"{call.method} {call.path}"
 
 
-def test_every_route_has_a_typed_call_or_a_reason():
+def test_every_route_has_typed_method_or_exemption():
     routes = re.findall(r"^\| `(\w+ /v1/\S+)`", (ROOT / "docs/reference/http.md").read_text(), re.MULTILINE)
     longest_first = sorted(routes, key=len, reverse=True)
     covered_routes = {

@@ -153,7 +153,7 @@ async def test_root_rotation_refuses_no_connection(consul):
 
 
 @needs_loopback_addresses
-def test_programs_without_asyncio_relay_through_private_sockets(consul):
+def test_sync_api_relays_through_private_unix_sockets(consul):
     native = {"Name": "db", "Address": HOST, "Port": 8443, "Connect": {"Native": True}}
     consul.send("PUT", REGISTER, json.dumps(native).encode())
     wait_for(lambda: consul.send("GET", "/v1/health/connect/db").json())

@@ -83,7 +83,7 @@ def test_candidates_wait_for_lock_delay(consul):
     assert try_once(caller, new)
 
 
-def test_acquire_fails_if_another_candidate_led_since_key_was_read(consul):
+def test_acquire_fails_if_leadership_changed_since_read(consul):
     caller = FakeClockCaller(consul)
     slow, fast = (ElectionHold(caller, KEY, b"", LockSettings(name)) for name in ("slow", "quick"))
     run_blocking(slow._open())
@@ -166,7 +166,7 @@ with sync.Consul(sys.argv[1]).election("jobs", on_lost=lambda: print("stopped", 
 
 
 @pytest.mark.process
-def test_sigterm_ends_the_term(consul):
+def test_leader_steps_down_on_sigterm(consul):
     done = subprocess.run(
         [sys.executable, "-c", SIGTERM_SCRIPT, consul.url], capture_output=True, text=True, timeout=60
     )
@@ -242,7 +242,7 @@ async def test_cancellation_inside_on_lost_does_not_end_campaign(consul):
         assert await client.leader("jobs") is None
 
 
-def test_sys_exit_in_a_task_ends_the_program_and_releases_the_key(consul, client):
+def test_sys_exit_in_task_exits_process_and_releases_key(consul, client):
     async def main():
         async with Consul(consul.url) as own_client, own_client.election("jobs", on_elected=sys.exit):
             await asyncio.sleep(PATIENCE_S)

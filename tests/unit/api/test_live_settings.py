@@ -110,7 +110,7 @@ def create_token(agent, rules):
 
 @pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
 @pytest.mark.parametrize("rules", ["", READ + 'key "shop/database/password" { policy = "deny" }'])
-def test_keys_that_the_token_may_not_read_are_an_error(version, rules, caplog):
+def test_unreadable_keys_raise_permission_denied(version, rules, caplog):
     class Settings(BaseSettings):
         database: Database = Database()
 
@@ -208,7 +208,7 @@ async def test_hung_disk_blocks_neither_reloads_nor_loop(consul, tmp_path, monke
 
 
 @pytest.mark.parametrize("remaining", [None, "shop/", "shop/locks/nightly", "shop/database/notes"])
-def test_settings_and_their_copy_survive_the_deletion_of_all_keys(client, tmp_path, caplog, remaining):
+def test_settings_and_local_copy_survive_deletion_of_all_keys(client, tmp_path, caplog, remaining):
     copy = tmp_path / "copy"
     if remaining is not None:
         client.kv.put(remaining, "")

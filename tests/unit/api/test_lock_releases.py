@@ -77,7 +77,7 @@ async def test_async_release_retries_until_client_closes(consul):
 
 
 @pytest.mark.parametrize("kind", HOLDERS)
-def test_holder_does_not_wait_for_session_of_closed_client(consul, kind):
+def test_session_of_closed_client_does_not_block_next_holder(consul, kind):
     with BlockingWithOutage(consul.url) as client, suppress(LockLost), HOLDERS[kind](client, ttl=3600):
         client.is_away = True
     with HOLDERS[kind](consul.client, timeout=0) as next_holder:

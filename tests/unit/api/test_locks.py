@@ -69,7 +69,7 @@ def test_lease_counts_from_send_and_expires_locally(consul):
     assert hold.lost
 
 
-def test_no_health_check_can_end_the_session_early(consul):
+def test_health_checks_cannot_invalidate_lock_session(consul):
     with consul.client.lock("job", ttl=30, interrupt=False) as lock:
         session = consul.client.sessions.get(lock.session)
         assert (session.node_checks, session.lock_delay.total_seconds()) == ((), 30)

@@ -163,7 +163,7 @@ def test_log_file_gets_every_line_and_is_rotated(tmp_path):
     assert log_text == "".join(lines[-log_text.count("\n") :]) and 0 < log_text.count("\n") < 10
 
 
-def test_log_file_that_cannot_be_opened_stops_the_agent(tmp_path):
+def test_unopenable_log_file_raises_config_error(tmp_path):
     path = f"{tmp_path}/absent/consul.log"
     with pytest.raises(ConfigError, match=r"Failed to setup logging: open .*absent/consul.log: no such file"):
         log_sinks(make_options(log_file=path), LogStream(write=print, wall_ns=lambda: 0), lambda: 0).__enter__()

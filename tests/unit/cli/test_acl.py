@@ -57,7 +57,7 @@ def create_token_secret(name, rules):
     return acl(f"token create -policy-name {name}")["SecretID"]
 
 
-def test_every_recorded_command_has_its_flags():
+def test_acl_commands_support_all_recorded_flags():
     for name, recording in json.loads((GOLDEN / "flags.json").read_text()).items():
         if name.startswith(("acl", "log")) and COMMANDS[name].target:
             ours = {(flag.name, flag.kind != "bool") for flag in load(COMMANDS[name]).all_flags()}
@@ -149,7 +149,7 @@ def test_templated_policies_are_listed_read_and_previewed(agent):
         ("role", "-name t", '{"TemplatedPolicy": {"builtin/service": [{"Name": "a"}]}}'),
     ],
 )
-def test_templated_policies_are_given_appended_and_replaced(agent, kind, flags, text):
+def test_templated_policies_can_be_set_appended_and_replaced(agent, kind, flags, text):
     Path("file").write_text(text)
     created = acl(f"{kind} create {flags} -templated-policy-file file")
     update = f"{kind} update -id {created.get('ID') or created['AccessorID']}"
@@ -180,7 +180,7 @@ def test_login_writes_private_file_only_on_success(agent):
     assert run("logout", CONSUL_HTTP_TOKEN_FILE=str(sink)) == (0, "", "")
 
 
-def test_healthcheck_needs_no_token_and_is_not_refused(agent):
+def test_healthcheck_succeeds_without_token(agent):
     code, out, _ = run("healthcheck", "")
     assert (code, out.split()[1]) == (0, "200")
 

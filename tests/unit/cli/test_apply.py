@@ -85,7 +85,7 @@ def test_error_names_file_and_line_and_writes_nothing(site):
     assert site.keys() == {}
 
 
-def test_prune_stays_within_the_prefixes_and_kinds_of_the_directory(site):
+def test_prune_is_limited_to_directory_prefixes_and_kinds(site):
     site.write(SETTINGS | {"policies/old.hcl": RULES, "config/api.hcl": DEFAULTS.replace("web", "api")})
     assert site.apply()[0] == 0
     site.put("app/old", "app/folder/", "application", "other/a")

@@ -51,13 +51,13 @@ def test_expiring_key_with_the_same_value_becomes_permanent(site):
     assert "1 unchanged" in site.apply()[1]
 
 
-def test_many_large_values_are_split_into_transactions_that_fit(site):
+def test_large_values_are_split_across_transactions(site):
     values = {f"app/{number}": b"x" * (keys.BATCH_BYTES_MAX // 2) for number in range(8)}
     site.write({f"kv/{key}": value for key, value in values.items()})
     assert (site.apply()[0], site.keys()) == (0, values)
 
 
-def test_large_value_is_not_written_over_a_concurrent_change(site, monkeypatch):
+def test_large_value_write_does_not_overwrite_concurrent_change(site, monkeypatch):
     commit = keys._commit
 
     def commit_after_another_write(api, batch, stored):
@@ -76,7 +76,7 @@ def test_unchanged_policies_need_no_write_permission(site):
 
 
 @pytest.mark.parametrize("event", ["created", "changed", "deleted"])
-def test_policy_is_not_written_over_a_concurrent_change(site, monkeypatch, event):
+def test_policy_write_does_not_overwrite_concurrent_change(site, monkeypatch, event):
     perform = access._apply_change
     concurrent = {
         "created": ("create", "-name=app", "-rules", 'operator = "read"'),
@@ -135,7 +135,7 @@ def test_role_in_use_requires_force_only_when_emptied(site):
 
 
 @pytest.mark.parametrize("event", ["changed", "deleted"])
-def test_config_entry_is_not_written_over_a_concurrent_change(site, monkeypatch, tmp_path, event):
+def test_config_entry_write_does_not_overwrite_concurrent_change(site, monkeypatch, tmp_path, event):
     perform = entries._apply_change
     (tmp_path / "other.hcl").write_text(SERVICE_DEFAULTS.format("grpc"))
     concurrent = {

@@ -149,12 +149,12 @@ def test_non_ephemeral_token_from_older_agent_is_revoked(run):
 
 
 @pytest.mark.parametrize("flags", ["-retire-after=1h", "-ephemeral -server", "-ephemeral -retire-after=0s"])
-def test_contradictory_flags_of_an_ephemeral_token_are_refused(run, flags):
+def test_conflicting_ephemeral_token_flags_are_rejected(run, flags):
     code, _, _, requests = run("token", flags.split())
     assert (code, requests) == (1, [])
 
 
-def test_rotate_admin_waits_until_the_running_servers_have_the_new_token(run):
+def test_rotate_admin_waits_for_token_to_reach_running_servers(run):
     def servers(*, is_current):
         return {"Generation": 3, "Machines": [{"Role": "server", "Alive": True, "Current": is_current}]}
 

@@ -141,7 +141,7 @@ def test_skipped_file_is_not_reported_as_empty(tmp_path):
     assert line.startswith("skipping file")
 
 
-def test_two_slashes_in_an_id_reach_the_agent():
+def test_double_slash_in_service_id_is_escaped():
     *_, requests = run_command(["services", "deregister", "-id=http://web/api"])
     assert requests[-1][1] == "/v1/agent/service/deregister/http:/%2Fweb/api"
 
@@ -163,7 +163,7 @@ def test_registration_stops_at_first_error():
 # --- config, operator ----------------------------------------------------------------------------------------------
 
 
-def test_config_entries_are_written_read_listed_deleted():
+def test_config_commands_write_read_list_and_delete_entries():
     text = b'Kind = "service-defaults"\nName = "web"\nMeshGateway { Mode = "local" }\n'
     code, out, _, requests = run_command(
         ["config", "write", "-cas", "-modify-index=7", "-"], lambda *_: (200, True), text
@@ -377,7 +377,7 @@ def test_autopilot_set_config_updates_given_fields_with_cas():
     assert (code, err) == (1, "Configuration could not be atomically updated, please try again\n")
 
 
-def test_autopilot_state_is_shown_as_recorded():
+def test_autopilot_state_output_matches_recording():
     state = json.loads(case("operator", "autopilot-state-json")["stdout"])
     for name in ("autopilot-state", "autopilot-state-json"):
         run = case("operator", name)
@@ -539,7 +539,7 @@ def test_redirected_key_fails_with_reason(command):
     assert 'code: 301 (redirect not followed; an agent redirects any name that contains "//"' in err
 
 
-def test_status_points_to_troubleshoot_if_no_server_can_check_the_token():
+def test_status_reports_that_token_check_requires_leader():
     code, out, err, _ = run_command(["status", "-token=secret"], lambda *_: (500, b"No cluster leader"))
     assert (code, err) == (1, "")
     assert "This agent has no leader" in out and "the token cannot be checked without a leader" in out

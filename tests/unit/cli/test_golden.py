@@ -55,7 +55,7 @@ def test_usage_errors_match_recording(run):
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
-def test_keygen_makes_32_random_bytes():
+def test_keygen_generates_32_random_bytes():
     run = case("keygen", "keygen")
     first, second = replay(run, CLOSED)[1], replay(run, CLOSED)[1]
     assert len(base64.b64decode(first)) == 32

@@ -13,12 +13,12 @@ RUNNABLE = [name for name, entry in COMMANDS.items() if entry.target]
 READING_WORDS = ("list", "read", "get", "get-config", "history", "list-peers", "status", "members", "info", "explain")
 
 
-def test_every_command_has_an_example_and_every_example_a_command():
+def test_examples_match_command_list():
     assert sorted(EXAMPLES) == sorted(RUNNABLE)
 
 
 @pytest.mark.parametrize("name", RUNNABLE)
-def test_help_starts_with_an_example_whose_flags_exist(name):
+def test_help_starts_with_example_using_valid_flags(name):
     parse(load(COMMANDS[name]).all_flags(), shlex.split(EXAMPLES[name]))
     code, out, err, requests = run_command(["help", *name.split()])
     assert (code, requests) == (0, [])
@@ -33,13 +33,13 @@ def test_read_commands_have_json_output(name):
 @pytest.mark.parametrize(
     "line", ["kv put key --help", "kv put key value -h", "kv delete key -help", "force-leave n1 -h"]
 )
-def test_help_after_an_argument_changes_nothing(line):
+def test_help_flag_after_argument_prints_usage_without_running_command(line):
     code, out, err, requests = run_command(line.split())
     assert (code, requests) == (0, [])
     assert (out + err).startswith("Usage: ")
 
 
-def test_help_after_a_double_dash_is_an_argument():
+def test_help_flag_after_double_dash_is_positional():
     *_, requests = run_command(["kv", "put", "--", "key", "--help"], lambda *_: (200, True))
     assert requests == [("PUT", "/v1/kv/key", b"--help")]
 

@@ -219,7 +219,7 @@ def test_history_filters_by_time_and_flags_incomplete_actor_search(agent):
     assert out == "" and "The list is incomplete" in err
 
 
-def test_history_says_when_its_list_reaches_the_incomplete_part(tmp_path):
+def test_history_warns_when_results_may_be_incomplete(tmp_path):
     with Agent() as agent:
         agent.kv.put("app/a", "v")
         agent.kv.put("app/b", "v")

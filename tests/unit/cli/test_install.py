@@ -206,7 +206,7 @@ def test_server_token_restarts_client_for_promotion(system, way):
     assert "join-token" not in systemd.UNIT_FILE.read_text()
 
 
-def test_enrolled_client_gets_token_only_after_retirement(system):
+def test_join_token_is_ignored_until_enrolled_client_is_retired(system):
     enroll("client")
     assert "The join token is ignored" in run(*JOIN)[2]
     (install.DATA_DIR / "enrollment.next-key").touch()

@@ -179,7 +179,7 @@ def test_named_intention_is_replaced_by_name():
     assert writes == [("PUT", f"{PATH}/exact", {"source": ["web"], "destination": ["db"]}, "deny")]
 
 
-def test_create_takes_names_in_the_default_partition():
+def test_create_accepts_default_partition_in_names():
     run = {"argv": ["consul", "intention", "create", "default/default/api", "default/default/db"]}
     with server(answer) as address:
         assert replay(run, address) == (0, "Created: api => db (allow)\n", "")

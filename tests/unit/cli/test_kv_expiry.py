@@ -78,7 +78,7 @@ def test_client_fails_on_agent_without_expiry_support():
         client.kv.put("a", "v", expire_after="30s")
 
 
-def test_import_warns_that_it_removes_an_expiry():
+def test_import_warns_when_removing_expiry():
     with sync.Agent() as agent:
         for key in ("app/debug", "app/other"):
             agent.client.kv.put(key, "on", expire_after="1h")

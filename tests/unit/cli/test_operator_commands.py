@@ -68,7 +68,7 @@ def test_status_on_a_client_agent_names_the_leader():
         wait_for(lambda: run(cluster.clients[0], "status")[0] == 0)
 
 
-def test_status_shows_the_services_to_a_token_that_may_not_read_the_findings(agent):
+def test_status_lists_services_without_agent_read_permission(agent):
     rules = 'node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
     put(agent, "acl/policy", {"Name": "catalog", "Rules": rules})
     token = put(agent, "acl/token", {"Policies": [{"Name": "catalog"}]})["SecretID"]

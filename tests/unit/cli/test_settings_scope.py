@@ -138,7 +138,7 @@ def test_program_state_is_skipped_by_export_apply_and_prune(site):
     assert site.apply("-prune")[1] == "Success! 0 created, 0 updated, 0 deleted, 1 unchanged.\n"
 
 
-def test_program_state_in_an_old_export_does_not_reach_an_empty_cluster(site):
+def test_apply_skips_program_state_in_old_export(site):
     site.write({f"kv/{key}": value for key, value in PROGRAMS.items()})
     code, _, err = site.apply()
     assert (code, site.keys()) == (0, {}) and "Skipped apps/safe/: Vault" in err
@@ -165,7 +165,7 @@ def test_revoking_token_permissions_requires_force(site, name, text, is_removed)
     assert site.apply("-prune", "-force")[0] == 0
 
 
-def test_force_does_not_lock_out_the_token_that_runs_the_command(site):
+def test_force_does_not_lock_out_calling_token(site):
     token = site.token('acl = "write"')
     site.write({"policies/p1.hcl": ""})
     code, _, err = site.apply("-force", token=token)
@@ -179,7 +179,7 @@ def test_ineffective_policy_fails_even_with_force(site, rules):
     assert code == 1 and "none of the policy's rules has any effect" in err
 
 
-def test_export_removes_a_policy_file_only_if_the_cluster_had_that_policy(site):
+def test_export_removes_files_of_deleted_but_not_unknown_policies(site):
     site.write({"policies/admin.hcl": RULES, "policies/old.hcl": RULES, "policies/old.meta.json": "{}"})
     assert site.apply()[0] == 0
     acl = site.agent.client.acl
@@ -198,7 +198,7 @@ def test_export_removes_a_policy_file_only_if_the_cluster_had_that_policy(site):
         ({"Kind": "service-defaults", "UpstreamConfig": {"Defaults": {"EnvoyClusterJSON": "{}"}}}, "mesh:write"),
     ],
 )
-def test_apply_finds_every_missing_permission_before_it_writes(site, entry, lacking):
+def test_apply_checks_all_permissions_before_writing(site, entry, lacking):
     token = site.token('service "web" { policy = "write" }')
     site.write({"config/web.json": json.dumps({"Name": "web", **entry})})
     code, _, err = site.apply(token=token)
@@ -311,7 +311,7 @@ def test_program_state_is_skipped_when_marker_keys_are_excluded(site):
     assert site.keys() == PROGRAMS | {"apps/color": b"blue"}
 
 
-def test_export_names_the_prefix_that_the_token_may_not_read(site):
+def test_export_names_unreadable_prefix(site):
     code, _, err = site.export("-prefix", "app", "-prefix", "other", token=site.token(RULES))
     assert code == 1 and "may not read all keys under other/" in err
     assert "app/" not in err and "state a scope" not in err

@@ -75,7 +75,7 @@ def test_file_import_and_export_show_progress(tmp_path):
     assert err == "\x1b[31mError! Failed writing data for key k0: Unexpected response code: 500 (no)\x1b[0m\n"
 
 
-def test_progress_is_written_when_it_changes_and_cleared_in_the_end():
+def test_progress_is_redrawn_on_change_and_cleared_on_exit():
     err = Terminal()
     with Progress(err, "Sending", 200) as progress:
         for _ in range(1000):

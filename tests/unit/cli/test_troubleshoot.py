@@ -204,7 +204,7 @@ def test_restarted_follower_is_unhealthy_until_gossip_rejoins():
     )  # fmt: skip
 
 
-def test_status_does_not_blame_the_token_while_there_is_no_leader():
+def test_status_without_leader_does_not_report_missing_permission():
     def answer(method, target, body, headers):
         return (403, b"Permission denied") if "/diagnosis" in target else (500, b"No known Consul servers")
 

@@ -172,7 +172,7 @@ def test_envoy_counts_as_connected_only_after_first_config_update(updates, words
     assert words in troubleshoot("proxy", "-upstream-ip=240.0.0.1", responses={**ADMIN, "/stats": {"stats": stats}})[1]
 
 
-def test_only_the_certificates_of_the_current_configuration_are_checked():
+def test_only_active_config_certificates_are_checked():
     text = certificate("shop")["Certificate"]
     serial = load_certificate(text).serial_number
     socket = {"typed_config": {"tls_certificates": [{"certificate_chain": {"inline_string": text}}]}}

@@ -81,14 +81,14 @@ def test_upgrade_keeps_flags_and_restarts_without_leave(system):
 
 
 @pytest.mark.parametrize("words", [("install", "-bind=10.0.0.9"), ("upgrade", "2"), ("install", "-remove")])
-def test_commands_accept_a_unit_with_the_comments_of_an_earlier_release(system, words):
+def test_commands_accept_unit_file_from_older_release(system, words):
     settings = [line for line in systemd.installed_text().splitlines(keepends=True) if not line.startswith("#")]
     systemd.UNIT_FILE.write_text("".join([RELEASED_MARKER, *settings, "# DNS on port 53, where it is wanted.\n"]))
     assert command(*words)[0] == 0
     assert "where it is wanted" not in systemd.installed_text()
 
 
-def test_unit_keeps_the_comments_that_earlier_releases_match():
+def test_unit_keeps_marker_comments_for_older_releases():
     text = systemd.Unit(("/p",), (), pinned_flags=("-node=n1",)).text()
     assert text.startswith(RELEASED_MARKER)
     assert "\n# This release does not remember these flags, so ExecStart ends with them: -node=n1\n" in text
@@ -110,7 +110,7 @@ def test_only_the_active_and_the_previous_release_are_kept(system):
     assert active() == "3"
 
 
-def test_packages_that_the_operator_added_move_to_the_new_release(system):
+def test_upgrade_preserves_operator_installed_packages(system):
     add_package(releases.INSTALL_DIR, "redis", "5")
     add_package(releases.INSTALL_DIR, "botocore", "1.40", is_requested=False)
     add_package(releases.INSTALL_DIR, "obsolete", "1", is_requested=False)
@@ -192,7 +192,7 @@ def test_lossy_rollback_to_0_3_0_requires_force(system, name, content, harm):
         ("/v1/peerings", [{"Name": "dc2"}], "stop exchanging services"),
     ],
 )
-def test_rollback_names_the_stored_feature_that_it_would_lose(system, monkeypatch, path, response, harm):
+def test_rollback_names_feature_that_would_be_lost(system, monkeypatch, path, response, harm):
     command("upgrade", "2")
     enroll("server")
     api = SimpleNamespace(json=lambda call, absent: response if call.path == path else None)
@@ -201,7 +201,7 @@ def test_rollback_names_the_stored_feature_that_it_would_lose(system, monkeypatc
     assert (code, active()) == (1, "2") and harm in err and ", and " not in err
 
 
-def test_rollback_of_a_stopped_server_reports_what_it_cannot_check(system):
+def test_stopped_server_rollback_warns_about_skipped_checks(system):
     command("upgrade", "2")
     enroll("server")
     system.state = "inactive dead"
@@ -221,7 +221,7 @@ def test_server_rollback_warns_if_missing_services_will_not_be_reported(system, 
     assert ("missing services and machines are not reported" in err) == warns
 
 
-def test_release_that_cannot_share_a_cluster_is_refused(system, monkeypatch):
+def test_upgrade_rejects_incompatible_release(system, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 1, 0))
     code, _, err = command("upgrade", "2")
     assert (code, active()) == (1, "1") and "0.1.0 cannot share a cluster" in err

@@ -90,7 +90,7 @@ def test_usage_error_names_required_version():
     assert code == 1 and "present_version 1.16.4" in err
 
 
-def test_usage_of_several_datacenters_has_totals(address):
+def test_multi_datacenter_usage_includes_totals(address):
     assert "Services      Service instances\n1             0\n" in consul(address, "operator", "usage", "instances")[1]
     usage = {"Usage": {f"dc{count}": {"ConnectServiceInstances": {"mesh-gateway": count}} for count in (2, 1)}}
     with server(lambda method, target, *_: (200 if "global" in target else 400, usage)) as other:

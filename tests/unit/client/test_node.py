@@ -35,7 +35,7 @@ def test_reconnect_timeout_is_advertised_as_go_duration_when_set(seconds, tag):
     run_sim(1, scene)
 
 
-def test_gossip_counts_as_encrypted_when_only_the_keyring_file_has_a_key():
+def test_keyring_file_alone_marks_gossip_as_encrypted():
     async def scene(world):
         env, node = client(world)
         assert not node.gossip_encrypted

@@ -175,7 +175,7 @@ def test_unsent_call_fails_over_immediately(call):
 
 
 @pytest.mark.parametrize("last", [OK_REPLY, NO_LEADER, DIAL_ERROR], ids=["state", "no state", "down"])
-def test_call_without_hold_tries_each_server_once(last):
+def test_call_without_leader_wait_tries_each_server_once(last):
     pool = Pool(srv1=[NO_LEADER], srv2=[DIAL_ERROR], srv3=[last])
     router = make_router(pool, ONE, TWO, THREE)
     result = outcome(SimpleNamespace(call=partial(router.call, wait_for_leader=False)))
@@ -199,7 +199,7 @@ def test_method_unknown_to_consul_is_tried_on_each_server():
     assert "".join(name[-1] for name, _ in pool.calls) == "123" + "312" + "3"
 
 
-def test_no_further_server_is_dialed_after_the_hold_timeout():
+def test_dialing_stops_after_hold_timeout():
     pool = Pool(srv1=[DIAL_ERROR], srv2=[OK_REPLY])
     assert outcome(make_router(pool, ONE, TWO, hold_timeout_s=0.0005)).error is DIAL_ERROR
 
@@ -263,7 +263,7 @@ def test_rebalance_prefers_responsive_server(alive):
     assert {name for _, name in pool.calls} == {"Status.Ping"}
 
 
-def test_rebalance_changes_nothing_when_no_server_answers():
+def test_rebalance_is_noop_when_no_server_responds():
     pool = Pool(srv1=[SERVER_ERROR], srv2=[SERVER_ERROR])
     router = make_router(pool, ONE, TWO)
     assert not run(router.rebalance())

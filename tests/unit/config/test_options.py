@@ -124,7 +124,7 @@ def test_service_and_services_keys_are_merged():
     }
 
 
-def test_keys_match_in_any_letter_case():
+def test_keys_are_case_insensitive():
     assert read(**{"a.json": '{"LOG_LEVEL": "warn", "Ports": {"DNS": 53}}'}).ports.dns == 53
 
 

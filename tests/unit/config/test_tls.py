@@ -126,7 +126,7 @@ def test_weak_settings_give_one_line_warning(keys, words):
     assert words is None or words in warnings[0]
 
 
-def test_only_tls_block_requires_proxy_certificates():
+def test_grpc_verify_incoming_is_enabled_only_by_tls_block():
     assert not make_options(**FILES, verify_incoming=True).tls.grpc.verify_incoming
     for block in ("defaults", "grpc"):
         grpc = make_options(**FILES, tls={block: {"verify_incoming": True}}).tls.grpc

@@ -128,7 +128,7 @@ def test_prepared_query_reruns_after_cache_max_age(max_age_s, calls):
         assert servers.times(methods.PREPARED_QUERY_EXECUTE) == calls
 
 
-def test_reverse_names_and_other_configurations_do_not_use_the_cache():
+def test_cache_is_bypassed_for_reverse_lookups_and_when_disabled():
     @scenario()
     async def _(setup, servers):
         for _ in range(2):

@@ -161,7 +161,7 @@ def test_mutated_messages_get_valid_reply_or_none(seed):
     run(main())
 
 
-def test_mutations_reach_every_part_of_a_message():
+def test_fuzzer_mutates_every_message_byte():
     draw, data = random.Random(1), packet({"name": "web.service.consul.", "edns": {"udp_size": 4096}})
     mutations = [mutated(data, draw, (data,)) for _ in range(2000)]
     for offset in range(len(data)):

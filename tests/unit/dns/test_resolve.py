@@ -64,7 +64,7 @@ def test_name_parses_to_lookup_plan(name, type_, expected):
         ("web.service.admin.port.dc2.dc", "dc2"),
     ],
 )
-def test_parents_of_named_port_name_exist(name, datacenter):
+def test_parents_of_named_port_name_are_empty_non_terminals(name, datacenter):
     config, labels = DNSConfig(presented=DEFAULT), name.split(".")
     assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
     for start in range(1, len(labels)):
@@ -110,7 +110,7 @@ def test_ttl_prefers_exact_name_then_longest_pattern(name, expected):
 @pytest.mark.parametrize(
     ("text", "expected"), [("0", 0), ("1m5s", 65), ("1500ms", 1), ("10", None), ("x", None), ("1s x", None)]
 )
-def test_durations_are_cut_to_whole_seconds(text, expected):
+def test_durations_are_truncated_to_seconds(text, expected):
     assert resolve.whole_seconds(text) == expected
 
 

@@ -211,7 +211,7 @@ def test_tcp_connections_are_limited_to_100_per_address():
         assert await setup.tcp(packet({"name": "golden.node.consul."}))
 
 
-def test_stop_ends_connections_and_queries_at_once():
+def test_stop_closes_connections_and_cancels_queries_immediately():
     class Stuck:
         async def call(self, method, request):
             await asyncio.Event().wait()
@@ -273,7 +273,7 @@ def test_prepared_query_lookup_sends_source_and_uses_query_ttl():
         assert requests[1].source.ip == CLIENT
 
 
-def test_instances_come_in_random_order():
+def test_instances_are_shuffled():
     catalog = Catalog()
     for number in range(6):
         catalog.register({"Node": f"n{number}", "Address": f"10.3.0.{number}", "Service": {"Service": "web"}})
@@ -397,7 +397,7 @@ def test_cname_loop_stops_after_four_records(transport):
         assert [record.type for record in reply.answers] == [dns.CNAME] * 4
 
 
-def test_reload_turns_recursion_on():
+def test_reload_enables_recursion():
     async def work(setup, upstream):
         assert (await setup.ask("www.example.com.")).rcode == dns.REFUSED
         setup.server.reload(RECURSING)
@@ -406,7 +406,7 @@ def test_reload_turns_recursion_on():
     recursive(work, DNSConfig())
 
 
-def test_random_datagrams_never_stop_the_server():
+def test_server_survives_random_datagrams():
     @scenario(Catalog())
     async def _(setup):
         draw = random.Random(5)

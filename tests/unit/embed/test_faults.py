@@ -68,7 +68,7 @@ def test_slow_link_delays_calls_and_drops_datagrams(consul_cluster):
     assert any("other probes failed" in line for line in client.log)
 
 
-async def test_agent_can_be_made_slow_or_hung(consul):
+async def test_slow_down_and_hang_delay_requests(consul):
     async with Consul(consul.url) as client:
         await consul.slow_down("100ms")
         started_at = time.monotonic()

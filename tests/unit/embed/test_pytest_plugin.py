@@ -386,7 +386,7 @@ def test_unsupported_version_is_rejected(tmp_path, options, text):
 
 
 @pytest.mark.heavy
-def test_pytest_does_not_rewrite_the_modules_of_the_installed_package(tmp_path):
+def test_pytest_does_not_rewrite_installed_package_modules(tmp_path):
     (tmp_path / "pyconsul_agent").symlink_to(ROOT / "pyconsul_agent")
     (info := tmp_path / "pyconsul_agent-0.dist-info").mkdir()
     (info / "METADATA").write_text("Name: pyconsul-agent\nVersion: 0\n")

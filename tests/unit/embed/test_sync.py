@@ -64,7 +64,7 @@ def test_sync_api_works_inside_running_loop():
     asyncio.run(main())
 
 
-def test_misspelled_key_and_missing_async_are_explained():
+def test_misspelled_key_and_missing_async_raise_errors_with_hints():
     with pytest.raises(ConsulError, match="datacentre; did you mean datacenter"):
         sync.Agent(datacentre="dc2").start()
     with pytest.raises(TypeError, match=r"use pyconsul_agent\.sync\.Agent"), pyconsul_agent.Agent():

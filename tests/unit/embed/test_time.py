@@ -27,7 +27,7 @@ async def test_dict_check_uses_http_api_durations(consul):
     assert await web.status() == "critical"
 
 
-async def test_ttl_checks_expire_and_sessions_end_without_waiting(consul):
+async def test_advancing_time_expires_ttl_checks_and_sessions(consul):
     web = await consul.service("web", ttl="30s")
     session = (await consul.send("PUT", "/v1/session/create", b'{"TTL": "60s"}')).json()["ID"]
     assert (await consul.send("PUT", f"/v1/kv/lock?acquire={session}")).json()

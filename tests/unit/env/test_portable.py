@@ -37,7 +37,7 @@ def test_agents_run_without_linux_specific_features(tmp_path):
     assert (done.stdout, done.stderr) == ("127.0.0.1\n", "")
 
 
-def test_agents_on_one_address_get_different_ports_before_any_listens():
+def test_ports_picked_on_same_address_are_unique():
     places = [pick_free_address({"http": 8500, "server": 8300}, {"PYCONSUL_LOOPBACK": "127.0.0.1"}) for _ in range(200)]
     assert {binding.address for binding in places} == {"127.0.0.1"}
     assert len({port for binding in places for port in binding.ports.values()}) == 400

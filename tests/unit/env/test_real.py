@@ -459,7 +459,7 @@ def test_worker_runs_jobs_in_order_and_drains_on_close(uvloop):
     with_env(test, uvloop=uvloop)
 
 
-def test_names_are_looked_up_ipv4_first():
+def test_lookup_returns_ipv4_addresses_first():
     async def test(env):
         assert (await env.resolver.resolve("localhost"))[0] == "127.0.0.1"
         assert await env.resolver.resolve("10.1.2.3") == ["10.1.2.3"]

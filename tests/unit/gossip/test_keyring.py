@@ -127,7 +127,7 @@ def test_wan_is_queried_before_lan_with_decoded_key():
 
 
 @pytest.mark.parametrize("request_", [{"local_only": True}, {"forwarded": True}])
-def test_local_and_forwarded_requests_stay_in_the_lan(request_):
+def test_local_and_forwarded_requests_query_only_lan(request_):
     manager, lan, wan = make_keyrings(datacenters=("dc1", "dc2"))
     assert [answer.wan for answer in operate(manager, operation="list", **request_)] == [False]
     assert (len(lan.asked), wan.asked) == (1, [])

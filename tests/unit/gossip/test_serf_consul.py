@@ -75,7 +75,7 @@ def test_bootstrap_expect_1_sets_bootstrap_tag():
     assert "expect" not in tags
 
 
-def test_server_is_read_from_its_tags():
+def test_server_is_parsed_from_tags():
     info = parse_server(server(read_replica="1", wan_join_port="8302", use_tls="1"))
     assert (info.name, info.id, info.address, info.port, info.datacenter) == ("s1", "id-s1", "10.0.0.1", 8300, "dc1")
     assert (info.expect, info.bootstrap, info.build, info.raft_version) == (2, False, (1, 10, 11), 3)

@@ -252,7 +252,7 @@ def test_joining_node_ignores_old_events():
     assert format_events(young.take()) == []
 
 
-def test_intents_fill_a_packet_before_queries_and_events():
+def test_intents_are_broadcast_before_queries_and_events():
     serf = with_members("b")
     serf.user_event("deploy", b"v1")
     tell(serf, query())
@@ -491,7 +491,7 @@ def test_push_pull_state_includes_all_event_slots():
     assert isinstance(decode(new_serf().local_state(False)), PushPullState)
 
 
-def test_tags_beyond_512_bytes_are_refused():
+def test_tags_over_512_bytes_are_rejected():
     with pytest.raises(ValueError, match="512"):
         new_serf().set_tags({"a": "x" * 600})
 

@@ -47,7 +47,7 @@ def test_no_search_when_all_servers_are_visible():
     assert (result.missing, result.addresses) == ((), ())
 
 
-def test_left_servers_are_searched_after_restart():
+def test_search_includes_departed_servers_after_restart():
     agent = started()
     agent.member_event(MemberEvent(JOIN, member(2)))
     agent.member_event(MemberEvent(MemberEventKind.LEAVE, member(2, LEFT)))

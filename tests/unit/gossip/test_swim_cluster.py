@@ -132,7 +132,7 @@ def test_leaving_member_is_never_marked_failed(seed):
     assert all("n4" not in host.states() for host in hosts[:4])  # forgotten
 
 
-def test_leave_finishes_at_once_when_alone_and_times_out_if_not_broadcast():
+def test_leave_completes_immediately_when_alone_and_times_out_if_unsent():
     world = World()
     lone_host = world.add("alone")
     lone_host.swim.leave(world.now, 5.0)
@@ -223,7 +223,7 @@ def test_delegate_messages_and_state_are_delivered():
     assert MergeRemoteState(b"\x02state", join=False) in hosts[2].of(MergeRemoteState)
 
 
-def test_probes_measure_the_round_trip():
+def test_probes_measure_rtt():
     world = World()
     hosts = world.cluster(2)
     world.run(5)

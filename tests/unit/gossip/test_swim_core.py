@@ -366,7 +366,7 @@ def test_disallowed_address_is_ignored():
 
 
 @pytest.mark.parametrize("flag", [True, False])
-def test_move_waits_until_old_address_is_dead(flag):
+def test_address_change_is_accepted_only_after_old_address_fails(flag):
     rig = Rig(config=replace(LAN, names_follow_the_living=flag))
     old, new = Alive(5, "n", bytes((10, 0, 0, 8)), 1, b"id:", LAN.versions), ("10.0.0.9", 1)
     rig.tell(old)

@@ -146,7 +146,7 @@ def test_extra_ping_notifies_suspect():
         assert Suspect(1, target, "me") in [message for _, message in packets]
 
 
-def test_suspicion_after_refusal_starts_at_extra_ping():
+def test_suspicion_timer_is_backdated_to_extra_ping_on_refused_connection():
     rig, pings = rig_after_first_probe(peer_count=12)
     silent = list(pings)[1]
     started = rig.now

@@ -375,7 +375,7 @@ def test_status_returns_empty_leader_and_peers():
     assert site.do("GET /v1/status/peers").body == b"[]"
 
 
-def test_passing_filter_moves_last_instance_into_place_of_removed_one():
+def test_passing_filter_uses_swap_remove_order():
     def instance(name, status):
         return CheckServiceNode(node=Node(node=name), checks=(HealthCheck(status=status),))
 
@@ -467,7 +467,7 @@ def test_missing_coordinate_returns_400_and_disabled_coordinates_return_401():
     assert (response.status, response.body) == (401, b"Coordinate support disabled")
 
 
-def test_autopilot_configuration_has_durations_as_text():
+def test_autopilot_config_encodes_durations_as_strings():
     reply = AutopilotConfig(last_contact_threshold=Duration(200_000_000), server_stabilization_time=Duration(10**10))
     body = json.loads(Site(Operator, Operator_AutopilotGetConfiguration=reply).do(
         "GET /v1/operator/autopilot/configuration").body)  # fmt: skip

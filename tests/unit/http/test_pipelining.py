@@ -42,7 +42,7 @@ def talk(*parts, takes_s=1.0):
     return serve(scenario, routes=[Route("/v1/slow", (("GET", slow), ("PUT", slow)), ANYONE, blocking=True)])
 
 
-def test_all_requests_before_a_half_close_are_run_and_answered():
+def test_requests_sent_before_half_close_get_responses():
     assert talk((WRITE + READ) * 20, EOF) == ([200] * 40, 20, 40)
 
 

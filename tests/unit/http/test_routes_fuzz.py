@@ -181,7 +181,7 @@ def test_fuzzed_requests_cause_no_internal_error(asked, examples):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("asked", [LEADER, FOLLOWER, CLIENT])
-def test_every_route_survives_hostile_bodies_with_each_of_its_methods(asked):
+def test_all_routes_and_methods_survive_hostile_bodies(asked):
     hostile = [b"", b"null", b"[null]", b"{}", b"[]", b"1e999", b'"\xff"', b"[" * 100_000, b'{"a":1,"a":2}',
                b'{"ID":{"ID":[]}}', b"9" * 5000, b'[{"KV":null},{"KV":{"Verb":"set"}}]', b'{"Coord":null}']  # fmt: skip
     server = Cluster(asked)

@@ -122,7 +122,7 @@ def test_closed_connections_are_freed_without_gc():
     ],
     ids=["bare line ends", "unescaped target", "folded line", "an equal length twice"],
 )
-def test_lenient_request_is_served_and_ends_connection(request_):
+def test_leniently_parsed_request_is_served_and_closes_connection(request_):
     bench = send(request_ + request_)
     assert [(request.query.get("a"), request.headers["x-a"], request.body) for request in bench.requests] == [
         ("ü", "b c", b"abc")
@@ -216,7 +216,7 @@ def test_trailing_garbage_does_not_turn_body_into_request():
     assert [request.path for request in serve(scenario).requests] == ["/v1/echo"]
 
 
-def test_too_long_header_block_is_refused():
+def test_oversized_header_block_is_rejected():
     bench = send(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\nX-Long: " + b"a" * 80_000 + b"\r\n\r\n")
     assert status_line(bench.answer).split()[1] in (b"400", b"431")
     assert bench.requests == []
@@ -294,7 +294,7 @@ def test_unknown_path_with_body_is_404():
     assert response_body(answer) == b""
 
 
-def test_expect_continue_is_answered_before_the_body():
+def test_100_continue_is_sent_before_body_is_read():
     async def scenario(bench):
         async with connection(bench) as (reader, writer):
             writer.write(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 3\r\nExpect: 100-continue\r\n\r\n")

@@ -12,7 +12,7 @@ from tests.support.programs import Missing
 
 
 @pytest.mark.parametrize("name", ["py-consul", "python-consul", "ansible"])
-def test_every_python_pin_has_a_version_and_hashes_and_names_no_host(name):
+def test_python_pins_have_version_and_hashes_but_no_host(name):
     text = (HERE / f"requirements-{name}.txt").read_text()
     assert "://" not in text
     pins = re.split(r"\n(?=\S)", text.strip())
@@ -21,7 +21,7 @@ def test_every_python_pin_has_a_version_and_hashes_and_names_no_host(name):
         assert re.match(r"[a-z0-9-]+==[0-9.]+(post\d+)? \\\n +--hash=sha256:[0-9a-f]{64}", pin), pin
 
 
-def test_every_npm_pin_has_a_version_and_a_digest_and_names_no_host():
+def test_npm_pins_have_version_and_digest_but_no_host():
     text = (HERE / "package-lock.json").read_text()
     assert "://" not in text
     packages = json.loads(text)["packages"]

@@ -11,7 +11,7 @@ from conformance.example.console import banner, info, missing
 from conformance.example.probe import Report
 
 
-def test_patterns_are_found_in_order_with_other_lines_between():
+def test_patterns_match_in_order_across_unrelated_lines():
     assert missing(["a", "x", "b"], ["^a$", "^b$"]) == ""
 
 
@@ -28,7 +28,7 @@ def test_group_matches_in_any_order_before_next_pattern():
     assert missing(["b", "c", "a"], [("^a$", "^b$"), "^c$"]) != ""
 
 
-def test_one_line_does_not_count_for_two_patterns_of_a_group():
+def test_line_matches_at_most_one_pattern_per_group():
     assert missing(["peer 1"], [("peer", r"peer \d")]) != ""
     assert missing(["peer 1", "peer 2"], [("peer", r"peer \d")]) == ""
 
@@ -51,7 +51,7 @@ def test_banner_pattern_matches_classic_banner():
     assert missing(lines, banner("n1", server=True, bootstrap=False, ports=Ports())) != ""
 
 
-def test_dns_answer_is_read_as_dig_prints_it():
+def test_dns_answer_is_decoded_in_dig_format():
     packet = bytes.fromhex(
         "abcd8500000100010000000001"[:24]
         + "056e6f646531046e6f646506636f6e73756c0000010001"

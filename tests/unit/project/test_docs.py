@@ -52,7 +52,7 @@ def doc_references():
             yield str(source.relative_to(ROOT)), match["page"], sections
 
 
-def test_every_page_and_section_that_the_code_mentions_exists():
+def test_doc_references_in_code_resolve():
     problems = []
     for source, page, sections in doc_references():
         if source == "tests/unit/project/test_docs.py":
@@ -73,7 +73,7 @@ def test_scan_finds_known_documentation_references_in_code():
     assert ("internals/rpc.md", "yamux") in mentions
 
 
-def test_every_relative_link_of_the_pages_resolves():
+def test_relative_doc_links_resolve():
     problems = []
     for page in PAGES:
         text = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)

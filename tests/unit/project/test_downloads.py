@@ -28,7 +28,7 @@ def test_download_failure_is_recognized(line):
     ("said", "failures", "attempts", "code"),
     [("Read timed out", 0, 1, 0), ("Read timed out", 2, 3, 0), ("Read timed out", 9, 3, 1), ("syntax error", 1, 1, 1)],
 )
-def test_only_a_failed_download_is_repeated(said, failures, attempts, code, tmp_path, monkeypatch):
+def test_only_download_failures_are_retried(said, failures, attempts, code, tmp_path, monkeypatch):
     monkeypatch.setattr(downloads, "PAUSES_S", (0, 0))
     script = f"echo {said} | tee -a attempts; test $(wc -l < attempts) -gt {failures}"
     assert downloads.run_download(["sh", "-c", script], cwd=tmp_path).returncode == code

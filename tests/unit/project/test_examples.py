@@ -55,7 +55,7 @@ def test_shop_example_detects_stock_failure():
 
 
 @pytest.mark.process
-def test_flask_under_gunicorn_is_restarted_without_a_failed_request():
+def test_gunicorn_flask_restart_drops_no_requests():
     assert re.search(r"\b4 passed in", pytest_in("flask_gunicorn"))
 
 

@@ -100,7 +100,7 @@ def test_agent_command_finds_older_release_data():
     assert "-config-dir=/consul/config" in argv
 
 
-def test_agent_command_warns_when_its_state_goes_to_the_older_directory():
+def test_agent_command_warns_when_using_legacy_data_dir():
     def warning(line, **environ):
         return start.command_of(line.split(), Host(environ, configs={"/config": {"web.json": "{}"}})).warning
 
@@ -286,7 +286,7 @@ def test_error_is_one_line_with_exit_code_1():
 
 
 @pytest.mark.parametrize("before", [(), ("consul",), ("pyconsul",)])
-def test_no_command_runs_as_pid_1(before):
+def test_command_is_wrapped_in_init_when_pid_1(before):
     assert command(*before, "monitor", is_init=True) == ["pyconsul-init", "pyconsul", "monitor"]
 
 

@@ -33,7 +33,7 @@ def test_no_mutant_uses_an_undefined_name(tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_every_mutant_has_a_name_and_a_suite_of_tests():
+def test_every_mutant_has_name_and_test_suite():
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 30
     assert len(CI_MUTANTS) == len(IN_CI)
     for mutant in MUTANTS:

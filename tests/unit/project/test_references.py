@@ -31,11 +31,11 @@ def explain(*words):
     return code, out.getvalue() + err.getvalue()
 
 
-def test_every_key_has_a_description_and_every_description_a_key():
+def test_config_keys_match_descriptions():
     assert {find_description(key.name) for key in all_keys()} == set(descriptions())
 
 
-def test_exactly_the_ignored_keys_are_documented_as_ignored():
+def test_ignored_keys_match_documentation():
     documented = {
         key.name for key in all_keys() if descriptions()[find_description(key.name)][1].startswith("No effect")
     }
@@ -55,7 +55,7 @@ def test_documented_parameters_and_permissions_refer_to_existing_routes(referenc
     assert {*reference["ROUTES"]["parameters"], *reference["ROUTES"]["rights"]} <= routes
 
 
-def test_every_query_parameter_that_a_handler_reads_is_described(reference):
+def test_all_handler_query_parameters_are_documented(reference):
     http = ROOT / "pyconsul_agent/interfaces/http"
     outside_v1 = ("profiles.py", "ui_files.py")
     sources = [path for path in (*http.glob("*.py"), *http.glob("acl/*.py")) if path.name not in outside_v1]

@@ -95,7 +95,7 @@ def lock_history(delay=0, until=None):
         (lock_history(delay=15), 25.5, ""),
     ],
 )
-def test_lock_handover_must_be_legal(history, at, found):
+def test_detects_illegal_lock_handover(history, at, found):
     other = operation("acquire", at - 0.2, at, session="T", worker=1)
     if not found:
         holders.check([*history, other])
@@ -126,7 +126,7 @@ def test_detects_early_session_expiry():
             holders.check(history, consul=consul)
 
 
-def test_consul_session_may_be_temporarily_unknown():
+def test_checker_tolerates_temporarily_unknown_consul_session():
     history = [*lock_history(), failed_renewal(4, 5), operation("renew", 6, 7, key="", session="S")]
     with pytest.raises(Violation, match="P10 session ended early"):
         holders.check(history)
@@ -157,14 +157,14 @@ def test_consul_renewal_racing_expiry_is_inconclusive(at, excused):
             holders.check(history, consul=())
 
 
-def test_readers_must_see_lock_holder():
+def test_detects_read_that_omits_lock_holder():
     read = operation("get", 4, 5, mode="default", session="S", read="v", index=3, lock_index=1)
     holders.check([*lock_history(), read])
     with pytest.raises(Violation, match="I12 holder unknown"):
         holders.check([*lock_history(), operation("get", 4, 5, mode="default", read="v", index=3, lock_index=1)])
 
 
-def test_watcher_must_wake_without_faults():
+def test_detects_missed_wakeup_in_fault_free_period():
     put = operation("put", 1, 2, value="a", index=7)
     read = operation("get", 11, 12, mode="default", read="a", index=7, header=7)
     late_watch = operation("get", 0, 10, mode="default", guard=5, header=5, detail="wait 10", worker=2)
@@ -330,7 +330,7 @@ def test_torture_exits_with_reason_when_prerequisite_is_missing(monkeypatch):
         (None, 0, 13, True),  # a deletion did
     ],
 )
-def test_watcher_must_reach_final_state(read, index, header, is_last):
+def test_is_last_matches_only_final_state(read, index, header, is_last):
     generation = Generation(1, ["k"], last={"k": ("b", 9)}, last_header={"k": 9})
     read_operation = operation("get", 0, 1, mode="stale", read=read, index=index, header=header)
     assert generation.is_last(read_operation) is is_last

@@ -26,7 +26,7 @@ def wait_for_handover(node):
     pytest.fail("the leader did not hand over")
 
 
-def test_leader_hands_over_to_a_follower_that_lacks_its_entries():
+def test_leader_hands_over_to_lagging_follower():
     seconds, request = wait_for_handover(RaftHarness().lead())
     assert (round(seconds), request.stalls) == (handover.PATIENCE_S, 1)
 

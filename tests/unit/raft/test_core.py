@@ -126,12 +126,12 @@ def test_append_response_carries_last_index_from_before_append():
     assert (answer.success, answer.last_log, node.raft.last_index) == (True, 0, 3)
 
 
-def test_append_with_unknown_previous_entry_is_refused_without_back_off():
+def test_append_with_unknown_previous_entry_is_rejected_without_backoff():
     answer = RaftHarness().ask(append(2, (5, 2), [(6, 2)]))
     assert (answer.success, answer.no_retry_backoff, answer.last_log) == (False, True, 1)
 
 
-def test_append_of_an_older_term_is_refused():
+def test_append_from_stale_term_is_rejected():
     node = RaftHarness()
     node.ask(append(5))
     answer = node.ask(append(4, (1, 1), [(2, 4)]))
@@ -233,7 +233,7 @@ def test_timeout_now_starts_election_with_transfer_flag():
     )
 
 
-def test_delayed_timeout_now_of_an_earlier_leader_is_not_obeyed():
+def test_timeout_now_from_former_leader_is_ignored():
     node = RaftHarness()
     node.ask(append(2))
     node.ask(TimeoutNowRequest(protocol_version=3, id=b"n3", addr=b"10.0.0.3:8300"))
@@ -502,7 +502,7 @@ def test_leader_without_quorum_steps_down_exactly_at_lease_deadline():
         assert node.raft.role is Role.FOLLOWER
 
 
-def test_read_lease_counts_from_the_send_of_the_heartbeat():
+def test_read_lease_starts_when_heartbeat_is_sent():
     node = RaftHarness().lead().follow_up()
     node.now += 0.1
     node.pump()
@@ -574,7 +574,7 @@ def test_invalid_membership_changes_are_rejected(change, text):
         next_configuration(Configuration(servers=(Server(id="n1", address="a"),)), 4, change)
 
 
-def test_snapshot_replaces_a_log_that_is_behind():
+def test_snapshot_replaces_outdated_log():
     node = RaftHarness()
     assert node.ask(snapshot(9)).success
     assert (node.raft.commit_index, node.raft.last_index, node.raft.term_at(9), node.disk.log) == (9, 9, 2, {})
@@ -651,7 +651,7 @@ def test_unreplicated_restore_blocks_conflicting_entries(jump):
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_deposed_leader_keeps_restore_that_successor_has(restarted):
+def test_deposed_leader_keeps_restore_replicated_to_successor(restarted):
     node = RaftHarness().lead().follow_up()
     restore_point = node.raft.begin_restore(node.now)
     meta = replace(restore_point, id="r")
@@ -716,7 +716,7 @@ def test_second_restore_waits_until_the_first_is_committed():
 
 
 @pytest.mark.parametrize("flagged", [False, True])
-def test_follower_keeps_state_replaced_by_unproven_snapshot(flagged):
+def test_follower_can_revert_unproven_snapshot(flagged):
     node = RaftHarness()
     node.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert node.ask(snapshot(9, unproven=flagged)).success
@@ -777,7 +777,7 @@ def test_restore_commits_only_with_quorum():
     assert commit_indexes and max(commit_indexes) < meta.index
 
 
-def test_snapshot_from_leader_without_restore_reverts_it():
+def test_new_leader_snapshot_reverts_unreplicated_restore():
     node = RaftHarness()
     node.ask(append(2, (1, 1), [(2, 2), (3, 2)], commit=2))
     assert node.ask(snapshot(9, unproven=True)).success
@@ -810,7 +810,7 @@ def test_term_is_at_least_snapshot_term_after_crash():
     assert (raft.term, raft.last_term) == (5, 5)
 
 
-def test_log_with_a_hole_after_the_snapshot_is_refused_at_start():
+def test_log_gap_after_snapshot_fails_startup():
     meta = SnapshotMeta(index=5, term=1, configuration=CONFIGURATION)
     with pytest.raises(ValueError, match="log starts at 9, snapshot ends at 5"):
         Raft(CONFIG, SERVERS[0], InitialState(HardState(1), meta, 9, 9, 1), Disk(), random.Random(1), 0.0)
@@ -865,7 +865,7 @@ def asked_votes(node):
     return sequences
 
 
-def test_votes_of_an_earlier_term_do_not_count_in_the_next():
+def test_votes_do_not_carry_over_to_next_term():
     node = make_candidate(5)
     first = asked_votes(node)
     node.raft.received_reply(first["n2"], RequestVoteResponse(term=node.raft.term, granted=True), node.now)
@@ -881,7 +881,7 @@ def test_votes_of_an_earlier_term_do_not_count_in_the_next():
     assert node.raft.role is Role.LEADER
 
 
-def test_vote_that_names_an_older_term_does_not_count():
+def test_vote_with_stale_term_is_ignored():
     node = make_candidate(3)
     term = node.raft.term
     node.raft.received_reply(asked_votes(node)["n2"], RequestVoteResponse(term=term - 1, granted=True), node.now)
@@ -905,7 +905,7 @@ def test_self_vote_waits_for_its_own_disk_write():
     assert node.raft.role is Role.LEADER
 
 
-def test_restarted_server_still_keeps_its_lease_promise():
+def test_restarted_server_denies_votes_until_lease_expires():
     disk = Disk()
     disk.hard = HardState(term=4, vote_term=4, voted_for=L)
     node = RaftHarness(CONFIGURATION, disk=disk)

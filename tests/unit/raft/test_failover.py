@@ -49,7 +49,7 @@ def test_writes_resume_within_200ms_of_leader_kill(multiplier, count):
     assert max(measure_outages(RaftConfig.scaled(multiplier), rounds=8, count=count)) < 0.2
 
 
-def test_older_log_costs_extra_round_without_pre_vote():
+def test_failover_without_pre_vote_takes_under_250ms():
     assert max(measure_outages(replace(RaftConfig.scaled(5), pre_vote=False), rounds=8)) < 0.25
 
 

@@ -80,7 +80,7 @@ def test_leader_hands_over_only_if_its_disk_is_much_slower(leader, own_s, quorum
     assert bool(leader.handovers) == hands_over
 
 
-def test_fast_write_resets_the_stall(leader):
+def test_fast_write_resets_stall_detection(leader):
     for _ in range(5):
         write(leader, own_s=3.0, quorum_s=0.1)
         write(leader, own_s=0.1, quorum_s=0.1)
@@ -127,7 +127,7 @@ def stall(leader, seconds):
         leader.now += 1
 
 
-def test_leader_without_commits_hands_over_and_waits_longer_each_time(leader):
+def test_stalled_leader_retries_handover_with_exponential_backoff(leader):
     stall(leader, 1200)
     assert leader.handovers == [8, 24, 56, 120, 248, 504, 804, 1104]
 

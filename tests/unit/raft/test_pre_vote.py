@@ -86,7 +86,7 @@ def test_pre_vote_is_cancelled_by_leader_contact_or_vote(meanwhile):
     assert (node.raft.term, node.raft.role) == (meanwhile.term, Role.FOLLOWER)
 
 
-def test_late_vote_wins_term_during_next_pre_vote():
+def test_late_vote_wins_election_during_next_pre_vote():
     node = RaftHarness(config=ASKING)
     answer(node, next_round(node)[0], GRANT)
     slow = node.sent[0]
@@ -278,7 +278,7 @@ def test_competing_pre_vote_does_not_shorten_lease():
     assert node.raft.deadline >= node.now + ASKING.read_lease_s
 
 
-def test_candidate_outranked_by_older_log_retries_soon():
+def test_candidate_retries_soon_after_rejecting_higher_term_with_older_log():
     node = RaftHarness(config=ASKING)
     answer(node, next_round(node)[0], GRANT)
     assert not node.ask(vote(3, index=0)).granted

@@ -43,7 +43,7 @@ def expected_commands(count, *extra):
     return [b"\x07%d" % n for n in range(count)] + list(extra)
 
 
-def test_follower_acknowledges_entries_while_it_restores():
+def test_follower_acknowledges_entries_during_restore():
     async def scenario(cluster):
         leader = await cluster.boot()
         follower, other = (m for m in cluster.alive() if m is not leader)
@@ -61,7 +61,7 @@ def test_follower_acknowledges_entries_while_it_restores():
     simulate(scenario, count=3)
 
 
-def test_server_votes_while_it_restores():
+def test_server_votes_during_restore():
     async def scenario(cluster):
         leader = await cluster.boot()
         follower, other = (m for m in cluster.alive() if m is not leader)

@@ -30,7 +30,7 @@ def broken_within(seeds, first=0):
 
 @pytest.mark.heavy_variants
 @pytest.mark.parametrize("voters", [3, 5])
-def test_restores_with_crashes_at_every_step_leave_one_state(voters):
+def test_servers_converge_despite_crashes_during_restore(voters):
     restores = sum(run(seed, voters=voters).restores for seed in range(12))
     assert restores > 10
 

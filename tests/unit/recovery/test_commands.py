@@ -68,6 +68,6 @@ def test_backup_verify_accepts_only_restorable_archives(tmp_path):
     assert (code, backup.DAMAGED_MESSAGE in output) == (1, True)
 
 
-def test_cluster_recover_without_a_data_directory_points_to_a_restore(tmp_path):
+def test_cluster_recover_without_data_suggests_restore(tmp_path):
     code, output = run(f"cluster recover -data-dir={tmp_path}")
     assert (code, "agent -init -restore=FILE" in output) == (1, True)

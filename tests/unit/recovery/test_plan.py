@@ -120,7 +120,7 @@ def test_plan_warns_of_undone_removals_and_enrollments_if_writes_may_be_lost(rep
 
 
 @pytest.mark.parametrize(("address", "is_voter"), [("a", True), ("retired", False)])
-def test_unreached_address_is_explained_if_it_is_not_a_voter(address, is_voter):
+def test_unreachable_non_voter_gets_retired_server_hint(address, is_voter):
     out = io.StringIO()
     _show_servers(Context(out, out, io.BytesIO(), {}, object), make_plan([intact("b", 100)], {address: "refused"}))
     assert f"{address} was not reached: refused" in out.getvalue()

@@ -300,7 +300,7 @@ def test_rejected_key_operation_reports_reason():
     run(scenario)
 
 
-def test_key_operation_without_encryption_is_refused_by_all():
+def test_key_operation_fails_on_all_members_without_encryption():
     async def scenario(cluster):
         await three(cluster)
         outcome = await cluster.pools["b"].key_operation("list-keys")
@@ -310,7 +310,7 @@ def test_key_operation_without_encryption_is_refused_by_all():
     run(scenario)
 
 
-def test_stop_ends_a_key_operation():
+def test_stop_aborts_key_operation():
     async def scenario(cluster):
         await three(cluster, keyring=Keyring((KEY,)))
         cluster.world.network.cut("10.0.0.1", "10.0.0.3")
@@ -324,7 +324,7 @@ def test_stop_ends_a_key_operation():
     run(scenario)
 
 
-def test_restarted_node_finds_its_peers_by_its_snapshot():
+def test_restarted_node_rejoins_peers_from_snapshot():
     async def scenario(cluster):
         for number, name in enumerate(("a", "b"), 1):
             await cluster.start(name, number, snapshot_path="/data/serf/local.snapshot")
@@ -448,7 +448,7 @@ def test_closed_stream_is_logged_only_if_it_carried_data(sent, warns):
     run(scenario)
 
 
-def test_stop_while_joining_ends_the_join():
+def test_stop_aborts_pending_join():
     async def scenario(cluster):
         pool = await cluster.start("a", 1)
         join = asyncio.create_task(pool.join(["10.9.9.9"]))
@@ -471,7 +471,7 @@ def test_subscription_ends_with_the_pool():
     run(scenario)
 
 
-def test_stats_have_the_keys_of_consul_info():
+def test_stats_keys_match_consul_info():
     async def scenario(cluster):
         await three(cluster)
         assert list(cluster.pools["a"].stats()) == [

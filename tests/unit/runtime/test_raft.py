@@ -143,7 +143,7 @@ def test_acknowledged_writes_survive_power_loss_on_all_servers():
     simulate(scenario, count=3, clean=False)
 
 
-def test_far_behind_server_gets_a_snapshot():
+def test_lagging_server_receives_snapshot():
     async def scenario(cluster):
         leader = await cluster.boot()
         lagging = next(m for m in cluster.alive() if m is not leader)
@@ -215,7 +215,7 @@ def test_verify_and_barrier_pass_on_the_leader_and_fail_elsewhere():
     simulate(scenario, count=3)
 
 
-def test_read_that_waits_for_the_state_machine_ends_when_raft_stops():
+def test_read_waiting_for_fsm_is_aborted_when_raft_stops():
     async def main():
         applier = Applier(ListMachine(), Slept(None, 0), lambda: None)
         waiter = asyncio.ensure_future(applier.wait_applied(5))
@@ -484,7 +484,7 @@ def test_bad_user_snapshot_changes_nothing():
     simulate(scenario, count=3)
 
 
-def test_stats_have_the_keys_of_consul_info():
+def test_stats_keys_match_consul_info():
     async def scenario(cluster):
         leader = await cluster.boot()
         await cluster.level()
@@ -502,7 +502,7 @@ def test_stats_have_the_keys_of_consul_info():
     simulate(scenario, count=3)
 
 
-def test_garbage_on_a_raft_connection_ends_only_that_connection():
+def test_garbage_closes_only_affected_raft_connection():
     async def scenario(cluster):
         leader = await cluster.boot()
         other = next(m for m in cluster.alive() if m is not leader)
@@ -672,7 +672,7 @@ def test_last_survivor_resumes_after_recovery():
     simulate(scenario, count=3, clean=False)
 
 
-def test_entry_that_the_state_machine_cannot_apply_is_fatal():
+def test_fsm_apply_failure_is_fatal():
     async def scenario(cluster):
         leader = await cluster.boot()
 

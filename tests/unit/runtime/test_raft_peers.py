@@ -48,7 +48,7 @@ def test_dial_accepted_by_dying_host_does_not_hide_failure():
     run_sim(1, scene)
 
 
-def test_open_connection_counts_as_liveness():
+def test_peer_with_open_connection_is_not_reported_down():
     async def scene(world):
         host, events = Alive(accepted=0), Events()
         peers = make_peers(host, events)
@@ -171,7 +171,7 @@ class Talking(Writer):
     [(b"n1", False, True), (b"n9", True, False), (b"", True, True), (b"", False, False)],
     ids=["the right one", "another one", "silent, seen by gossip", "silent, never seen there"],
 )
-def test_vote_counts_only_for_responding_server(id_, seen, counts):
+def test_vote_from_unexpected_server_is_ignored(id_, seen, counts):
     """Somebody else may have a peer's address by now. Raft before 1.7 does not say who answers."""
 
     async def scene(world):

@@ -111,7 +111,7 @@ def test_recovery_compacts_log_into_snapshot_with_new_configuration():
     asyncio.run(scenario())
 
 
-def test_server_without_state_is_refused():
+def test_recovery_rejects_server_without_state():
     async def scenario():
         storage = SimRaftStorage(RaftDisk(), blocking=run_inline)
         with pytest.raises(RaftError, match="refused to recover cluster with no initial state"):
@@ -128,7 +128,7 @@ def kv_entry(index, key):
     return LogEntry(index=index, term=3, data=data)
 
 
-def test_server_start_recovers_a_real_data_directory_and_removes_the_request(tmp_path):
+def test_startup_recovers_data_dir_and_removes_recovery_request(tmp_path):
     directory = str(tmp_path / "raft")
 
     async def scenario():

@@ -50,7 +50,7 @@ async def test_truncation_needs_no_extra_space_and_the_file_shrinks(tmp_path):
 
 
 @pytest.mark.heavy
-async def test_mostly_empty_file_of_an_earlier_release_is_rebuilt_at_startup(tmp_path, monkeypatch):
+async def test_mostly_empty_legacy_log_file_is_rebuilt_at_startup(tmp_path, monkeypatch):
     monkeypatch.setattr(log_space, "REBUILT_FREE_BYTES_MIN", 16 * MIB)
     with closing(sqlite3.connect(tmp_path / "log.sqlite")) as legacy_db:
         legacy_db.execute("PRAGMA journal_mode = WAL")

@@ -94,7 +94,7 @@ def test_consul_directory_without_pyconsul_log_is_rejected_untouched(tmp_path, n
     assert run(load()) == own_state
 
 
-def test_empty_storage_is_the_initial_state(opened):
+def test_empty_storage_loads_initial_state(opened):
     async def scenario():
         async with opened() as (storage, state):
             assert state == InitialState()
@@ -359,7 +359,7 @@ def test_corrupt_entry_is_detected(tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["garbage", "cut", "hole", "newer format"])
-def test_damaged_log_is_refused_with_one_clear_line(tmp_path, damage):
+def test_damaged_log_gives_one_line_error(tmp_path, damage):
     async def scenario():
         await fill_storage(tmp_path)
         path = tmp_path / "raft" / "log.sqlite"
@@ -734,7 +734,7 @@ def test_t_fsync_failure_is_fatal(tmp_path):
     run(scenario())
 
 
-def test_nothing_is_stored_after_a_restore_that_could_not_be_reverted(tmp_path, monkeypatch):
+def test_commits_fail_after_failed_restore_revert(tmp_path, monkeypatch):
     def fails(name):
         raise OSError("input/output error")
 

@@ -131,7 +131,7 @@ async def test_total_bytes_of_incomplete_requests_are_bounded(world):
 
 
 @in_world()
-async def test_handler_on_a_single_connection_is_cancelled_when_it_is_lost(world):
+async def test_non_multiplexed_connection_loss_cancels_handler(world):
     _, writer = await world.dial()
     writer.write(b"\x00" + netrpc.encode_request(1, "Test.Block", b"\x80"))
     await asyncio.sleep(1)
@@ -178,7 +178,7 @@ async def test_blocking_call_does_not_block_others(world):
 
 
 @in_world()
-async def test_cancelling_a_call_cancels_its_handler_and_spares_the_session(world):
+async def test_cancelled_call_cancels_handler_and_keeps_session_open(world):
     call = asyncio.create_task(world.pool.call_raw(SERVER, "Test.Block", b"\x80"))
     await asyncio.sleep(1)
     call.cancel()
@@ -224,7 +224,7 @@ async def test_failed_call_returns_error_text_and_keeps_connection_open(world):
 
 
 @in_world()
-async def test_bodies_larger_than_the_window_pass_both_ways(world):
+async def test_bodies_larger_than_window_round_trip(world):
     body = msgpack.encode(bytes(range(256)) * 8000)
     assert await world.pool.call_raw(SERVER, "Test.Echo", body) == body
 
@@ -272,7 +272,7 @@ async def test_closing_the_pool_fails_calls_in_flight(world):
 
 
 @pytest.mark.parametrize("turns", range(6))
-def test_closing_the_pool_while_it_dials_fails_the_calls(turns):
+def test_closing_pool_during_dial_fails_calls(turns):
     async def main():
         async with World() as world:
             call = asyncio.create_task(world.pool.call(SERVER, STATUS_PING, Empty()))

@@ -29,7 +29,7 @@ def make_configuration(**places):
         "where one was that is down", "a chain to one that is down", "two at one place", "a stranger where one was",
     ],
 )  # fmt: skip
-def test_address_changes_are_planned(alive, changes):
+def test_changed_addresses_lists_moved_servers(alive, changes):
     assert changed_addresses(make_configuration(a="1", b="2", c="3"), alive) == changes
 
 

@@ -136,17 +136,17 @@ def test_admission_matches_rule_table(case):
 
 
 @pytest.mark.parametrize(("is_ready", "generation"), [(False, 10), (True, 0)])
-def test_leader_that_is_not_ready_admits_no_machine(is_ready, generation):
+def test_admission_requires_ready_leader(is_ready, generation):
     with pytest.raises(NoLeader):
         admit(Leader(TOKEN, generation=generation), JOIN, is_ready=is_ready)
 
 
-def test_name_is_not_free_until_its_removal_has_finished():
+def test_name_is_reserved_until_removal_completes():
     with pytest.raises(RPCError, match="has not finished yet"):
         admit(Leader(TOKEN, leaving=("M",)), JOIN)
 
 
-def test_token_that_is_revoked_during_the_request_admits_no_machine():
+def test_admission_fails_if_token_is_revoked_mid_request():
     leader = Leader(TOKEN)
 
     async def revoke():
@@ -233,7 +233,7 @@ def test_replacing_a_row_updates_only_the_affected_counters(rows, asked, calls):
     assert [name for name, _, _ in leader.machine_list.method_calls] == calls
 
 
-def test_unsigned_request_does_not_mark_a_machine_as_signing_nonces():
+def test_unsigned_request_leaves_signs_nonce_unset():
     leader = Leader(replace(CLIENT, signs_nonce=False))
     admit(leader, request(signs_nonce=False))
     assert not leader.rows.machine("m").signs_nonce

@@ -75,11 +75,11 @@ def with_b(stats):
 # --- health -----------------------------------------------------------------------------------------------------
 
 
-def test_server_that_keeps_up_is_healthy():
+def test_caught_up_server_is_healthy():
     assert healthy(server_states()) == "abc"
 
 
-def test_server_that_does_not_keep_up_is_not_healthy():
+def test_lagging_server_is_unhealthy():
     for bad_stats in (
         RaftStats(last_contact="201ms", last_term=3, last_index=1000),
         RaftStats(last_contact="never", last_term=3, last_index=1000),
@@ -143,7 +143,7 @@ def test_new_server_is_promoted_after_stabilization():
     assert promotable_servers(states.values(), AUTOPILOT_DEFAULTS, now=110.0, running_since=0.0) == ["d"]
 
 
-def test_new_autopilot_skips_stabilization_wait():
+def test_recently_started_autopilot_skips_stabilization_wait():
     states = server_states("a", "d")
     assert promotable_servers(states.values(), AUTOPILOT_DEFAULTS, now=100.0, running_since=95.0) == ["d"]
 
@@ -206,7 +206,7 @@ def test_nothing_is_healthy_before_first_evaluation():
     assert (state_reply({}).healthy, state_reply({}).servers, state_reply({}).voters) == (False, None, None)
 
 
-def test_voters_are_listed_from_the_most_to_the_least_reliable():
+def test_voters_are_sorted_by_descending_reliability():
     ages = {"b": 50.0, "c": 20.0, "d": 70.0, "e": 60.0}
     before = {}
     for name, age in ages.items():
@@ -233,7 +233,7 @@ def test_health_json_uses_whole_seconds_and_serf_status_names():
     }  # fmt: skip
 
 
-def test_state_shows_every_server_by_its_id():
+def test_state_lists_servers_by_id():
     body = as_json(state_json(state_reply(server_states("ab", "d", stats={"a": HEALTHY_STATS, "b": HEALTHY_STATS}))))
     assert (body["Healthy"], body["Leader"], body["Voters"]) == (False, "a", ["a", "b"])
     assert body["FailureTolerance"] == body["OptimisticFailureTolerance"] == 0

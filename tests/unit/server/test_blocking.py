@@ -290,7 +290,7 @@ def test_configured_wait_times_override_defaults():
         assert minimum_s <= actual_s <= minimum_s * 17 / 16
 
 
-def test_blocking_read_without_a_wait_ends_after_the_configured_default():
+def test_blocking_read_uses_configured_default_wait():
     async def scenario():
         bench = Bench(waits=QueryTimeLimits(default_s=5.0))
         bench.put(3)

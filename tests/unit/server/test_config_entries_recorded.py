@@ -57,7 +57,7 @@ def compile_chain(store, path, body, chain):
     return json.loads(gojson.encode(config_entry.discovery_chain(store, WatchSet(), compile_request)[1]))
 
 
-def test_chains_compile_and_changes_are_refused_as_recorded():
+def test_chain_compilation_and_validation_match_recording():
     store, compared_count, rejected_count = Store(), 0, 0
     for index, (step, recording) in enumerate(recorded_steps(), 10):
         method, path = step["do"].split(" ", 1)

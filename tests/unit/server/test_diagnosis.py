@@ -87,7 +87,7 @@ def test_unseen_servers_are_listed_from_saved_state():
     assert text.endswith("missing: server3 (i/o timeout)")
 
 
-def test_lost_quorum_names_the_missing_voters_and_why():
+def test_lost_quorum_lists_missing_voters_with_reasons():
     servers = [info("1"), info("2", FAILED)]
     text = reason(make_configuration("1", "2", "3"), servers, dial_errors={"id-3": "DialRefused: connection refused"})
     assert text == (
@@ -124,7 +124,7 @@ def test_diagnosis_on_nonvoter_lists_voters():
     assert text == "this server is not a voter; the voters are 2, 3"
 
 
-def test_every_server_that_raft_or_gossip_knows_has_a_row():
+def test_diagnosis_lists_all_raft_and_gossip_servers():
     diagnosis = diagnose(
         make_inputs(make_configuration("1", "2"), [info("1"), info("9", expect=3)], dial_errors={"id-2": "refused"}),
         3.0004,
@@ -161,7 +161,7 @@ def test_missing_leader_is_logged_every_10s_with_reason(seconds, lines):
     assert log.messages("warn") == ["no cluster leader"] * lines
 
 
-def test_time_without_leader_counts_from_the_loss_of_the_last_one():
+def test_leaderless_time_is_measured_from_leader_loss():
     world = World()
 
     async def main():

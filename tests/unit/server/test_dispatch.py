@@ -166,7 +166,7 @@ def test_follower_forwards_raw_bytes_to_leader():
     assert server.runs == []
 
 
-def test_follower_passes_a_local_call_to_the_leader_and_decodes_its_reply():
+def test_follower_forwards_local_call_and_decodes_reply():
     server = Server(as_follower(), ENTRIES)
     assert call(server, KVS_GET, GET)[0] == IndexedDirEntries(index=7, known_leader=True)
     assert server.forwards.sent == [("leader", "KVS.Get", msgpack.encode(GET))]
@@ -188,7 +188,7 @@ def test_unknown_datacenter_is_error():
     assert str(error) == "No path to datacenter"
 
 
-def test_datacenter_methods_are_not_passed_to_the_leader():
+def test_datacenter_methods_are_not_forwarded_to_leader():
     server = Server(as_follower())
     assert call(server, STATUS_LEADER, DCSpecificRequest(datacenter="dc1"))[0] == "10.0.0.1:8300"
 
@@ -317,7 +317,7 @@ def test_leaving_server_does_not_hold_calls():
     assert elapsed_s == 0
 
 
-def test_leaving_server_still_answers_stale_reads():
+def test_leaving_server_still_serves_stale_reads():
     server = Server(as_follower(), is_leaving=lambda: True)
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
 
@@ -362,7 +362,7 @@ def test_default_read_without_lease_is_confirmed_by_a_quorum():
     assert server.leadership.verified == 1
 
 
-def test_lease_is_checked_after_the_answer_was_computed():
+def test_lease_is_checked_after_response_is_computed():
     leadership = as_leader()
     server = Server(leadership)
     server.on_run = lambda: setattr(leadership, "lease", False)
@@ -395,7 +395,7 @@ def test_deposed_leader_without_successor_returns_no_leader_error():
     assert elapsed_s >= 7
 
 
-def test_stale_read_at_a_leader_without_lease_is_answered():
+def test_leader_without_lease_serves_stale_read():
     server = Server(as_leader(lease=False))
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
     assert server.leadership.verified == 0
@@ -422,7 +422,7 @@ def test_consistent_read_that_cannot_be_verified_fails():
     assert server.runs == []
 
 
-def test_consistent_read_waits_for_the_start_up_barrier():
+def test_consistent_read_waits_for_startup_barrier():
     error, elapsed_s = call(
         Server(as_leader(), consistent_ready=lambda: False), KVS_GET, replace(GET, require_consistent=True)
     )
@@ -430,7 +430,7 @@ def test_consistent_read_waits_for_the_start_up_barrier():
     assert elapsed_s >= 7
 
 
-def test_default_read_waits_for_the_start_up_barrier_of_a_new_leader():
+def test_default_read_waits_for_new_leader_startup_barrier():
     ready = []
     server = Server(as_leader(), consistent_ready=lambda: bool(ready))
 
@@ -472,7 +472,7 @@ def test_read_is_forwarded_if_leader_is_deposed_mid_query():
     assert server.forwards.sent[0][0] == "leader"
 
 
-def test_stale_read_does_not_wait_for_the_start_up_barrier():
+def test_stale_read_skips_startup_barrier():
     server = Server(as_leader(), consistent_ready=lambda: False)
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[1] == 0
 
@@ -580,14 +580,14 @@ def test_forwarder_fails_without_route(datacenter, text):
     assert str(caught.value) == text
 
 
-def test_forwarder_reports_the_failed_server_of_another_datacenter():
+def test_forwarder_reports_failed_remote_server():
     lookup = Lookup()
     with pytest.raises(RPCError):
         run(Forwarder(Pool(RPCError("x")), as_follower(), lookup).to_datacenter("dc2", "KVS.Get", b""))
     assert lookup.failures == [REMOTE]
 
 
-def test_fast_reads_need_a_ready_leader_with_a_lease_that_is_not_leaving():
+def test_fast_reads_require_ready_non_leaving_leader_with_lease():
     def answers_reads(leadership, **options):
         return Server(leadership, **options).dispatcher.can_serve_reads(stale=False)
 

@@ -13,7 +13,7 @@ from pyconsul_agent.wire import msgpack
 
 
 @pytest.mark.parametrize("row_count", [1, LARGE_ROW_COUNT + 1])
-async def test_repeated_query_gets_its_own_index_last_contact_and_rows(row_count):
+async def test_cached_encoding_tracks_index_last_contact_and_rows(row_count):
     replies, request = EncodedReplies(), KeyRequest(key=b"app/")
     rows = tuple(DirEntry(key=b"app/%d" % number, value=b"old") for number in range(row_count))
     changed_rows = (DirEntry(key=b"app/0", value=b"new"), *rows[1:])

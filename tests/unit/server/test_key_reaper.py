@@ -79,7 +79,7 @@ class Leader:
         pytest.param(None, False, id="too many entries to read"),
     ],
 )
-def test_expired_key_is_deleted_only_if_no_unapplied_entry_may_write_it(pending, is_deleted):
+def test_expired_key_deletion_waits_for_pending_writes(pending, is_deleted):
     leader = Leader()
     leader.pending = pending
     leader.run_for(leader.reaper.delete_expired, 1)

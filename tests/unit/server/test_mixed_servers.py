@@ -69,7 +69,7 @@ async def test_proxy_defaults_protocol_is_in_raft_log_but_not_snapshot(sent):
     assert b"Protocol" not in unpack_request(leader.records(CommandType.CONFIG_ENTRY)[0])[1]
 
 
-async def test_proxy_defaults_of_the_configuration_are_logged_with_their_protocol():
+async def test_bootstrap_proxy_defaults_include_protocol_in_raft_log():
     leader = Leader()
     await establish_entries(
         leader.store, leader.proposer, None, [decode_entry(HTTP)], datacenter="", connect_enabled=True
@@ -116,7 +116,7 @@ async def test_nested_header_modifiers_are_rejected_only_with_consul_server(head
         await mixed_leader.write(splitter("api", inner))
 
 
-async def test_two_services_cannot_have_one_host_in_different_letter_case():
+async def test_duplicate_host_detection_is_case_insensitive():
     services = [{"Name": "a", "Hosts": ["shop.test"]}, {"Name": "b", "Hosts": ["Shop.test"]}]
     entry = {"Kind": "ingress-gateway", "Name": "in", "Listeners": [{"Protocol": "http", "Services": services}]}
     with pytest.raises(RPCError, match="Hosts must be unique"):

@@ -95,7 +95,7 @@ def test_operation_on_older_agent_returns_manual_command(tags, command):
     assert leader.writes == []
 
 
-def test_node_without_an_agent_is_changed_in_the_catalog_once():
+def test_agentless_node_operation_updates_catalog_idempotently():
     leader = Leader(tags=None)
     enable, disable = Order(action=ENABLE_MAINTENANCE), Order(action=DISABLE_MAINTENANCE)
     for order in (disable, enable, enable, disable, disable, Order(action=DEREGISTER, service_id="consul")):
@@ -103,7 +103,7 @@ def test_node_without_an_agent_is_changed_in_the_catalog_once():
     assert leader.writes == ["register", "deregister", "deregister"]
 
 
-def test_deregistration_at_a_stopped_agent_warns_that_it_will_be_undone():
+def test_deregistration_on_stopped_agent_warns_it_will_be_undone():
     outcome = run(Leader(status=MemberStatus.FAILED).give(Order(action=DEREGISTER, service_id="web")))
     assert outcome.note.endswith("If the agent returns, it will register the service again.")
 

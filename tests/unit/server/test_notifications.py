@@ -113,7 +113,7 @@ def test_staggered_instance_starts_do_not_form_outage():
     assert list(episodes.due()) == []
 
 
-def test_pause_of_the_server_does_not_count_as_an_outage():
+def test_server_pause_does_not_count_as_outage():
     episodes = Episodes(30)
     for now in (0, 1, 100):
         episodes.update([Detection(WEB)], [], now)
@@ -131,7 +131,7 @@ def make_warning(kind, node):
     return Finding(kind=kind, severity="warning", node=node)
 
 
-def test_findings_of_one_network_fault_are_one_problem():
+def test_network_fault_findings_merge_into_one_problem():
     effects = [
         make_warning("link-broken", "s1"),
         make_warning("packet-loss", "s2"),
@@ -142,7 +142,7 @@ def test_findings_of_one_network_fault_are_one_problem():
     assert due_after_a_minute(silent, make_warning("server-missing", "s3"), *effects) == [("node", "s3")]
 
 
-def test_finding_of_a_silent_agent_is_not_resolved():
+def test_finding_stays_open_while_agent_is_unresponsive():
     disk = Problem(kind="finding", name="disk-space", node="c1")
     receiver = Receiver(label="", url="")
     assert unconfirmed_resolutions(receiver, [disk], [], [make_warning("agent-silent", "c1")], Store()) == {disk.key}
@@ -172,12 +172,12 @@ def test_pending_messages_are_batched_with_critical_first(form, characters_max):
     assert len(text) <= characters_max
 
 
-def test_json_receiver_gets_one_incident_in_each_request():
+def test_json_receiver_gets_one_incident_per_request():
     assert render_waiting("json", waiting_incidents(), datacenter="dc1", sender="s1")[1] == 1
 
 
 @pytest.mark.parametrize(("status", "next_id"), [(429, "200"), (400, "0")])
-def test_rejected_message_loses_its_turn_except_after_429(status, next_id):
+def test_rejected_message_is_deprioritized_except_after_429(status, next_id):
     outbox, incidents = Outbox(), waiting_incidents()
     outbox.record_failure(outbox.ordered(incidents)[0], DeliveryError("", status=status))
     assert outbox.ordered(incidents)[0].id == next_id
@@ -187,5 +187,5 @@ def test_rejected_message_loses_its_turn_except_after_429(status, next_id):
     ("header", "wait_s"),
     [("30", 30), ("1.5", 1.5), ("Thu, 01 Jan 1970 00:02:00 GMT", 60), ("999999", 3600), ("", 0), ("-1", 0), ("nan", 0)],
 )
-def test_retry_after_is_read_as_seconds_or_a_date(header, wait_s):
+def test_retry_after_accepts_seconds_or_date(header, wait_s):
     assert retry_after_s(header, wall_s=60) == wait_s

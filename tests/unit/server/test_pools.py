@@ -67,7 +67,7 @@ def test_wan_join_is_retried_every_minute():
     assert wan.joins == [(60, "10.0.0.2:8302"), (120, "10.0.0.2:8302"), (180, "10.0.0.2:8302")]
 
 
-def test_one_round_tries_a_bounded_number_of_servers():
+def test_wan_joins_per_round_are_bounded():
     wan = Wan(failures=1000)
 
     async def scenario(watcher):

@@ -251,7 +251,7 @@ def test_failover_targets_are_nearest_first_and_deduplicated():
     assert failover_targets(QueryDatacenterOptions(), ["a"]) == []
 
 
-def test_datacenters_are_sorted_by_the_median_of_their_servers():
+def test_datacenters_are_sorted_by_median_server_distance():
     def servers(datacenter, *places):
         rows = tuple(Coordinate(node=str(x), coord=VivaldiCoordinate(vec=(x,))) for x in places)
         return DatacenterMap(datacenter=datacenter, coordinates=rows)

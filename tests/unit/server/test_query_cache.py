@@ -96,7 +96,7 @@ async def test_restore_with_equal_table_versions_discards_the_reply(tree):
     assert tree.read().entries[0].value == b"new"
 
 
-async def test_reaped_tombstone_changes_the_index(tree):
+async def test_tombstone_reap_invalidates_cached_index(tree):
     with tree.store.begin(9) as txn:
         kv.delete(txn, b"app/0")
     assert tree.read().index == 9

@@ -31,7 +31,7 @@ def enroll_while_waiting(leader, machine):
     leader.while_waiting = enroll
 
 
-def test_leader_that_is_not_ready_retires_no_machine():
+def test_retirement_requires_ready_leader():
     with pytest.raises(NoLeader):
         run(retirement_on(Leader(MACHINE), is_ready=False).retire(OperatorRequest(subject="m")))
 
@@ -76,7 +76,7 @@ def test_removed_keys_are_trimmed_only_when_upgraded_and_not_rotating(stage, old
 @pytest.mark.parametrize(
     "event", ["none", "too early", "rotation", "new generation", "Consul agent", "expired Consul agent"]
 )
-def test_gossip_key_of_a_retired_machine_is_replaced_only_when_that_is_safe(event):
+def test_retirement_rotates_gossip_key_only_when_safe(event):
     consul_agent = Machine(
         name="c", role="consul", ends={"Consul agent": 101, "expired Consul agent": 100}.get(event, 0)
     )

@@ -170,7 +170,7 @@ async def call_server(world, request, archive=b""):
 
 
 @pytest.mark.parametrize("name", CONVERSATIONS)
-def test_recorded_conversation_is_answered_with_the_recorded_bytes(name):
+def test_responses_match_recorded_bytes(name):
     conversation, raft = CONVERSATIONS[name], Raft()
 
     async def test(world):
@@ -247,7 +247,7 @@ def test_stale_save_skips_verification_and_reports_age():
     with_port(port(raft), test)
 
 
-def test_refusal_reaches_a_caller_that_is_still_sending():
+def test_caller_receives_error_during_upload():
     async def test(world):
         with pytest.raises(RPCError) as refused:
             await call_server(world, make_request(RESTORE, allow_stale=True), bytes(3_000_000))
@@ -270,7 +270,7 @@ def test_truncated_archive_raises_in_reader():
     with_port(handler, test)
 
 
-def test_server_that_closes_without_an_answer_is_an_error():
+def test_close_without_response_raises_error():
     async def handler(reader, writer, peer):
         await reader.read(10)
 

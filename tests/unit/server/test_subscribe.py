@@ -197,7 +197,7 @@ async def test_unproven_restore_is_not_published(world):
 
 
 @in_world
-async def test_many_instances_arrive_whole_through_small_windows(world):
+async def test_large_instance_list_arrives_intact_with_small_windows(world):
     world.write(*(register("web", number, meta={"k": "v" * 400}) for number in range(500)))
     async with world.raw(INITIAL_WINDOW_SIZE=100) as client:
         number = client.subscribe()
@@ -423,7 +423,7 @@ async def test_pings_after_messages_do_not_trigger_flood_limit(world):
 
 
 @in_world
-async def test_broken_frames_end_the_connection(world):
+async def test_malformed_frames_close_connection(world):
     settings_frame = b"\0\0\0\x04\0\0\0\0\0"
     for data in (
         b"GET / HTTP/1.1\r\n\r\n" + bytes(24),
@@ -485,7 +485,7 @@ def test_server_survives_arbitrary_bytes(data, seed):
 # --- our own client ---------------------------------------------------------------------------------------------
 
 
-def test_close_on_protocol_byte_8_means_unsupported():
+def test_server_without_grpc_raises_not_offered():
     async def main():
         world = World()
         server = RPCServer(MemoryNet("127.0.0.1", world.network), Clock(), world.log, None)

@@ -25,7 +25,7 @@ def test_sleeping_costs_no_real_time_and_exact_virtual_time():
     assert run(test()) == START_S + 3600
 
 
-def test_asyncio_building_blocks_work():
+def test_loop_supports_queues_task_groups_timeouts_and_executors():
     async def test():
         queue = asyncio.Queue(1)
 
@@ -69,7 +69,7 @@ def test_timers_fire_in_order_and_cancelled_ones_do_not():
     assert len(fired) == 2000 - 667
 
 
-def test_timers_of_one_instant_fire_in_order_of_creation_unless_shuffled():
+def test_simultaneous_timers_fire_in_creation_order_unless_shuffled():
     async def test():
         fired = []
         for number in range(20):
@@ -119,7 +119,7 @@ def test_steps_and_virtual_time_are_bounded():
         run(sleep_on(), time_max_s=1000)
 
 
-def test_real_sockets_and_look_ups_are_refused():
+def test_real_sockets_and_dns_lookups_are_rejected():
     async def test():
         loop = asyncio.get_running_loop()
         for attempt in (

@@ -23,7 +23,7 @@ async def hold(reader, writer):
     await forever()
 
 
-def test_clean_up_code_of_a_killed_process_has_no_effect():
+def test_cleanup_in_killed_process_has_no_effect():
     async def test(world):
         datagrams = []
         ear = await world.network.host(B).datagrams(lambda data, from_: datagrams.append(data), B, 9)

@@ -66,7 +66,7 @@ def test_same_seed_gives_same_digest():
     assert digest_of(1) == digest_of(1)
 
 
-def test_another_seed_gives_another_digest():
+def test_different_seeds_give_different_digests():
     assert digest_of(1) != digest_of(2)
 
 

@@ -182,7 +182,7 @@ def test_imported_rows_are_stored_in_restore_order_and_updated_only_on_change():
     assert b"secret" not in snapshot_bytes(state_with_import().fsm)
 
 
-def test_imported_and_local_services_share_the_counter_of_virtual_ips():
+def test_imported_and_local_services_share_virtual_ip_pool():
     state = state_with_import()
     state.apply(0, NODE | {"Service": WEB | {"ID": "web2"}})
     for service_id, local in (("web1", "web"), ("web2", "db")):

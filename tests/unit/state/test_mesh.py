@@ -181,7 +181,7 @@ def test_connect_lookup_includes_terminating_gateways(bench):
     assert [row.service.service for row in rows] == ["db-proxy", "out"]
 
 
-def test_one_name_cannot_be_both_kinds_of_gateway(bench):
+def test_ingress_and_terminating_gateways_cannot_share_name(bench):
     bench.entry(kind="terminating-gateway", name="g", services=[])
     with pytest.raises(RPCError, match='a "terminating-gateway" config entry with that name already exists'):
         bench.entry(kind="ingress-gateway", name="g", listeners=[])

@@ -258,7 +258,7 @@ def test_watch_registry_matches_rows_prefixes_and_tables_until_unregistered():
     assert (registry.match([("kvs", b"a/b")]), len(registry)) == ([], 0)
 
 
-def test_names_that_are_not_utf8_are_kept():
+def test_non_utf8_names_are_preserved():
     bench = Bench()
     non_utf8_name = b"\xff".decode("utf-8", "surrogateescape")
     bench.register(non_utf8_name, service=NodeService(id=non_utf8_name, service=non_utf8_name, kind=non_utf8_name))

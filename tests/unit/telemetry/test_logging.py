@@ -241,7 +241,7 @@ def test_values_with_spaces_are_quoted():
     assert out[0].endswith(': m: a="say "x" now" b="p=1" c= d="[x y]" event=e\n')
 
 
-def test_multi_line_value_cannot_start_a_line_of_its_own():
+def test_multiline_value_cannot_forge_log_line():
     log, out = stream()
     log.logger().info("m", error="one\n2026-11-22T22:14:11.882Z [INFO]  agent: forged")
     assert out[0].splitlines()[1:3] == ["  error=", "  | one"]
@@ -271,7 +271,7 @@ def test_startup_buffers_log_lines_but_not_console_lines():
     assert len(out) == 5, "after the start-up screen a join is only logged"
 
 
-def test_warning_lines_of_the_classic_console_have_their_own_writer():
+def test_classic_console_warnings_use_separate_writer():
     warnings = []
     log, out = stream(format="classic", held=True, write_warning=warnings.append)
     log.logger().event("expect_warning", count=3)

@@ -95,7 +95,7 @@ def test_srv_targets_are_uncompressed_but_referenceable():
         assert dns.parse_message(form) == message
 
 
-def test_letter_case_must_match_for_compression():
+def test_name_compression_is_case_sensitive():
     record = dns.Record("WEB.consul.", dns.A, 0, (b"\x0a\0\0\1",))
     packed = dns.pack(dns.Message(1, 0, ("web.consul.", 1, 1), [record]))
     assert b"\x03WEB\xc0\x10" in packed

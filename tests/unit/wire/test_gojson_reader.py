@@ -71,7 +71,7 @@ def test_names_are_case_insensitive_and_last_wins():
     assert decode(Session, parse(b'{"nAmE":"a","NAME":"b"}')).name == "b"
 
 
-def test_null_leaves_the_zero_value():
+def test_null_decodes_to_zero_value():
     assert decode(Session, None) == Session()
     assert decode(Session, {"Name": None}) == Session()
 
@@ -133,7 +133,7 @@ def test_aliases_apply_only_when_canonical_field_is_empty():
         decode(CheckType, {"args": ["a"]}, snake=False)
 
 
-def test_null_is_the_zero_value_inside_lists_and_maps_too():
+def test_null_in_lists_and_maps_decodes_to_zero_value():
     assert decode(NodeService, {"Tags": ["a", None], "Meta": {"b": None}}) == NodeService(
         tags=("a", ""), meta={"b": ""}
     )

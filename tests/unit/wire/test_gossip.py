@@ -80,7 +80,7 @@ def test_malformed_messages_are_refused(data):
         decode_message(data)
 
 
-def test_huge_array_length_is_not_trusted():
+def test_huge_array_length_raises_decode_error():
     with pytest.raises(DecodeError):
         decode_message(b"\x00\x81\xa4Junk\xdd\xff\xff\xff\xff")
 
@@ -108,7 +108,7 @@ def test_truncated_compound_keeps_complete_parts():
         open_packet_body(data[:5])
 
 
-def test_more_than_255_parts_become_several_compounds():
+def test_compound_is_split_above_255_parts():
     packets = pack_compounds([b"\x08x"] * 300)
     assert [packet[1] for packet in packets] == [255, 45]
     assert sum(len(open_packet_body(packet).messages) for packet in packets) == 300
@@ -117,7 +117,7 @@ def test_more_than_255_parts_become_several_compounds():
 PING = encode_message(Ping(1, "n"))
 
 
-def test_compress_inside_compound_is_read():
+def test_compressed_message_inside_compound_is_decoded():
     (packet,) = pack_compounds([PING, compress_message(PING)])
     assert open_packet_body(packet).messages == [PING, PING]
 
@@ -243,13 +243,13 @@ def test_messages_on_streams_round_trip():
         {"Nodes": 0, "UserStateLen": 20 * 1024 * 1024 + 1},
     ],
 )
-def test_push_pull_counts_are_not_trusted(header):
+def test_invalid_push_pull_counts_raise_decode_error(header):
     with pytest.raises(DecodeError, match="announce"):
         StreamReader().feed(b"\x06" + msgpack.packb(header))
 
 
 @pytest.mark.parametrize("length", [-1, 20 * 1024 * 1024 + 1, 0x7FFFFFFF])
-def test_user_message_lengths_are_not_trusted(length):
+def test_invalid_user_message_length_raises_decode_error(length):
     with pytest.raises(DecodeError, match="announced"):
         StreamReader().feed(b"\x08" + msgpack.packb({"UserMsgLen": length}))
 
@@ -279,7 +279,7 @@ def test_stream_bomb_and_double_compression_are_rejected():
 
 
 @pytest.mark.parametrize("kind", [3, 4, 5, 7, 11, 12, 200])
-def test_messages_that_do_not_belong_on_streams_are_refused(kind):
+def test_stream_rejects_non_stream_message_types(kind):
     with pytest.raises(DecodeError, match="invalid stream message type"):
         decode_stream(bytes((kind,)) + msgpack.packb({}))
 

@@ -45,7 +45,7 @@ def test_parsing_matches_consul(text, value):
 
 
 @pytest.mark.parametrize("text", INVALID_DOCUMENTS)
-def test_text_that_consul_refuses_is_refused(text):
+def test_hcl_invalid_in_consul_is_rejected(text):
     with pytest.raises(DecodeError):
         parse(text)
 

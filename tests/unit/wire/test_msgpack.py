@@ -33,11 +33,11 @@ def test_nil_and_empty_stay_distinct_in_round_trip():
         assert msgpack.decode(NodeService, msgpack.encode(NodeService(tags=tags))).tags == tags
 
 
-def test_unknown_keys_are_skipped_and_missing_ones_zero():
+def test_unknown_keys_are_skipped_and_missing_keys_default_to_zero():
     assert msgpack.decode(DirEntry, msgpack.pack({"Key": b"a", "Later": [1, {"x": 2}]})) == DirEntry(key=b"a")
 
 
-def test_nil_and_empty_array_are_the_zero_struct():
+def test_nil_and_empty_array_decode_to_zero_struct():
     assert msgpack.build(QueryMeta, None) == QueryMeta()
     assert msgpack.build(QueryMeta, []) == QueryMeta()
 
@@ -49,7 +49,7 @@ def test_nested_structs_round_trip():
     assert msgpack.decode(RegisterRequest, msgpack.encode(request)) == request
 
 
-def test_text_that_is_not_utf8_keeps_its_bytes():
+def test_non_utf8_text_is_preserved():
     encoded = msgpack.pack({"Session": b"\xff\xfe"})
     assert msgpack.unpack(msgpack.encode(msgpack.decode(DirEntry, encoded)))[b"Session"] == b"\xff\xfe"
 
@@ -61,7 +61,7 @@ def test_wrong_types_are_refused(plain):
 
 
 @pytest.mark.parametrize("data", ["dd7fffffff", "df7fffffff", "db7fffffff", "c67fffffff", "91" * 2000, "", "8201"])
-def test_declared_lengths_are_not_trusted(data):
+def test_bogus_declared_length_raises_decode_error(data):
     with pytest.raises(DecodeError):
         msgpack.unpack(bytes.fromhex(data))
 

@@ -34,14 +34,14 @@ def test_invalid_header_is_rejected(start):
         reader.next()
 
 
-def test_header_of_wrong_types_is_refused():
+def test_header_with_wrong_field_types_is_rejected():
     reader = MessageReader(RequestHeader)
     reader.feed(msgpack.packb({"Seq": "one", "ServiceMethod": "A.B"}, use_bin_type=False))
     with pytest.raises(DecodeError):
         reader.next()
 
 
-def test_body_above_the_limit_is_refused_before_it_is_complete():
+def test_oversized_body_is_rejected_early():
     reader = MessageReader(RequestHeader, body_bytes_max=1000)
     reader.feed(netrpc.encode_request(1, "A.B", b"\xdb\x00\x10\x00\x00"))
     assert reader.next() is None

@@ -30,7 +30,7 @@ def test_configuration_keeps_order_suffrage_and_ids():
     assert raft.decode_peers(raft.encode_peers(configuration)).servers == (Server(id="a:1", address="a:1"),)
 
 
-def test_entry_of_an_old_server_without_time_and_extensions_decodes():
+def test_legacy_entry_without_time_and_extensions_decodes():
     data = msgpack.pack({"Data": b"x", "Index": 1, "Term": 1, "Type": 0})
     assert decode_entries(b"\x91" + data) == (LogEntry(index=1, term=1, data=b"x"),)
 
@@ -65,7 +65,7 @@ def test_request_with_false_length_is_rejected_early(body):
         decoder.next()
 
 
-def test_message_over_the_limit_is_refused_before_it_is_complete():
+def test_oversized_message_is_rejected_early():
     decoder = raft.RequestDecoder(bytes_max=1000)
     decoder.feed(b"\x00\x81\xa6Leader\xda\x04\x00")
     with pytest.raises(DecodeError, match="exceeds 1000 bytes"):
@@ -146,7 +146,7 @@ def test_replaced_batch_is_reencoded():
         assert encoder.encode(message) == raft.encode_request(message)
 
 
-def test_batch_for_a_second_peer_is_not_encoded_again(monkeypatch):
+def test_encoded_batch_is_reused_across_peers(monkeypatch):
     count = 0
 
     def counted(entries, encode=raft.encode_entries):
@@ -161,7 +161,7 @@ def test_batch_for_a_second_peer_is_not_encoded_again(monkeypatch):
     assert count == 1
 
 
-def test_encoder_keeps_few_batches_and_none_that_is_large():
+def test_batch_cache_is_bounded_and_skips_large_batches():
     encoder = raft.RequestEncoder()
     for number in range(100):
         encoder.encode(AppendEntriesRequest(entries=make_entries(number)))

@@ -74,7 +74,7 @@ def test_unexpected_kind_is_refused():
         serf.decode_as(serf.PushPullState, serf.encode(serf.JoinIntent()))
 
 
-def test_coordinate_of_another_version_is_refused():
+def test_coordinate_with_unsupported_version_is_rejected():
     data = serf.encode_coordinate(VivaldiCoordinate(vec=(0.0,) * 8))
     with pytest.raises(DecodeError):
         serf.decode_coordinate(b"\x02" + data[1:])

@@ -42,7 +42,7 @@ def test_tampered_response_is_rejected(place):
         verify_response(bytes(reply), [KEY], NONCE)
 
 
-def test_query_size_fits_response_limit():
+def test_query_omits_keys_beyond_proof_limit():
     keys = [str(number).encode() for number in range(PROOFS_MAX + 9)]
     assert build_response(encode_query(keys, NONCE), [keys[0]], "10.0.0.3", 8301)
     assert build_response(encode_query(keys, NONCE), [keys[-1]], "10.0.0.3", 8301) is None

@@ -46,7 +46,7 @@ def test_disk_meta_round_trips_with_checksums():
     assert json.loads(snapshot.encode_meta(META, sums))["CRC"] == "AAAAAAAAAAU="
 
 
-def test_meta_of_version_0_takes_its_servers_from_the_peer_list():
+def test_version_0_meta_derives_servers_from_peer_list():
     document = json.loads(snapshot.encode_meta(META)) | {"Version": 0, "Configuration": None}
     meta, _ = snapshot.decode_meta(json.dumps(document).encode())
     assert meta.configuration.servers == (Server(id="10.0.0.1:8300", address="10.0.0.1:8300"),)
@@ -147,7 +147,7 @@ def test_bit_flip_is_detected_or_harmless(at, bit):
         assert "snapshot" in str(error) or "gzip" in str(error) or str(error) == "unexpected EOF"
 
 
-def test_state_over_the_limit_is_refused_before_it_is_read():
+def test_oversized_state_is_rejected_before_reading():
     with pytest.raises(DecodeError, match="larger than 4 bytes"):
         read_archive(make_archive(VALID_MEMBERS), state_bytes_max=4)
 
@@ -164,7 +164,7 @@ def test_size_mismatch_with_meta_is_rejected():
         read_archive(invalid_archive)
 
 
-def test_writer_refuses_a_state_of_another_size():
+def test_writer_rejects_state_size_mismatch():
     with pytest.raises(ValueError, match="metadata declares 5"):
         list(snapshot.write_archive(META, [b"hell"], 1))
 

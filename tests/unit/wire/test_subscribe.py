@@ -49,7 +49,7 @@ def test_recorded_messages_round_trip(frame):
     assert codec.encode(codec.decode(data)) == data
 
 
-def test_recorded_events_are_built_from_their_instances():
+def test_event_encoding_matches_recording():
     events = [frame for frame in MESSAGES if frame["dir"] == "server_to_client"]
     assert len(events) == 9
     for frame in events:
@@ -68,7 +68,7 @@ def test_recorded_events_are_built_from_their_instances():
         assert encode_events(event.index, parts) == data
 
 
-def test_recorded_instance_has_the_recorded_fields():
+def test_decoded_instance_fields_match_recording():
     event = EVENT.decode(bytes.fromhex(MESSAGES[3]["grpc_message_hex"]))
     instance = event.service_health.check_service_node
     assert (instance.node.node, instance.node.address, instance.node.modify_index) == ("ext1", "10.1.0.1", 19)
@@ -157,7 +157,7 @@ def test_fuzzed_input_round_trips_or_raises_decode_error(data):
 
 
 @given(st.binary(max_size=300), st.integers(0, 300), st.integers(0, 255))
-def test_damaged_recordings_decode_or_are_refused(_, at, value):
+def test_corrupted_recording_raises_only_decode_error(_, at, value):
     data = bytearray.fromhex(MESSAGES[3]["grpc_message_hex"])
     data[at % len(data)] = value
     with contextlib.suppress(DecodeError):

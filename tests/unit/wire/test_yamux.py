@@ -57,7 +57,7 @@ def test_stream_opens_with_syn_and_data():
     assert client.open(b"x", 0.0) == 3
 
 
-def test_syn_and_first_data_stay_together_when_output_is_short():
+def test_output_limit_does_not_split_syn_from_first_data():
     client, _ = make_pair()
     for _ in range(10):
         client.open(b"request", 0.0)
@@ -139,7 +139,7 @@ def test_unannounced_stream_closes_without_frame(end):
         ([frame(0, 0, 1, 2**31), frame(1, SYN, 1, 0), b"\x01" * 12], None),
     ],
 )
-def test_protocol_errors_end_the_session(frames, reason):
+def test_protocol_errors_close_session(frames, reason):
     server = server_after(*frames)
     if reason is None:  # a long frame for an unknown stream is drained, not believed
         assert server.ended is None
@@ -183,7 +183,7 @@ def test_keepalive_increments_ping_id_and_times_out():
     assert server.ended is None
 
 
-def test_stream_without_ack_ends_the_session():
+def test_unacknowledged_stream_closes_session():
     client, _ = make_pair(keepalive_s=1000.0)
     client.open(b"x", 5.0)
     assert client.next_deadline() == 80.0

@@ -11,7 +11,7 @@ def gateway_endpoints(healthy, unhealthy=0):
 
 
 @pytest.mark.parametrize(("healthy", "unhealthy"), [(1, 0), (1, 2), (2, 0), (3, 0), (2, 1), (7, 5)])
-def test_without_failover_all_healthy_gateways_but_one_may_be_ejected(healthy, unhealthy):
+def test_ejection_keeps_one_healthy_gateway_without_failover(healthy, unhealthy):
     detection = for_gateways(Settings(None), gateway_endpoints(healthy, unhealthy), can_fail_over=False)
     assert detection["max_ejection_percent"] * (healthy + unhealthy) // 100 == healthy - 1
 

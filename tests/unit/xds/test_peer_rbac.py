@@ -129,7 +129,7 @@ def bundle(peer, domain, *roots):
     return TrustBundle(peer_name=peer, trust_domain=domain, root_pems=roots)
 
 
-def test_no_peer_can_add_a_root_to_the_trust_domain_of_another_cluster():
+def test_peer_cannot_add_root_to_foreign_trust_domain():
     bundles = [
         bundle("twin", "OWN.consul", "x"),
         bundle("east", "shop.consul", "a"),

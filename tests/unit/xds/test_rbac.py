@@ -91,7 +91,7 @@ def test_rbac_matches_intentions_for_all_combinations(default_allow, is_http):
         (False, "allow", "deny", False),  # Consul 1.16.4 allows this call, and agrees on the others
     ],
 )
-def test_conflicting_wildcards_allow_no_call_that_consuls_envoy_denies(default_allow, to_all, from_all, is_allowed):
+def test_conflicting_wildcards_are_no_more_permissive_than_consul(default_allow, to_all, from_all, is_allowed):
     intentions = [
         Intention(source_name="*", destination_name="web", action=from_all, precedence=8),
         Intention(source_name="api", destination_name="*", action=to_all, precedence=6),

@@ -38,7 +38,7 @@ def answer(defaults, **fields):
 
 
 @pytest.mark.parametrize(("own", "mode"), [("", b"local"), ("remote", b"remote")])
-def test_named_upstreams_come_as_a_list_and_inherit_the_gateway_mode(own, mode):
+def test_named_upstreams_are_listed_and_inherit_gateway_mode(own, mode):
     overrides = [{"Name": "far", "MeshGateway": {"Mode": "none"}}]
     defaults = {"MeshGateway": {"Mode": "local"}, "UpstreamConfig": {"Overrides": overrides}}
     assert answer(
