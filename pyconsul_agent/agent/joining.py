@@ -68,7 +68,7 @@ class LastJoin:
         return count
 
 
-class RetryRules(Record):
+class RetryPolicy(Record):
     """The retry policy for joins. An `attempts_max` of 0 means unlimited attempts."""
 
     interval_s: float = 30.0
@@ -134,7 +134,7 @@ async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
         log.debug("Initial join failed; retry_join will keep trying", error=str(error) or "i/o timeout")
 
 
-async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryRules, log: Log, *, pool: str) -> None:
+async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryPolicy, log: Log, *, pool: str) -> None:
     """Retry the join until it succeeds. Raises JoinFailed after the last attempt.
 
     The pause grows until it reaches the interval. Attempts before that point do not count against either limit.
@@ -158,7 +158,7 @@ async def join_when_stranded(
     join: Join,
     addresses: Sequence[str],
     is_stranded: Callable[[], bool],
-    rules: RetryRules,
+    rules: RetryPolicy,
     rng: random.Random,
     log: Log,
 ) -> None:

@@ -65,14 +65,14 @@ class TaskBlock:
 
     def __init__(self, caller: FrameType | None) -> None:
         """Record which task or generator runs the block. `caller` is the frame that awaits `__aenter__`."""
-        self._generator = blocks.generator_of_block(caller)
+        self._enclosing_generator = blocks.generator_of_block(caller)
         self._task = asyncio.current_task()
         self._initial_cancel_count = 0 if self._task is None else self._task.cancelling()
         self._cancel_counts: Counter[asyncio.Task[Any]] = Counter()
 
     def stop(self) -> float:
         """Cancel the task that is running the block, if any. Returns the seconds to wait before trying again."""
-        task = self._task if self._generator is None else blocks.task_in(self._generator)
+        task = self._task if self._enclosing_generator is None else blocks.task_in(self._enclosing_generator)
         if task is None or not task.cancel():
             return TICK_S
         self._cancel_counts[task] += 1

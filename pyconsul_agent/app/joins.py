@@ -10,7 +10,7 @@ from pyconsul_agent.agent.joining import (
     Join,
     JoinFailed,
     LastJoin,
-    RetryRules,
+    RetryPolicy,
     join_once,
     join_until_done,
     join_when_stranded,
@@ -91,7 +91,7 @@ class Joins:
         With cloud auto-join, keep running to rejoin whenever the servers are lost. Raises JoinFailed.
         """
         options = self._options
-        rules = RetryRules(options.retry_interval, options.retry_max)
+        rules = RetryPolicy(options.retry_interval, options.retry_max)
         await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
         # `ServerSearch` retries the static addresses.
         if cloud_joins := [text for text in options.retry_join if is_cloud_join(text)]:
@@ -100,7 +100,7 @@ class Joins:
     async def retry_wan(self) -> None:
         """Join the WAN pool, with retries. Raises JoinFailed."""
         options = self._options
-        rules = RetryRules(options.retry_interval_wan, options.retry_max_wan)
+        rules = RetryPolicy(options.retry_interval_wan, options.retry_max_wan)
         await join_until_done(
             self._with_cloud_discovery(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan"
         )

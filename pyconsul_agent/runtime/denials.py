@@ -9,7 +9,7 @@ from pyconsul_agent.telemetry.registry import Series
 
 LOG_INTERVAL_S = 60.0
 """The minimum interval between log lines for the same caller and method."""
-LOGGED_DENIALS_MAX = 1024
+LOG_THROTTLE_CACHE_SIZE = 1024
 
 
 class DenialRecorder:
@@ -19,7 +19,7 @@ class DenialRecorder:
         self._log = log
         self._count = count
         self._clock = clock
-        self._logged_at = BoundedCache[tuple[str, str], float](LOGGED_DENIALS_MAX)
+        self._logged_at = BoundedCache[tuple[str, str], float](LOG_THROTTLE_CACHE_SIZE)
 
     def __call__(self, method: str, accessor_id: str) -> None:
         self._count.add()

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.acl_logins import JWTFields
 from pyconsul_agent.structs.base import GoStruct, wire
 
 _OPPOSITE_OPERATORS = {"Not Equal": "Equal", "Not In": "In", "Not Matches": "Matches"}
-_CAPITAL_OR_SYNTAX = patterns.pattern(
+_REGEX_TOKEN_PATTERN = patterns.pattern(
     r"\\[pP](?:\{[^}]*\}|.)|\\.|\[\^?\]?(?:\[:\^?\w+:\]|\\.|[^]\\])*\]|\(\?P?<\w+>|\(\?[a-zU-]+[:)]|(\w)"
 )
 """Matches regex syntax (escapes, character classes, group names and flags), or captures a literal letter in group 1."""
@@ -79,7 +79,7 @@ def _lowercase_pattern(pattern: str) -> str:
 
     Character classes are unchanged, because otherwise `[A-Z]` would exclude every name.
     """
-    return _CAPITAL_OR_SYNTAX.sub(lambda match: match[0].lower() if match[1] else match[0], pattern)
+    return _REGEX_TOKEN_PATTERN.sub(lambda match: match[0].lower() if match[1] else match[0], pattern)
 
 
 def _comparison_matches(comparison: Match, row: Any) -> bool:

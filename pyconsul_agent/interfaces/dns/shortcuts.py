@@ -59,7 +59,7 @@ INSTANCE_BYTES = 2048
 
 Send = Callable[[bytes], None]
 CallOutcome = bytes | RPCError | None
-Lookup = plans.NodeLookup | plans.ServiceLookup
+LookupPlan = plans.NodeLookup | plans.ServiceLookup
 
 
 class _NoRecursion:
@@ -72,7 +72,7 @@ class _KnownLookup:
 
     __slots__ = ("call", "instances", "is_direct", "is_plain", "is_repeated", "kept", "plan", "replies", "size")
 
-    def __init__(self, plan: Lookup, is_direct: bool, is_repeated: bool) -> None:
+    def __init__(self, plan: LookupPlan, is_direct: bool, is_repeated: bool) -> None:
         self.plan = plan
         self.is_direct = is_direct
         self.is_repeated = is_repeated
@@ -141,7 +141,7 @@ class DNSShortcuts:
             return False
         plan = self._direct_answers.plan(query.name.lower(), query.type)
         try:
-            if isinstance(plan, Lookup) and self._reads.forwards(config.allow_stale):
+            if isinstance(plan, LookupPlan) and self._reads.forwards(config.allow_stale):
                 lookup = self._get_or_create_lookup(plan, query)
                 if not lookup.is_plain:
                     return False
@@ -171,7 +171,7 @@ class DNSShortcuts:
     def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
         """Answer a query from this agent's own data if possible. Raises NeedsGeneralPath or CannotPack."""
         config, direct_answers, rows = self._config, self._direct_answers, self._rows
-        if not isinstance(plan, Lookup):
+        if not isinstance(plan, LookupPlan):
             return direct_answers.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
         if (
             rows is None
@@ -208,7 +208,7 @@ class DNSShortcuts:
 
     # --- by the handlers of the general path ----------------------------------------------------------------------
 
-    def _read(self, query: Query, plan: Lookup) -> PlainRead[Outcome]:
+    def _read(self, query: Query, plan: LookupPlan) -> PlainRead[Outcome]:
         """Return the read that the general path would make for this query. Raises NeedsGeneralPath."""
         return PlainRead(partial(self._lookups.answer, query, plan, ""), self._reads.datacenter)
 
@@ -285,7 +285,7 @@ class DNSShortcuts:
 
     # --- the cache ------------------------------------------------------------------------------------------------
 
-    def _get_or_create_lookup(self, plan: Lookup, query: Query) -> _KnownLookup:
+    def _get_or_create_lookup(self, plan: LookupPlan, query: Query) -> _KnownLookup:
         key = plan, self._direct_answers.covers(plan, query.type)
         return self._known_lookups.get(key) or _KnownLookup(*key, is_repeated=self._known_lookups.admits(key))
 

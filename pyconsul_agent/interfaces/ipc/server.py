@@ -135,17 +135,17 @@ class IPCServer:
         """Serve a Unix socket client. It has no address; the socket's file mode controls who may connect."""
         await self._serve(reader, writer, "@")
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, name: str) -> None:
-        address = name.rpartition(":")[0]
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: str) -> None:
+        address = peer.rpartition(":")[0]
         if self._stopping or not self._quotas.try_acquire(address):
-            self._log.debug("Connection refused", from_=name, connections=len(self._connections))
+            self._log.debug("Connection refused", from_=peer, connections=len(self._connections))
             await _close(writer)
             return
         task = asyncio.current_task()
         assert task is not None
         self._connections.add(task)
-        self._log.event("ipc_client", address=name)
-        session = Session(self._server_state, reader, writer, name)
+        self._log.event("ipc_client", address=peer)
+        session = Session(self._server_state, reader, writer, peer)
         try:
             await session.run()
         except asyncio.CancelledError:

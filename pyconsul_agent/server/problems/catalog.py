@@ -56,7 +56,7 @@ class Detection(Record):
     """A problem is not sent to a receiver that hears of one whose `explains` includes this."""
 
 
-class CatalogProblems:
+class CatalogProblemDetector:
     """One evaluation of the catalog.
 
     `required_services` has the services that must always have an instance. `is_member` returns whether gossip knows a

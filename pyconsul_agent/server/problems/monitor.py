@@ -21,7 +21,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.metadata import deleted_entry, written_entry
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
-from pyconsul_agent.server.problems.catalog import CatalogProblems, Detection, describe_problem
+from pyconsul_agent.server.problems.catalog import CatalogProblemDetector, Detection, describe_problem
 from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.server.service_gauges import REMOVED_SERVICE_SAMPLES, SERVICES_MAX
 from pyconsul_agent.state.recorder import ReplacedRow
@@ -141,18 +141,18 @@ class ProblemMonitor(RPCService):
 
     def detect(self) -> tuple[list[Detection], set[str]]:
         """Return the current problems, and the lowercase names of the machines that may be away."""
-        catalog_problems = CatalogProblems(
+        catalog_detector = CatalogProblemDetector(
             self.store,
             self._expectations,
             self.notifier.listed_services() if self.notifier else (),
             is_member=lambda name: self._member(name) is not None,
         )
-        detections = list(catalog_problems.detect())
+        detections = list(catalog_detector.detect())
         if len(self.store.tables.config_entries):
             from pyconsul_agent.server.problems.gateways import gateway_problems
 
             detections += gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)
-        return detections, catalog_problems.exempt_machines
+        return detections, catalog_detector.exempt_machines
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""

@@ -404,7 +404,7 @@ def test_topology_honors_redirects_intentions_and_acls():
     simulate(scenario)
 
 
-def test_intention_upstreams_are_allowed_readable_services():
+def test_upstreams_are_filtered_by_intentions_and_acls():
     async def scenario(site):
         async def upstreams(token=ROOT):
             request = ServiceSpecificRequest(datacenter="dc1", service_name="web", token=token)

@@ -9,7 +9,7 @@ from pyconsul_agent.agent.joining import (
     FIRST_JOIN_S,
     NAME_ATTEMPTS,
     JoinFailed,
-    RetryRules,
+    RetryPolicy,
     join_once,
     join_until_done,
     join_with_own_name,
@@ -56,14 +56,14 @@ def test_join_reports_count_or_errors():
 def test_retry_join_honors_interval_and_max_attempts():
     async def work():
         patient = Pool(answers_from=8)
-        await join_until_done(patient.join, ["a"], RetryRules(5.0), Recorder(), pool="lan")
+        await join_until_done(patient.join, ["a"], RetryPolicy(5.0), Recorder(), pool="lan")
         assert patient.pauses == [1.0, 1.5, 2.25, 3.375, 5.0, 5.0, 5.0]
         often = Pool(answers_from=4)
-        await join_until_done(often.join, ["a"], RetryRules(0.5), Recorder(), pool="lan")
+        await join_until_done(often.join, ["a"], RetryPolicy(0.5), Recorder(), pool="lan")
         assert often.pauses == [0.5] * 3
         limited_pool = Pool(answers_from=100)
         with pytest.raises(JoinFailed, match="agent: max join LAN retry exhausted, exiting"):
-            await join_until_done(limited_pool.join, ["a"], RetryRules(5.0, 3), Recorder(), pool="lan")
+            await join_until_done(limited_pool.join, ["a"], RetryPolicy(5.0, 3), Recorder(), pool="lan")
         assert limited_pool.pauses == [1.0, 1.5, 2.25, 3.375, 5.0, 5.0, 5.0]
 
     scene(work)

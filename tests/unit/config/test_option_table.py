@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from pyconsul_agent.acl import own_tokens
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.agent.joining import RetryRules
+from pyconsul_agent.agent.joining import RetryPolicy
 from pyconsul_agent.app import factories, files
 from pyconsul_agent.app import settings as made
 from pyconsul_agent.app.backups import make_backups
@@ -95,7 +95,7 @@ def observe_agent(options):
     joins, observations = [], {}
 
     async def joined(join, addresses, *rest, **kwargs):
-        rules = [word for word in rest if isinstance(word, RetryRules)]
+        rules = [word for word in rest if isinstance(word, RetryPolicy)]
         joins.append((addresses, rules, kwargs.get("pool")))
 
     async def look(env):

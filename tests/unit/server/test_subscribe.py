@@ -181,7 +181,7 @@ async def test_restore_resets_subscriptions(world):
 
 
 @in_world
-async def test_unproven_restore_is_not_published(world):
+async def test_subscriptions_fail_while_restore_is_pending(world):
     world.write(register("web"))
     async with world.subscribe() as stream:
         await snapshot(stream)
