@@ -154,8 +154,10 @@ def test_failed_deregistration_names_id(tmp_path):
         assert (code, err) == (1, 'Error deregistering service "nope": Unexpected response code: 404 (Unknown)\n')
 
 
-def test_registration_stops_at_first_error():
-    code, out, err, requests = run_command(["services", "register", "-name=zz"], lambda *_: (403, b"Permission denied"))
+def test_registration_stops_at_first_error(tmp_path):
+    path = tmp_path / "services.json"
+    path.write_text(json.dumps({"services": [{"name": "zz"}, {"name": "second"}]}))
+    code, out, err, requests = run_command(["services", "register", str(path)], lambda *_: (403, b"Permission denied"))
     assert (code, out, len(requests)) == (1, "", 1)
     assert err == 'Error registering service "zz": Unexpected response code: 403 (Permission denied)\n'
 
