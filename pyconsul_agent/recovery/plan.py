@@ -26,11 +26,13 @@ class Plan(Record, kw_only=True):
     source: DataCopy = DataCopy()
     lost_entries: int = 0
     """How many entries after `source` a reachable server is known to have had. Missing servers may have more."""
+    is_latest: bool = False
+    """Whether the reports show that the cluster's log ended at `source`."""
 
     @property
     def may_lose_writes(self) -> bool:
         """Whether the recovered cluster may lack writes that were committed."""
-        return self.state is ClusterState.UNCONFIRMED or bool(self.lost_entries or self.missing)
+        return not self.is_latest
 
 
 def make_plan(reports: Sequence[ServerReport], errors_by_address: Mapping[str, str]) -> Plan:
@@ -50,7 +52,9 @@ def make_plan(reports: Sequence[ServerReport], errors_by_address: Mapping[str, s
     # A later write needs a quorum of these voters. If all of them report none, other addresses, such as those of
     # retired servers, cannot have one. A voter without a log is no witness.
     witnesses = {report.id for report in current if report.reached}
-    is_latest = bool(voters) and voters <= witnesses and not lost_entries
+    # A backup says nothing about later entries, and a damaged log may have lost its high-water mark with them.
+    ends_intact_log = any(report.is_complete and report.log.position == source.position for report in current)
+    is_latest = ends_intact_log and bool(voters) and voters <= witnesses and not lost_entries
     return Plan(
         state=ClusterState.CAN_ELECT if can_elect else ClusterState.RECOVERABLE,
         reports=reports,
@@ -58,6 +62,7 @@ def make_plan(reports: Sequence[ServerReport], errors_by_address: Mapping[str, s
         server=server,
         source=source,
         lost_entries=lost_entries,
+        is_latest=is_latest,
     )
 
 

@@ -173,8 +173,10 @@ def _show_plan(context: Context, plan: Plan) -> None:
 
 
 def _describe_loss(plan: Plan) -> str:
-    if not plan.lost_entries:
+    if plan.is_latest:
         return "Lost: no write that a reachable server is known to have had."
+    if not plan.lost_entries:
+        return f"Lost: all writes after {_describe_extent(plan.source)}. Their number is unknown."
     entries = "entry" if plan.lost_entries == 1 else "entries"
     return f"Lost: all later writes, at least {plan.lost_entries} log {entries}."
 

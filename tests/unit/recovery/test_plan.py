@@ -21,14 +21,24 @@ def intact(name, index, *, term=2, backup=0, **overrides):
         name=name,
         id=name,
         address=name,
-        log=DataCopy(term=term, index=index, voters=VOTERS),
-        backup=DataCopy(is_backup=True, term=term, index=backup, voters=VOTERS),
+        log=DataCopy(term=term, index=index, written_s=index, voters=VOTERS if index else ()),
+        backup=DataCopy(is_backup=True, term=term, index=backup, written_s=backup, voters=VOTERS if backup else ()),
         **{"reached": index, **overrides},
     )
 
 
 def damaged_report(name, index, **overrides):
     return intact(name, index, is_complete=False, reached=100, **overrides)
+
+
+def wiped(name, **overrides):
+    return intact(name, 0, is_complete=False, **overrides)
+
+
+def printed(show, reports, missing=()):
+    out = io.StringIO()
+    show(Context(out, out, io.BytesIO(), {}, object), make_plan(reports, dict.fromkeys(missing, "refused")))
+    return out.getvalue()
 
 
 def leader(name, **fields):
@@ -117,6 +127,29 @@ def test_plan_warns_of_undone_removals_and_enrollments_if_writes_may_be_lost(rep
     _show_absent(context, plan, ())
     assert ("are not counted" in out.getvalue()) == may_lose_writes
     assert ("among the lost writes is undone" in out.getvalue()) == may_lose_writes
+
+
+UNKNOWN_LOSS = {
+    "all logs were deleted": [wiped(name, backup=60) for name in "abc"],
+    "all logs end before the backup": [intact(name, 50, is_complete=name == "a", backup=60) for name in "abc"],
+    "damaged logs have no high-water mark": [intact(name, 60, is_complete=False) for name in "abc"],
+    "a majority of the logs was deleted": [intact("a", 60), wiped("b"), wiped("c")],
+    "a majority was not reached": [intact("a", 60)],
+}
+
+
+@pytest.mark.parametrize("case", UNKNOWN_LOSS)
+def test_plan_reports_unknown_loss_without_evidence_of_where_the_log_ended(case):
+    text = printed(_show_plan, UNKNOWN_LOSS[case])
+    assert "Lost: all writes after index 60 (1970-01-01 00:01:00 UTC). Their number is unknown.\n" in text
+    assert "among the lost writes is undone" in text
+    assert "may have later writes" in printed(_show_plan, UNKNOWN_LOSS[case], ["old"])
+
+
+@pytest.mark.parametrize(("index", "loss"), [(100, "no write"), (95, "all later writes, at least 5 log entries")])
+def test_plan_reports_the_loss_that_the_logs_show(index, loss):
+    reports = [damaged_report("a", 90), intact("b", index), damaged_report("c", 80)]
+    assert f"Lost: {loss}" in printed(_show_plan, reports)
 
 
 @pytest.mark.parametrize(("address", "is_voter"), [("a", True), ("retired", False)])
