@@ -161,6 +161,11 @@ def _show_plan(context: Context, plan: Plan) -> None:
         context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
         context.print_line(f"Kept: all writes up to {_describe_extent(plan.source)}.")
         context.print_line(_describe_loss(plan))
+    if plan.source.is_backup:
+        context.print_line(
+            "Any -before-restore backups were not compared, because they hold data that a restore replaced. They may "
+            "be newer: look for them on each server, and check them with `backup verify FILE`."
+        )
     if plan.may_lose_writes:
         context.print_line(UNDONE_REMOVALS_NOTICE)
     context.print_line(f"The other servers set their data aside and join {name}, and so do the clients.")

@@ -152,6 +152,11 @@ def test_plan_reports_the_loss_that_the_logs_show(index, loss):
     assert f"Lost: {loss}" in printed(_show_plan, reports)
 
 
+def test_plan_that_uses_a_backup_says_that_before_restore_backups_were_not_compared():
+    assert "-before-restore" in printed(_show_plan, [wiped("a", backup=60)])
+    assert "-before-restore" not in printed(_show_plan, [intact("a", 70, backup=60)])
+
+
 @pytest.mark.parametrize(("address", "is_voter"), [("a", True), ("retired", False)])
 def test_unreachable_non_voter_gets_retired_server_hint(address, is_voter):
     out = io.StringIO()
