@@ -117,16 +117,26 @@ def _show_servers(context: Context, plan: Plan) -> None:
     ]
     rows += [["-", address, "not reached", "-", "-"] for address in plan.missing]
     context.print_line(columnize(rows) + "\n")
-    voters = {voter.address for report in plan.reports for voter in report.log.voters}
     for address, reason in plan.missing.items():
         context.print_line(f"{address} was not reached: {reason}")
-        if voters and address not in voters:
-            context.print_line("No readable log has that address as a voter. It may be a server that you have retired.")
+        context.print_line(_retirement_hint(plan, address))
     for report in plan.reports:
         if report.backup_problem:
             context.print_line(f"A backup on {report.name} was not compared: {report.backup_problem}")
         if report.is_stopped:
             context.print_line(f"The backups on {report.name} were not compared, because its agent is not running.")
+
+
+def _retirement_hint(plan: Plan, address: str) -> str:
+    """Say what is known about a missing server. Even a voter may have been retired by one of the lost writes."""
+    hint = "It may be a server that you have retired"
+    copies = [copy for report in plan.reports for copy in (report.log, report.backup)]
+    if copies_with_voter := [copy for copy in copies if any(voter.address == address for voter in copy.voters)]:
+        newest_copy = max(copies_with_voter, key=lambda copy: copy.position)
+        return f"It was a voter at {_describe_extent(newest_copy)}. {hint} since then."
+    if any(report.log.voters for report in plan.reports):
+        return f"No readable log has that address as a voter. {hint}."
+    return f"{hint}."
 
 
 def _describe_state(report: ServerReport) -> str:

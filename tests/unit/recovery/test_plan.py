@@ -157,9 +157,21 @@ def test_plan_that_uses_a_backup_says_that_before_restore_backups_were_not_compa
     assert "-before-restore" not in printed(_show_plan, [intact("a", 70, backup=60)])
 
 
-@pytest.mark.parametrize(("address", "is_voter"), [("a", True), ("retired", False)])
-def test_unreachable_non_voter_gets_retired_server_hint(address, is_voter):
-    out = io.StringIO()
-    _show_servers(Context(out, out, io.BytesIO(), {}, object), make_plan([intact("b", 100)], {address: "refused"}))
-    assert f"{address} was not reached: refused" in out.getvalue()
-    assert ("a server that you have retired" in out.getvalue()) != is_voter
+RETIRED = "It may be a server that you have retired"
+RETIRED_SINCE = f"It was a voter at index 60 (1970-01-01 00:01:00 UTC). {RETIRED} since then."
+
+
+@pytest.mark.parametrize(
+    ("report", "address", "hint"),
+    [
+        (intact("b", 60), "old", f"No readable log has that address as a voter. {RETIRED}."),
+        (intact("b", 60, backup=50), "a", RETIRED_SINCE),
+        (damaged_report("b", 60), "a", RETIRED_SINCE),
+        (wiped("b", backup=60), "a", RETIRED_SINCE),
+        (wiped("b", backup=60), "old", f"{RETIRED}."),
+    ],
+    ids=["not in the log", "in an intact log", "in a damaged log", "in a backup", "no log"],
+)
+def test_unreachable_server_gets_retired_server_hint_and_keeps_the_warning(report, address, hint):
+    assert f"{address} was not reached: refused\n{hint}\n" in printed(_show_servers, [report], [address])
+    assert "Continue only if they are permanently lost" in printed(_show_plan, [report], [address])
