@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api import command_calls
@@ -27,13 +27,29 @@ SIGNS_OF_ABSENCE = ("server-silent", "agent-failed")
 """The finding kinds that add nothing to one of the `ABSENCE_KINDS` for the same machine."""
 
 
-def overview(api: API, service: str) -> Document:
-    """Return the overview of the cluster, or of `service` if it is given. Raises APIError or Failure."""
-    diagnosis = _fetch_diagnosis(api)
-    leader = (diagnosis or {}).get("Leader") or _leader(api)
+def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API]]) -> Document:
+    """Return the overview of the cluster, or of `service` if it is given. Raises APIError or Failure.
+
+    `recovery_clients` are used for the findings if the agent cannot check the token of `api` without a leader.
+    """
+    try:
+        diagnosis = _fetch_diagnosis(api)
+    except APIError as error:
+        if not has_code(error, ErrorCode.NO_LEADER):
+            raise
+        diagnosis = _first_diagnosis(recovery_clients())
+        if diagnosis is None and not api.connection.token:
+            raise
+        # Each further request with this token would wait for a leader again, and fail in the same way.
+        leader = (diagnosis or {}).get("Leader")
+        nodes: Sequence[Row] = ()
+        is_partial: bool | None = False
+        catalog_error = str(error)
+    else:
+        leader = (diagnosis or {}).get("Leader") or _leader(api)
+        nodes, catalog_error, is_partial = _fetch_nodes(api, is_stale=not leader)
     if diagnosis is None:
         diagnosis = {"Findings": [_hidden_findings(has_leader=bool(leader))]}
-    nodes, catalog_error, is_partial = _fetch_nodes(api, is_stale=not leader)
     instances = [(node, instance) for node in nodes for instance in node["Services"] or ()]
     if service:
         instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
@@ -144,12 +160,24 @@ def is_critical(overview: Row) -> bool:
 
 
 def _fetch_diagnosis(api: API) -> Row | None:
-    """Return the agent's diagnosis, or None if the agent denies it to the token or cannot check the token."""
+    """Return the agent's diagnosis, or None if the agent denies it to the token. Raises APIError."""
     try:
         return api.json(command_calls.diagnosis(), absent=404) or {}
     except APIError as error:
-        if not (error.status == 403 or has_code(error, ErrorCode.NO_LEADER)) or not api.connection.token:
+        if error.status != 403 or not api.connection.token:
             raise
+    return None
+
+
+def _first_diagnosis(apis: Iterable[API]) -> Row | None:
+    """Return the diagnosis for the first client whose token the agent accepts, or None. Raises APIError."""
+    for api in apis:
+        try:
+            if (diagnosis := _fetch_diagnosis(api)) is not None:
+                return diagnosis
+        except APIError as error:
+            if not has_code(error, ErrorCode.NO_LEADER):
+                raise
     return None
 
 

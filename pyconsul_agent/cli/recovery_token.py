@@ -40,6 +40,12 @@ def admin_client(context: Context) -> API:
     return api
 
 
+def recovery_clients(context: Context) -> list[API]:
+    """Return a client for each recovery.token that the command may use. Raises SetupError."""
+    *clients, _client_without_file = candidate_clients(context, [])
+    return clients
+
+
 def candidate_clients(context: Context, problems: list[str], name: str = FILE_NAME) -> Iterator[API]:
     """Yield the clients to try in order, and add to `problems` why a token file is unusable. Raises SetupError.
 

@@ -15,7 +15,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.listings import denial_advice
 from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, merge_absences, overview, problem_lines
-from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
+from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client, recovery_clients
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.hostport import endpoint
 
@@ -30,11 +30,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the overview. The exit code is 1 if something is critical."""
     check_max_arguments(arguments, 1)
     service, as_json = arguments[0] if arguments else "", context.wants_json()
-    api = dataclasses.replace(admin_client(context), timeout_s=RESPONSE_TIMEOUT_S, limited_s=RATE_LIMITED_S)
+    api = _with_timeouts(admin_client(context))
     if context.on("watch"):
         return _watch(context, api, service, as_json=as_json)
     try:
-        document = overview(api, service)
+        document = _read_overview(context, api, service)
     except APIError as error:
         return context.print_error(_explain_error(api, error))
     api.contact.reset()  # the overview explains what it could not read
@@ -42,12 +42,20 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     return int(is_critical(document))
 
 
+def _with_timeouts(api: API) -> API:
+    return dataclasses.replace(api, timeout_s=RESPONSE_TIMEOUT_S, limited_s=RATE_LIMITED_S)
+
+
+def _read_overview(context: Context, api: API, service: str) -> Row:
+    return overview(api, service, lambda: map(_with_timeouts, recovery_clients(context)))
+
+
 def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
     """Print the overview whenever it changes, until interrupted. The command keeps running if the agent restarts."""
     previous: Row | str | None = None
     while True:
         try:
-            current: Row | str = overview(api, service)
+            current: Row | str = _read_overview(context, api, service)
         except APIError as error:
             current = _explain_error(api, error)
         except Failure as failure:  # for example, the service has no instances yet
