@@ -86,6 +86,7 @@ class ServerObserver:
             foreign_servers=tuple(self._foreign_servers()),
             divergence=self._cached_divergence,
             quota=self._quota_status() if is_leader else None,
+            log_detached_reason=core.raft.storage.detached_reason,
             journal_fails=bool(core.history.write_error),
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
             connect_ca_error=self._ca_error() if is_leader else "",

@@ -174,6 +174,8 @@ class ServerObservations(Record, kw_only=True):
     foreign_servers: tuple[str, ...] = ()
     """The names of the servers that recently rejected this server, or were rejected by it, over mismatched logs."""
     divergence: tuple[str, ...] = ()
+    log_detached_reason: str | None = None
+    """Why a restart would not open the Raft log that this server is using."""
     journal_fails: bool = False
     quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False

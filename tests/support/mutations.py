@@ -45,6 +45,7 @@ SUITES = {
     "storage": ("runtime/test_raft_storage",),
     "stalls": ("../sim/raft/test_stalls",),
     "foreign": ("../sim/raft/test_foreign_logs",),
+    "detached": ("runtime/test_raft_detached",),
     "mark": ("runtime/test_raft_mark",),
     "gossip": (
         "gossip/test_swim_core",
@@ -224,6 +225,8 @@ MUTANTS = (
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
     Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),
     Mutant("commit_after_a_failed_one", "runtime/raft/storage.py", "                self._failure = str(error)\n", "", "driver"),
+    Mutant("write_to_a_deleted_log_acknowledged", "runtime/raft/storage.py", "while self.detached_reason is not None:", "while False:", "detached"),
+    Mutant("copy_taken_for_the_open_log", "runtime/raft/log_location.py", "if not os.path.samestat(os.stat(path), opened):", "if not os.stat(path):", "detached"),
     Mutant("truncation_not_stored", "runtime/raft/storage.py", 'writer.execute("DELETE FROM log WHERE idx >= ?", (truncate_from,))', "pass", "driver"),
     Mutant("hole_in_the_log_not_seen", "runtime/raft/storage.py", "if last - first + 1 != count:", "if False:", "driver"),
     Mutant("state_shown_before_it_is_restored", "runtime/raft/status.py", "return self._disk.restored.is_set() and not (self.running", "return not (self.running", "restart"),

@@ -207,6 +207,11 @@ KINDS: Mapping[str, FindingKind] = {
     "backup-copy-failing": FindingKind(
         "Check backup.s3, the credentials and the object store. Local backups are not affected."
     ),
+    "log-detached": FindingKind(
+        "Do not stop the server yet, whatever other findings advise: it may have the only copy of the data. Undo the "
+        'move or mount, or run `snapshot save -stale` on each server and follow "Deleted or replaced files" on the '
+        "manual's Recovery page."
+    ),
     "log-set-aside": FindingKind(
         "Check the disk and the kernel log. Keep the directory with the damaged log until the server has caught up: "
         "a recovery may need it."

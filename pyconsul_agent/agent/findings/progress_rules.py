@@ -131,6 +131,13 @@ def disk_write_faults(observations: Observations) -> Iterator[Fault]:
         )
 
 
+def raft_file_faults(observations: Observations) -> Iterator[Fault]:
+    """Report a server whose Raft files would not be found by a restart."""
+    if reason := observations.server.log_detached_reason:
+        summary = f"The server acknowledges no writes, because a restart would lose them: {reason}."
+        yield Fault("log-detached", CRITICAL, observations.node, summary)
+
+
 def overload_faults(observations: Observations) -> Iterator[Fault]:
     """Report an agent that is rejecting or delaying application requests, or that is about to stop serving them."""
     if observations.lacks_descriptors:

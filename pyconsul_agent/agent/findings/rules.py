@@ -410,6 +410,7 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
     progress_rules.raft_log_faults,
     progress_rules.link_faults,
     progress_rules.disk_write_faults,
+    progress_rules.raft_file_faults,
     progress_rules.quota_faults,
     progress_rules.overload_faults,
     progress_rules.notification_faults,

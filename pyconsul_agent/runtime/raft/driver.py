@@ -154,6 +154,7 @@ class RaftNode(RaftStatus):
             ("raft apply", lambda: self._apply_loop(initial_state.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
             ("raft snapshots by size", self._snapshotter.run_by_size),
+            ("raft file checks", self._snapshotter.run_file_checks),
         ):
             self._tasks.start(self._run_critical_task(task_function), name)
 
@@ -412,6 +413,9 @@ class RaftNode(RaftStatus):
 
     async def open_snapshot(self) -> SnapshotSource:
         """Take a fresh snapshot and open it; the caller closes it. Raises RaftError."""
+        await self._storage.check_location()
+        if self._storage.detached_reason is not None:
+            return await self._snapshotter.snapshot_in_memory()
         return await self._storage.open_snapshot((await self.take_snapshot()).id)
 
     def scratch(self) -> SnapshotSink:

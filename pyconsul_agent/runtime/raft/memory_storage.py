@@ -59,6 +59,7 @@ class SimRaftStorage:
     def __init__(self, disk: RaftDisk, *, blocking: Worker, wall_ns: Callable[[], int] | None = None) -> None:
         """Open the disk. With `wall_ns`, snapshot names end in a timestamp, as they do on a real disk."""
         self._wall_ns = wall_ns
+        self.detached_reason: str | None = None
         self._disk = disk
         self._blocking = blocking
         self._closed = False
@@ -196,6 +197,9 @@ class SimRaftStorage:
         if name not in self._disk.snapshots:
             raise StorageError(f"raft snapshots: {name or 'any'} does not exist")
         return SimSource(*self._disk.snapshots[name])
+
+    async def check_location(self) -> None:
+        """Do nothing, because this log has no path."""
 
     async def release_space(self) -> None:
         """Do nothing, because deleted entries take no space here."""

@@ -18,7 +18,7 @@ from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.disk import Persister
-from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
+from pyconsul_agent.runtime.raft.snapshot_files import NANOSECONDS_PER_MILLISECOND, SnapshotSink, SnapshotSource
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.telemetry.server_meters import RaftMeter
@@ -33,6 +33,7 @@ bandwidth, and a follower could fall behind again while it installs one.
 FREE_SPACE_DIVISOR = 8
 """Neither size exceeds this fraction of the free disk space."""
 RETRY_DELAY_S = 5.0
+FILE_CHECK_INTERVAL_S = 5.0
 
 
 class SnapshotPolicy(GoStruct):
@@ -138,6 +139,12 @@ class Snapshotter:
             if self.log_bytes >= self._log_bytes_max() and not await self._try_take_snapshot():
                 await sleep(RETRY_DELAY_S)
 
+    async def run_file_checks(self) -> None:
+        """Check that the files which a restart needs are in place, even if nothing is written, until cancelled."""
+        while True:
+            await sleep(FILE_CHECK_INTERVAL_S)
+            await self._disk.storage.check_location()
+
     async def _try_take_snapshot(self) -> bool:
         try:
             await self.take_snapshot()
@@ -150,14 +157,9 @@ class Snapshotter:
     async def take_snapshot(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         async with self._snapshot_lock:
-            self._driver.check_running()
-            self._check_restored("take snapshot")
+            self._check_can_snapshot()
             index, term = self._applier.index, self._applier.term
             newest_snapshot = self._raft.snapshot
-            if index == 0:
-                raise RaftError("nothing new to snapshot")
-            if self._raft.unproven:
-                raise RaftError("cannot take snapshot now, a restored one is not committed yet")
             if newest_snapshot is not None and newest_snapshot.index >= index:
                 self._bytes_at_last_snapshot = self._applier.bytes.total
                 return newest_snapshot
@@ -186,6 +188,34 @@ class Snapshotter:
                 self._driver.kick()
             self._log.info("raft snapshot taken", id=stored_meta.id, index=stored_meta.index, bytes=stored_meta.size)
             return stored_meta
+
+    async def snapshot_in_memory(self) -> SnapshotSource:
+        """Snapshot the state machine without using the disk, for a server whose log is detached. Raises RaftError."""
+        from pyconsul_agent.runtime.raft.memory_storage import SimSource
+
+        self._check_can_snapshot()
+        index, term = self._applier.index, self._applier.term
+        configuration_index, configuration = self._raft.committed_configuration
+        image = self._fsm.snapshot()
+        state = await self._blocking(lambda: b"".join(image()))
+        meta = SnapshotMeta(
+            id=f"{term}-{index}-{self._clock.wall_ns() // NANOSECONDS_PER_MILLISECOND}",
+            index=index,
+            term=term,
+            configuration=configuration,
+            configuration_index=configuration_index,
+            size=len(state),
+        )
+        return SimSource(meta, state)
+
+    def _check_can_snapshot(self) -> None:
+        """Raise RaftError unless the state machine holds a committed state."""
+        self._driver.check_running()
+        self._check_restored("take snapshot")
+        if self._applier.index == 0:
+            raise RaftError("nothing new to snapshot")
+        if self._raft.unproven:
+            raise RaftError("cannot take snapshot now, a restored one is not committed yet")
 
     async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""

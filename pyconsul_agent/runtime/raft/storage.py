@@ -5,7 +5,8 @@ synchronous=FULL: a commit returns after fsync). Writes run sequentially on a wo
 through a second connection on the event loop's thread, which takes tens of microseconds.
 
 Any file or disk error is a fatal StorageError. After a failed fsync it is unknown what is durable, so nothing is
-retried. This package contains no consensus logic.
+retried. A detached log (see `log_location`) is not fatal, because the process may then have the only copy of the data:
+commits wait, as they do on a hung disk. This package contains no consensus logic.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
 from pyconsul_agent.record import replace
@@ -34,6 +36,7 @@ from pyconsul_agent.runtime.raft.log_file import (
     storage_errors,
     transaction,
 )
+from pyconsul_agent.runtime.raft.log_location import LogLocation
 from pyconsul_agent.runtime.raft.log_mark import HighWater, HighWaterFile, high_water_at
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType, LogEntry, LogState, SnapshotMeta
@@ -49,6 +52,7 @@ LOG_FILE = "log.sqlite"
 HIGH_WATER_FILE = "reached"
 RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, HIGH_WATER_FILE, "snapshots")
 CONSUL_LOG_NAMES = ("raft.db", "wal")
+DETACHED_POLL_S = 1.0
 
 
 class RaftStorage(Protocol):
@@ -57,6 +61,13 @@ class RaftStorage(Protocol):
     @property
     def reader(self) -> LogReader:
         """The reader for entries that `commit` has stored."""
+
+    @property
+    def detached_reason(self) -> str | None:
+        """Why a restart would not open this log, as of the last check, or None. No commit returns while it is set."""
+
+    async def check_location(self) -> None:
+        """Update `detached_reason`. Every commit does this too."""
 
     async def load(self) -> InitialState:
         """Open and verify the storage, and return its state. Raises StorageDamaged if `set_aside` would help.
@@ -161,6 +172,8 @@ class SqliteRaftStorage:
         self._writer: sqlite3.Connection | None = None
         self._reader: SqliteLogReader | None = None
         self._high_water_file: HighWaterFile | None = None
+        self._location: LogLocation | None = None
+        self.detached_reason: str | None = None
         self._write_lock = asyncio.Lock()
         self._failure = ""
         """The error of the first failed commit or revert. All later ones are refused."""
@@ -281,6 +294,7 @@ class SqliteRaftStorage:
                 mark.raise_to(HighWater(last_index) if hard_state is None else _high_water_of(last_index, hard_state))
 
         await self._run_exclusively(work)
+        await self._wait_until_attached()
 
     async def revert(self) -> InitialState:
         """Durably discard the restored snapshot and all later entries, and return the state from before it."""
@@ -297,10 +311,27 @@ class SqliteRaftStorage:
                     self._snapshots.remove(row[0])
                 return self._read_initial_state(writer, self._snapshots.newest())
 
+        await self.check_location()
+        await self._wait_until_attached()  # a revert finds the snapshots by their paths
         return await self._run_exclusively(work)
+
+    async def check_location(self) -> None:
+        """Update `detached_reason`."""
+        await self._run_exclusively(lambda: None)
+
+    async def _wait_until_attached(self) -> None:
+        """Wait until the open files are back in place, which may be never. Raises StorageError once they are closed."""
+        while self.detached_reason is not None:
+            await sleep(DETACHED_POLL_S)
+            self._connection()
+            await self.check_location()
 
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
         """Durably store a snapshot, and return its metadata with the ID and size filled in."""
+        await self.check_location()
+        if self.detached_reason is not None:
+            # A restart would find this snapshot without the log, and take it for all that the server had stored.
+            raise StorageError(f"raft storage: cannot store a snapshot: {self.detached_reason}")
         return await self._snapshots.create(meta, chunks)
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
@@ -337,6 +368,7 @@ class SqliteRaftStorage:
         """Close the database and release its resources. Idempotent."""
         async with self._write_lock:
             writer, self._writer = self._writer, None
+            self._location = None
             if self._reader is not None:
                 self._reader.close()
             if writer is not None:
@@ -354,10 +386,14 @@ class SqliteRaftStorage:
             if self._failure:
                 raise StorageError(f"raft storage: cannot commit after an earlier commit failed: {self._failure}")
             try:
-                return operation()
+                result = operation()
+                # Check after the write. Otherwise the files could be copied and replaced between the check and the
+                # write, and we would acknowledge an entry that the copy lacks.
+                self._update_detached_reason()
             except StorageError as error:
                 self._failure = str(error)
                 raise
+            return result
 
         async with self._write_lock:
             try:
@@ -368,6 +404,21 @@ class SqliteRaftStorage:
                 raise
 
     # -- on the worker ------------------------------------------------------------------------------------------
+
+    def _update_detached_reason(self) -> None:
+        if self._location is None or (reason := self._location.detached_reason()) == self.detached_reason:
+            return
+        if reason is None:
+            with storage_errors(f"sync {self._directory}"):
+                self._location.sync()
+            self._log.info("the raft log is back in place: this server acknowledges writes again")
+        else:
+            self._log.error(
+                "the raft log is detached: this server acknowledges no writes, and may have the only copy of the data; "
+                "run `troubleshoot` before you stop it",
+                reason=reason,
+            )
+        self.detached_reason = reason
 
     def _refuse_consul_log(self) -> None:
         """Raise StorageError if the directory contains a Consul raft log.
@@ -414,6 +465,7 @@ class SqliteRaftStorage:
                 )
                 if not is_new:
                     self._rebuild_if_mostly_free(writer)
+                self._location = LogLocation(self._path)
             except BaseException:
                 writer.close()
                 high_water_file.close()
