@@ -28,6 +28,8 @@ def on_snapshot_taken(s: State, meta: SnapshotMeta, keep_after: int = 0) -> None
 
     Entries up to `keep_after` are not kept for them, because the later ones are large enough.
     """
+    if meta.index == s.log.snapshot_index:
+        s.snapshot = meta  # it replaces a snapshot whose files were deleted
     if meta.index <= s.log.snapshot_index:
         return  # a newer snapshot was installed while this one was being written
     assert meta.index <= s.applying_index, (meta.index, s.applying_index)

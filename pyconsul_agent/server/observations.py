@@ -87,6 +87,7 @@ class ServerObserver:
             divergence=self._cached_divergence,
             quota=self._quota_status() if is_leader else None,
             log_detached_reason=core.raft.storage.detached_reason,
+            snapshot_repair_error=core.raft.snapshot_repair_error,
             journal_fails=bool(core.history.write_error),
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
             connect_ca_error=self._ca_error() if is_leader else "",

@@ -176,6 +176,8 @@ class ServerObservations(Record, kw_only=True):
     divergence: tuple[str, ...] = ()
     log_detached_reason: str | None = None
     """Why a restart would not open the Raft log that this server is using."""
+    snapshot_repair_error: str | None = None
+    """Why this server cannot replace its missing Raft snapshot."""
     journal_fails: bool = False
     quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False

@@ -212,6 +212,10 @@ KINDS: Mapping[str, FindingKind] = {
         'move or mount, or run `snapshot save -stale` on each server and follow "Deleted or replaced files" on the '
         "manual's Recovery page."
     ),
+    "snapshot-missing": FindingKind(
+        "Do not stop the server: it cannot load its data without a snapshot. Free up space on the disk, and check the "
+        "permissions of raft/snapshots."
+    ),
     "log-set-aside": FindingKind(
         "Check the disk and the kernel log. Keep the directory with the damaged log until the server has caught up: "
         "a recovery may need it."

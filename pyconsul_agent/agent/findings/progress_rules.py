@@ -136,6 +136,9 @@ def raft_file_faults(observations: Observations) -> Iterator[Fault]:
     if reason := observations.server.log_detached_reason:
         summary = f"The server acknowledges no writes, because a restart would lose them: {reason}."
         yield Fault("log-detached", CRITICAL, observations.node, summary)
+    elif error := observations.server.snapshot_repair_error:
+        summary = f"The server's newest Raft snapshot is missing, and it cannot take a new one ({error})."
+        yield Fault("snapshot-missing", CRITICAL, observations.node, summary)
 
 
 def overload_faults(observations: Observations) -> Iterator[Fault]:

@@ -197,6 +197,11 @@ class RaftNode(RaftStatus):
         return self._raft.snapshot.size if self._raft.snapshot else 0
 
     @property
+    def snapshot_repair_error(self) -> str | None:
+        """Why the newest snapshot, which is missing, could not be replaced. Otherwise None."""
+        return self._snapshotter.repair_error
+
+    @property
     def log_bytes(self) -> int:
         """The size of the commands that were applied since the newest snapshot."""
         return self._snapshotter.log_bytes

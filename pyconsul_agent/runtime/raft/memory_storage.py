@@ -175,6 +175,10 @@ class SimRaftStorage:
 
         return await self._blocking(work)
 
+    async def has_snapshot(self, snapshot_id: str) -> bool:
+        """Return whether a stored snapshot still exists, without verifying it."""
+        return snapshot_id in self._disk.snapshots
+
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
         """Replace the metadata of the stored snapshot `meta.id`."""
 

@@ -162,6 +162,11 @@ class SnapshotFiles:
 
         return await self._blocking(work)
 
+    async def exists(self, snapshot_id: str) -> bool:
+        """Return whether both files of a snapshot exist."""
+        paths = [os.path.join(self._directory, snapshot_id, name) for name in ("meta.json", "state.bin")]
+        return await self._blocking(lambda: all(map(os.path.exists, paths)))
+
     async def amend(self, meta: SnapshotMeta) -> None:
         """Atomically replace the metadata of the stored snapshot `meta.id`, leaving its data unchanged."""
         directory = os.path.join(self._directory, meta.id)
@@ -308,6 +313,9 @@ class FileSink:
 
     def _open(self) -> BinaryIO:
         if self._file is None:
+            if not os.path.isdir(self._directory):  # it was deleted while the server was running
+                os.makedirs(self._directory, mode=0o700, exist_ok=True)
+                sync_directory(os.path.dirname(self._directory))
             os.makedirs(self._temporary_path, mode=0o700)
             disk_stats = os.statvfs(self._directory)
             self._bytes_allowed = disk_stats.f_bavail * disk_stats.f_frsize // FREE_SPACE_DIVISOR

@@ -100,6 +100,8 @@ class Snapshotter:
         self._wait_all_stored = wait_all_stored
         self._snapshot_lock = asyncio.Lock()
         self.disk_free_bytes: int | None = None
+        self.repair_error: str | None = None
+        """Why the newest snapshot, which is missing, could not be replaced."""
         self._bytes_at_last_snapshot = 0
         """The total size of the applied commands when the last snapshot was started."""
 
@@ -144,6 +146,22 @@ class Snapshotter:
         while True:
             await sleep(FILE_CHECK_INTERVAL_S)
             await self._disk.storage.check_location()
+            if self._disk.storage.detached_reason is None:
+                self.repair_error = await self._replace_missing_snapshot()
+
+    async def _replace_missing_snapshot(self) -> str | None:
+        """Take a snapshot if the one that the compacted log depends on is gone. Return the error if that fails."""
+        snapshot = self._raft.snapshot
+        # A revert removes an unproven snapshot on purpose, before the core forgets it.
+        if snapshot is None or self._raft.unproven or await self._disk.storage.has_snapshot(snapshot.id):
+            return None
+        if self.repair_error is None:
+            self._log.warn("the newest raft snapshot has disappeared, taking a new one", id=snapshot.id)
+        try:
+            await self.take_snapshot()
+        except (RaftError, StorageError) as error:
+            return str(error)
+        return None
 
     async def _try_take_snapshot(self) -> bool:
         try:
@@ -157,10 +175,12 @@ class Snapshotter:
     async def take_snapshot(self) -> SnapshotMeta:
         """Snapshot the state machine, or return the newest snapshot if it is still current. Raises RaftError."""
         async with self._snapshot_lock:
+            newest_snapshot = self._raft.snapshot
+            is_stored = newest_snapshot is not None and await self._disk.storage.has_snapshot(newest_snapshot.id)
             self._check_can_snapshot()
             index, term = self._applier.index, self._applier.term
-            newest_snapshot = self._raft.snapshot
-            if newest_snapshot is not None and newest_snapshot.index >= index:
+            newest_snapshot = self._raft.snapshot  # a leader's snapshot may have been installed during the check
+            if is_stored and newest_snapshot is not None and newest_snapshot.index >= index:
                 self._bytes_at_last_snapshot = self._applier.bytes.total
                 return newest_snapshot
             configuration_index, configuration = self._raft.committed_configuration
@@ -172,6 +192,8 @@ class Snapshotter:
             meta = SnapshotMeta(
                 index=index, term=term, configuration=configuration, configuration_index=configuration_index
             )
+            if newest_snapshot is not None and newest_snapshot.index == index:
+                meta = newest_snapshot  # a replacement keeps all metadata, such as the mark of a recovery
             now, meter = self._clock.monotonic, self._meter
             started_at = now()
             image, total = self._fsm.snapshot(), self._applier.bytes.total
@@ -182,7 +204,7 @@ class Snapshotter:
             meter.record_duration("raft.snapshot.persist", now() - frozen_at)
             meter.record_duration("raft.snapshot.takeSnapshot", now() - started_at)
             newest_snapshot = self._raft.snapshot
-            if newest_snapshot is None or newest_snapshot.index < stored_meta.index:
+            if newest_snapshot is None or newest_snapshot.index <= stored_meta.index:
                 keep_after_index = self._applier.bytes.index_before(self._log_bytes_max())
                 self._raft.snapshot_taken(stored_meta, self._clock.boottime(), keep_after_index)
                 self._driver.kick()

@@ -113,6 +113,9 @@ class RaftStorage(Protocol):
     async def create_snapshot(self, meta: SnapshotMeta, chunks: Callable[[], Iterable[bytes]]) -> SnapshotMeta:
         """Durably store a snapshot, and return `meta` with its ID and size. `chunks` runs on the worker thread."""
 
+    async def has_snapshot(self, snapshot_id: str) -> bool:
+        """Return whether a stored snapshot still exists, without verifying it."""
+
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
         """Durably replace the metadata of the stored snapshot `meta.id`."""
 
@@ -333,6 +336,10 @@ class SqliteRaftStorage:
             # A restart would find this snapshot without the log, and take it for all that the server had stored.
             raise StorageError(f"raft storage: cannot store a snapshot: {self.detached_reason}")
         return await self._snapshots.create(meta, chunks)
+
+    async def has_snapshot(self, snapshot_id: str) -> bool:
+        """Return whether a stored snapshot still exists, without verifying it."""
+        return await self._snapshots.exists(snapshot_id)
 
     async def amend_snapshot(self, meta: SnapshotMeta) -> None:
         """Durably replace the metadata of the stored snapshot `meta.id`."""

@@ -167,3 +167,36 @@ def test_relative_symlinked_directory_is_detached_only_when_the_link_changes(tmp
     (link := tmp_path / "link").symlink_to("data")
     monkeypatch.chdir(tmp_path)
     simulate(scenario)
+
+
+@pytest.mark.parametrize("later_writes", [0, 1])
+@pytest.mark.parametrize("pattern", ["snapshots", "snapshots/*", "snapshots/*/state.bin", "snapshots/*/meta.json"])
+def test_deleted_snapshot_is_replaced(tmp_path, pattern, later_writes):
+    async def scenario(env):
+        async with running_server(env, raft := tmp_path / "raft") as (node, _):
+            await node.apply(7, b"compacted")
+            await node.take_snapshot()
+            for _ in range(later_writes):
+                await node.apply(7, b"later")
+            (path,) = raft.glob(pattern)
+            path.rename(tmp_path / "trash")
+            await asyncio.sleep(60)
+            assert len(list(raft.glob(pattern))) == 1
+            assert node.snapshot_repair_error is None
+        async with running_server(env, raft) as (_, machine):
+            assert machine.items == [b"\x07compacted"] + [b"\x07later"] * later_writes
+
+    simulate(scenario)
+
+
+def test_failure_to_replace_a_snapshot_is_reported_until_it_succeeds(tmp_path):
+    async def scenario(env):
+        async with running_server(env, tmp_path) as (node, _):
+            await node.take_snapshot()
+            shutil.rmtree(snapshots := tmp_path / "snapshots")
+            snapshots.touch()
+            await until(lambda: node.snapshot_repair_error)
+            snapshots.unlink()
+            await until(lambda: node.snapshot_repair_error is None)
+
+    simulate(scenario)
