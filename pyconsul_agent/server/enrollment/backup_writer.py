@@ -62,6 +62,10 @@ class BackupWriter:
             self._log.warn("removed a backup early, because its disk is nearly full", path=path)
         return directory.path_at(time)
 
+    async def exists(self, path: str) -> bool:
+        """Return whether a backup exists. This uses the backups' own worker, because their disk may hang."""
+        return await self._worker(partial(self._env.files.exists, path))
+
     async def run_on_worker(self, steps: Iterator[object]) -> None:
         """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
         while await self._worker(lambda: list(islice(steps, STEPS_PER_BATCH))):

@@ -28,6 +28,7 @@ from pyconsul_agent.wire.backup import FORMAT_1, without_checksum
 FIRST_BACKUP_DELAY_S = 5.0
 STARTUP_GRACE_S = 120.0
 """The grace period after startup during which a backup is not reported as overdue."""
+CHECK_INTERVAL_S = 5.0
 RETRY_S, RETRY_S_MAX = 5.0, 60.0
 CATCH_UP_S_MAX, CATCH_UP_POLL_S = 10.0, 0.05
 
@@ -62,6 +63,11 @@ class Backups:
         self._saved_at: float | None = None
         self._saved_generation = 0
         """The generation of the trust record in the newest backup."""
+        self._newest_path: str | None = None
+        """The newest backup, until it is found to be missing."""
+        self._is_replacement = False
+        """Whether the newest backup was saved early, because the one before it had disappeared."""
+        self._needs_replacement = False
         self._failure = ""
         self._copier: BackupCopier | None = None
         if destination is not None:
@@ -135,7 +141,7 @@ class Backups:
         await sleep(max(due_at - self._now(), 0))
         if self._saved_at is not None:
             due_at = self._saved_at + self._interval_s
-        await self._identity_store.changed.until(self._is_outdated, due_at)
+        await self._wait_until_due(due_at)
         try:
             await self._catch_up()
             await self._save()
@@ -145,6 +151,27 @@ class Backups:
         except (ConsulError, TimeoutError) as error:
             self._log.debug("skipping this backup", reason=str(error) or "this server lags behind the leader")
             await sleep(RETRY_S)
+
+    async def _wait_until_due(self, due_at: float) -> None:
+        """Wait until `due_at`, or until there is a reason to save a backup early."""
+        while self._now() < due_at and not self._needs_replacement:
+            if await self._identity_store.changed.until(self._is_outdated, min(due_at, self._now() + CHECK_INTERVAL_S)):
+                return
+            await self._check_newest_exists()
+
+    async def _check_newest_exists(self) -> None:
+        """Request a replacement if the newest backup has disappeared.
+
+        A replacement is not replaced, so that a job that moves each backup off the machine does not cause a loop.
+        """
+        if (path := self._newest_path) is None or await self._writer.exists(path):
+            return
+        self._newest_path = None
+        if self._is_replacement:
+            self._log.warn("the newest backup has disappeared again; the next one is saved on schedule", path=path)
+        else:
+            self._log.warn("the newest backup has disappeared, saving a new one", path=path)
+            self._needs_replacement = True
 
     def _is_outdated(self) -> bool:
         """Return whether a rotation or removal has completed since the last backup.
@@ -167,6 +194,7 @@ class Backups:
             path = self._folder.path_at(times[-1])
             if await self._is_intact(path):
                 self._saved_at = self._now() - (now - times[-1])
+                self._newest_path = path
                 self._request_copy()
             else:
                 self._log.warn("the newest backup cannot be verified", path=path)
@@ -206,6 +234,7 @@ class Backups:
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
         started_at, generation = self._now(), self._rows.trust().generation
-        await self._writer.save(self._public_key())
+        self._newest_path = await self._writer.save(self._public_key())
+        self._is_replacement, self._needs_replacement = self._needs_replacement, False
         self._saved_at, self._saved_generation, self._failure = started_at, generation, ""
         self._request_copy()

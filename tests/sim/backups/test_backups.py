@@ -207,3 +207,17 @@ def test_zero_interval_disables_backups():
         assert (status, "history_bytes" in metrics, "backup_age_seconds" in metrics) == (200, True, False)
 
     simulate(scenario)
+
+
+def test_deleted_backup_is_replaced_once_per_interval():
+    async def scenario(site):
+        node = await site.found(backup={"interval": "2m"})
+        counts = []
+        for wait_s in (8, 10, 100, 16, 10):
+            await asyncio.sleep(wait_s)
+            counts.append(len(list_backups(site, node)))
+            if counts[-1]:
+                site.files(node).remove_tree(FOLDER)
+        assert counts == [1, 1, 0, 1, 1]
+
+    simulate(scenario)
