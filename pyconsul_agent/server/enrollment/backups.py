@@ -68,6 +68,8 @@ class Backups:
         self._is_replacement = False
         """Whether the newest backup was saved early, because the one before it had disappeared."""
         self._needs_replacement = False
+        self._saved_index = 0
+        """The applied index when this process started its newest backup."""
         self._failure = ""
         self._copier: BackupCopier | None = None
         if destination is not None:
@@ -143,7 +145,8 @@ class Backups:
             due_at = self._saved_at + self._interval_s
         await self._wait_until_due(due_at)
         try:
-            await self._catch_up()
+            if not self._has_state_only_in_memory():
+                await self._catch_up()
             await self._save()
         except (StorageError, DecodeError):
             raise
@@ -158,6 +161,8 @@ class Backups:
             if await self._identity_store.changed.until(self._is_outdated, min(due_at, self._now() + CHECK_INTERVAL_S)):
                 return
             await self._check_newest_exists()
+            if self._has_state_only_in_memory():
+                return
 
     async def _check_newest_exists(self) -> None:
         """Request a replacement if the newest backup has disappeared.
@@ -172,6 +177,15 @@ class Backups:
         else:
             self._log.warn("the newest backup has disappeared, saving a new one", path=path)
             self._needs_replacement = True
+
+    def _has_state_only_in_memory(self) -> bool:
+        """Return whether the Raft log is detached, and the newest backup is missing or lacks applied entries.
+
+        That state is saved without catching up, because there may never be a leader again.
+        """
+        raft = self._core.raft
+        is_unsaved = self._needs_replacement or raft.applied_index > self._saved_index
+        return raft.storage.detached_reason is not None and raft.has_caught_up and is_unsaved
 
     def _is_outdated(self) -> bool:
         """Return whether a rotation or removal has completed since the last backup.
@@ -234,7 +248,9 @@ class Backups:
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
         started_at, generation = self._now(), self._rows.trust().generation
+        index = self._core.raft.applied_index
         self._newest_path = await self._writer.save(self._public_key())
+        self._saved_index = index
         self._is_replacement, self._needs_replacement = self._needs_replacement, False
         self._saved_at, self._saved_generation, self._failure = started_at, generation, ""
         self._request_copy()

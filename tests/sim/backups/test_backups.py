@@ -12,6 +12,7 @@ from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.backup import encode_keys, public_key_of
 from tests.sim.backup_support import FOLDER, list_backups, node_findings, read_backup_state
 from tests.sim.enrollment_support import ROUTES, simulate
+from tests.support.acl_cluster import API
 
 OFTEN = {"interval": "20s", "retain": 3}
 
@@ -219,5 +220,26 @@ def test_deleted_backup_is_replaced_once_per_interval():
             if counts[-1]:
                 site.files(node).remove_tree(FOLDER)
         assert counts == [1, 1, 0, 1, 1]
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_detached_server_reports_it_and_saves_one_backup_without_a_leader():
+    async def scenario(site):
+        _, follower, _, _ = nodes = await site.whole()
+        await site.ok("PUT /v1/kv/last-acknowledged", b"1")
+        await asyncio.sleep(1)
+        follower.raft.storage.detached_reason = "log.sqlite was deleted"
+        for node in nodes:
+            if node is not follower:
+                node.kill()
+        await asyncio.sleep(30)
+        token = site.read(follower, "admin.token").strip()
+        diagnosis = await API(site.env.net, follower).ok("GET /v1/status/diagnosis", token=token)
+        assert ("log-detached", "critical") in [(item["Kind"], item["Severity"]) for item in diagnosis["Findings"]]
+        assert b"last-acknowledged" in read_backup_state(site, follower, (paths := list_backups(site, follower))[-1])
+        await asyncio.sleep(30)
+        assert list_backups(site, follower) == paths
 
     simulate(scenario)
