@@ -420,7 +420,7 @@ def test_unreplicated_restore_is_reverted():
             member.process.start()
         await cluster.leader()
         leader.process.start()
-        await until(lambda: leader.node is not None)
+        await until(lambda: leader.node is not None and leader.machine.restores)
         assert leader.machine.items == NEW
         assert not leader.node.settled
         await assert_converged(cluster, new=False)
