@@ -137,6 +137,8 @@ def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
 def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
     async def scenario(idle):
         in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
+        if in_use is idle.witness:  # the witness must still receive the client's reports
+            idle.witness = idle.follower
         api, now = API(idle.site.env.net, idle.client), idle.site.world.loop.time
         index = (await api.ask("GET /v1/kv/key")).headers["x-consul-index"]
         watch = asyncio.create_task(api.ask(f"GET /v1/kv/key?raw&index={index}", timeout_s=60))
