@@ -154,6 +154,7 @@ class RaftNode(RaftStatus):
             ("raft apply", lambda: self._apply_loop(initial_state.snapshot)),
             ("raft snapshots", self._snapshotter.run_periodically),
             ("raft snapshots by size", self._snapshotter.run_by_size),
+            ("raft file checks", self._snapshotter.run_file_checks),
         ):
             self._tasks.start(self._run_critical_task(task_function), name)
 
@@ -194,6 +195,11 @@ class RaftNode(RaftStatus):
     def snapshot_bytes(self) -> int:
         """The size of the newest snapshot, or 0."""
         return self._raft.snapshot.size if self._raft.snapshot else 0
+
+    @property
+    def snapshot_repair_error(self) -> str | None:
+        """Why the newest snapshot, which is missing, could not be replaced. Otherwise None."""
+        return self._snapshotter.repair_error
 
     @property
     def log_bytes(self) -> int:
@@ -412,6 +418,9 @@ class RaftNode(RaftStatus):
 
     async def open_snapshot(self) -> SnapshotSource:
         """Take a fresh snapshot and open it; the caller closes it. Raises RaftError."""
+        await self._storage.check_location()
+        if self._storage.detached_reason is not None:
+            return await self._snapshotter.snapshot_in_memory()
         return await self._storage.open_snapshot((await self.take_snapshot()).id)
 
     def scratch(self) -> SnapshotSink:
