@@ -170,6 +170,13 @@ class RaftNode(RaftStatus):
 
     async def stop(self) -> None:
         """Close all connections, cancel all tasks, fail pending operations and release the storage. Idempotent."""
+        try:
+            if self.running:
+                await self._snapshotter.check_before_stop()
+        finally:
+            await self._close()
+
+    async def _close(self) -> None:
         if self.running:
             self.running = False
             self._raft.stop(self._clock.boottime())

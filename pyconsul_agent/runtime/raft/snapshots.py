@@ -12,7 +12,7 @@ from typing import Protocol
 
 from pyconsul_agent.env.base import Clock, Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import LeadershipLost, RaftError, StorageError
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.record import replace
@@ -34,6 +34,7 @@ FREE_SPACE_DIVISOR = 8
 """Neither size exceeds this fraction of the free disk space."""
 RETRY_DELAY_S = 5.0
 FILE_CHECK_INTERVAL_S = 5.0
+FINAL_CHECK_TIMEOUT_S = 30.0
 
 
 class SnapshotPolicy(GoStruct):
@@ -148,6 +149,16 @@ class Snapshotter:
             await self._disk.storage.check_location()
             if self._disk.storage.detached_reason is None:
                 self.repair_error = await self._replace_missing_snapshot()
+
+    async def check_before_stop(self) -> None:
+        """Replace a snapshot that was deleted since the last periodic check, while the state is still in memory."""
+        try:
+            async with timeout(FINAL_CHECK_TIMEOUT_S):
+                error = await self._replace_missing_snapshot()
+        except TimeoutError:
+            error = "the disk did not respond in time"
+        if error is not None:
+            self._log.error("the raft snapshot that the next start needs may be missing", error=error)
 
     async def _replace_missing_snapshot(self) -> str | None:
         """Take a snapshot if the one that the compacted log depends on is gone. Return the error if that fails."""

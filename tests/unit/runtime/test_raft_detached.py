@@ -200,3 +200,16 @@ def test_failure_to_replace_a_snapshot_is_reported_until_it_succeeds(tmp_path):
             await until(lambda: node.snapshot_repair_error is None)
 
     simulate(scenario)
+
+
+def test_snapshot_deleted_just_before_a_stop_is_replaced(tmp_path):
+    async def scenario(env):
+        async with running_server(env, tmp_path) as (node, _):
+            await node.apply(7, b"compacted")
+            await node.take_snapshot()
+            await node.apply(7, b"later")
+            shutil.rmtree(tmp_path / "snapshots")
+        async with running_server(env, tmp_path) as (_, machine):
+            assert machine.items == [b"\x07compacted", b"\x07later"]
+
+    simulate(scenario)
