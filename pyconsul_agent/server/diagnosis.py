@@ -165,8 +165,8 @@ def _awaited_survivors(inputs: DiagnosisInputs, rows: Sequence[DiagnosedServer])
 def _not_bootstrapped_reason(inputs: DiagnosisInputs) -> str:
     if not inputs.expect:
         return (
-            "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or the "
-            "other servers already have a cluster, and no leader has added it yet"
+            "this server has no raft configuration: it was started without -bootstrap and -bootstrap-expect, or its "
+            "raft directory was lost, or the other servers already have a cluster, and no leader has added it yet"
         )
     mismatched_names = [info.name for info in inputs.known.values() if info.expect not in (0, inputs.expect)]
     if mismatched_names:
