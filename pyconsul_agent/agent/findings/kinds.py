@@ -50,6 +50,15 @@ _REJOIN_KIND = FindingKind(
 )
 
 KINDS: Mapping[str, FindingKind] = {
+    "log-detached": FindingKind(
+        "Do not stop the server yet, whatever other findings advise: it may have the only copy of the data. Undo the "
+        'move or mount, or run `snapshot save -stale` on each server and follow "Deleted or replaced files" on the '
+        "manual's Recovery page."
+    ),
+    "snapshot-missing": FindingKind(
+        "Do not stop the server: it cannot load its data without a snapshot. Free up space on the disk, and check the "
+        "permissions of raft/snapshots."
+    ),
     "clock-skew": FindingKind("Synchronize the machine's clock."),
     "disk-space": FindingKind("Free up space on the disk, or enlarge it."),
     "quota-low": FindingKind(
@@ -206,15 +215,6 @@ KINDS: Mapping[str, FindingKind] = {
     ),
     "backup-copy-failing": FindingKind(
         "Check backup.s3, the credentials and the object store. Local backups are not affected."
-    ),
-    "log-detached": FindingKind(
-        "Do not stop the server yet, whatever other findings advise: it may have the only copy of the data. Undo the "
-        'move or mount, or run `snapshot save -stale` on each server and follow "Deleted or replaced files" on the '
-        "manual's Recovery page."
-    ),
-    "snapshot-missing": FindingKind(
-        "Do not stop the server: it cannot load its data without a snapshot. Free up space on the disk, and check the "
-        "permissions of raft/snapshots."
     ),
     "log-set-aside": FindingKind(
         "Check the disk and the kernel log. Keep the directory with the damaged log until the server has caught up: "

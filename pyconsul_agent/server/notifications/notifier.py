@@ -15,7 +15,12 @@ from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.server.notifications.channel import Channel, Sender
 from pyconsul_agent.server.notifications.episodes import STEP_S_MAX
 from pyconsul_agent.server.notifications.incidents import IncidentFile, IncidentTable, find_receiver
-from pyconsul_agent.server.notifications.problems import merge_findings, no_leader_problem, stalled_commits
+from pyconsul_agent.server.notifications.problems import (
+    merge_findings,
+    no_leader_problem,
+    stalled_commits,
+    with_data_loss_warning,
+)
 from pyconsul_agent.server.problems.catalog import Detection
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -119,6 +124,8 @@ class Notifier:
             problem, is_reporter = stalled_commits(findings), self._raft.is_leader
         else:
             problem, is_reporter = no_leader_problem(self._sender.name), self._is_first_server()
+        if problem is not None:
+            problem = with_data_loss_warning(problem, findings)
         step_s, self._observed_at = min(self._now() - self._observed_at, STEP_S_MAX), self._now()
         self._write_outage_s = 0.0 if problem is None else self._write_outage_s + step_s
         if problem is None and not self._raft.has_caught_up:  # a restarted server has seen no commit yet

@@ -27,6 +27,8 @@ from pyconsul_agent.structs.notifications import (
 
 COMMITS_STALLED = "commits-stalled"
 LOG_REVERTED = "log-reverted"
+IN_MEMORY_FINDINGS = ("log-detached", "snapshot-missing")
+"""The findings that mean that stopping a server discards its data."""
 SERVER_OUTAGE, NETWORK_FAULT = "a server is unreachable", "the network fails"
 SERVER_FINDINGS = ("server-silent", "server-missing")
 SERVER_OUTAGE_EFFECTS = ("no-failure-tolerance", "elections-repeated", "commits-slow", "server-lagging")
@@ -149,6 +151,15 @@ def no_leader_problem(server: str) -> Problem:
 def stalled_commits(findings: Iterable[Finding]) -> Problem | None:
     """Build the problem that reports a leader unable to commit, or return None if there is no such finding."""
     return next((_finding_problem([finding]) for finding in findings if finding.kind == COMMITS_STALLED), None)
+
+
+def with_data_loss_warning(outage: Problem, findings: Iterable[Finding]) -> Problem:
+    """Add the servers that must not be stopped to a write outage, during which no other incident can be sent."""
+    warnings = [finding for finding in findings if finding.kind in IN_MEMORY_FINDINGS]
+    if not warnings:
+        return outage
+    warning = _finding_problem(warnings)
+    return replace(outage, details=(warning.summary, *warning.details, *outage.details), action=warning.action)
 
 
 def describe_resolution(problem: Problem, current: Iterable[Detection], store: Store) -> str:

@@ -158,6 +158,23 @@ def test_failing_receiver_raises_finding_and_survivor_notifies_of_leader_loss():
 
 
 @pytest.mark.heavy
+def test_write_outage_alert_warns_against_stopping_a_detached_server():
+    async def scenario(monitored):
+        for node in monitored.site.cluster.servers:
+            node.host.disk.sync_delay_s = math.inf
+            node.raft.storage.detached_reason = "log.sqlite was deleted"
+        await monitored.set("fail")
+        await monitored.until("finding", "commits-stalled", ["firing"])
+        for node in monitored.site.cluster.servers:
+            node.host.disk.sync_delay_s = 0.0
+        (alert,) = map(str, monitored.receiver.about("finding", "commits-stalled"))
+        assert "log.sqlite was deleted" in alert and "Do not stop the server yet" in alert
+        assert "Stop a server" not in alert
+
+    run(scenario)
+
+
+@pytest.mark.heavy
 def test_stalled_leader_is_reported_without_stored_incident():
     async def scenario(monitored):
         disks = [node.host.disk for node in monitored.site.cluster.servers]
