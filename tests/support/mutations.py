@@ -275,7 +275,7 @@ MUTANTS = (
     Mutant("query_gives_up_a_turn_before_it_registers", "server/blocking.py", "            if basis.watch is not None:\n", "            await asyncio.sleep(0)\n            if basis.watch is not None:\n", "server"),
     Mutant("subscription_clears_its_event_after_sending", "server/subscribe.py", "            await _send_all(reader.take(), send)\n", "            await _send_all(reader.take(), send)\n            reader.changed.clear()\n", "subscriptions"),
     Mutant("renamed_instance_leaves_unseen", "state/indexes.py", "    catalog.SERVICES: _on_instance_change,\n", "", "watchers"),
-    Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied_index() if", "return 0 if", "watchers"),
+    Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied_index() if", "return 0 if", "server"),
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/recorder.py", "if new.modify_index > self._journal.recorded_index:", "if True:", "journal"),
     Mutant("journal_takes_replayed_transactions_again", "server/history/recorder.py", "        if index > self._journal.recorded_index:\n            budget_bytes", "        if True:\n            budget_bytes", "journal"),
