@@ -41,7 +41,7 @@ def ui_address(options: Options) -> str:
     return f"http://{endpoint(host, options.ports.http)}/{path}{'/' if path else ''}"
 
 
-def _format_go_value(value: object) -> str:
+def _format_bool(value: object) -> str:
     return "true" if value else "false"
 
 
@@ -62,7 +62,7 @@ def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> st
         ("Node ID", f"'{node_id}'"),
         ("Node name", f"'{options.node_name}'"),
         ("Datacenter", f"'{options.datacenter}' (Segment: '{segment}')"),
-        ("Server", f"{_format_go_value(options.server)} (Bootstrap: {_format_go_value(options.bootstrap)})"),
+        ("Server", f"{_format_bool(options.server)} (Bootstrap: {_format_bool(options.bootstrap)})"),
         (
             "Client Addr",
             f"[{' '.join(options.resolved.client)}] (HTTP: {_port(ports.http)}, HTTPS: {_port(ports.https)}, "
@@ -71,9 +71,9 @@ def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> st
         ("Cluster Addr", f"{options.resolved.advertise} (LAN: {ports.serf_lan}, WAN: {_port(ports.serf_wan)})"),
         (
             "Encrypt",
-            f"Gossip: {_format_go_value(gossip_encrypted)}, TLS-Outgoing: {_format_go_value(tls.verify_outgoing)}, "
-            f"TLS-Incoming: {_format_go_value(tls.verify_incoming)}, "
-            f"Auto-Encrypt-TLS: {_format_go_value(auto_encrypt)}",
+            f"Gossip: {_format_bool(gossip_encrypted)}, TLS-Outgoing: {_format_bool(tls.verify_outgoing)}, "
+            f"TLS-Incoming: {_format_bool(tls.verify_incoming)}, "
+            f"Auto-Encrypt-TLS: {_format_bool(auto_encrypt)}",
         ),
     ]
     return "==> Starting Consul agent...\n" + _rows(rows, 18) + _BANNER_FOOTER
@@ -84,7 +84,7 @@ def _classic_banner(options: Options, gossip_encrypted: bool) -> str:
     rows = [
         ("Node name", f"'{options.node_name}'"),
         ("Datacenter", f"'{options.datacenter}'"),
-        ("Server", f"{_format_go_value(options.server)} (bootstrap: {_format_go_value(options.bootstrap)})"),
+        ("Server", f"{_format_bool(options.server)} (bootstrap: {_format_bool(options.bootstrap)})"),
         (
             "Client Addr",
             f"{' '.join(options.resolved.client)} (HTTP: {_port(ports.http)}, HTTPS: {_port(ports.https)}, "
@@ -93,8 +93,8 @@ def _classic_banner(options: Options, gossip_encrypted: bool) -> str:
         ("Cluster Addr", f"{options.resolved.advertise} (LAN: {ports.serf_lan}, WAN: {_port(ports.serf_wan)})"),
         (
             "Gossip encrypt",
-            f"{_format_go_value(gossip_encrypted)}, RPC-TLS: {_format_go_value(tls.verify_outgoing)}, "
-            f"TLS-Incoming: {_format_go_value(tls.verify_incoming)}",
+            f"{_format_bool(gossip_encrypted)}, RPC-TLS: {_format_bool(tls.verify_outgoing)}, "
+            f"TLS-Incoming: {_format_bool(tls.verify_incoming)}",
         ),
         ("Atlas", "<disabled>"),
     ]
