@@ -133,7 +133,7 @@ class Lookups:
         self._recursor = recursor
         self._log = log
         self._warned_addresses: BoundedCache[tuple[str, str], None] = BoundedCache(WARNED_ADDRESSES_MAX)
-        self._address_warnings = TokenBucket(ADDRESS_WARNINGS_PER_S, ADDRESS_WARNINGS_BURST, clock.monotonic())
+        self._address_warnings = TokenBucket(ADDRESS_WARNINGS_PER_S, ADDRESS_WARNINGS_BURST, now=0.0)  # it starts full
         self._handlers: dict[type, Callable[..., Any]] = {
             plans.ServiceLookup: self._answer_service,
             plans.NodeLookup: self._answer_node,
