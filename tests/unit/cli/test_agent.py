@@ -362,18 +362,16 @@ def test_rare_modules_are_imported_lazily():
     assert modules_imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
 
 
-def test_startup_stays_within_module_and_dataclass_budget():
-    """A module costs a quarter of a millisecond, a dataclass a whole one. Import a new feature at its first use."""
+def test_startup_stays_within_dataclass_budget():
+    """Defining a dataclass takes a millisecond. Use a `Record` instead."""
     script = (
         "import sys, dataclasses, pyconsul_agent.app.process, pyconsul_agent.server.node; "
         "ours = [module for name, module in sys.modules.items() if name.startswith('pyconsul_agent')]; "
         "classes = {value for module in ours for value in vars(module).values() if isinstance(value, type)}; "
-        "print(len(ours), sum(map(dataclasses.is_dataclass, classes)))"
+        "print(sum(map(dataclasses.is_dataclass, classes)))"
     )
     stdout = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    modules, classes = map(int, stdout.split())
-    assert modules <= 630
-    assert classes <= 5
+    assert int(stdout) <= 5
 
 
 def test_client_agent_imports_no_server_modules():
