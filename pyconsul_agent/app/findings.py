@@ -7,7 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
@@ -51,8 +51,8 @@ from pyconsul_agent.telemetry.registry import Registry
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 if TYPE_CHECKING:
-    from pyconsul_agent.app.enrollment import Enrollment
     from pyconsul_agent.server.node import ServerNode
+    from pyconsul_agent.server.problems.monitor import ProblemMonitor
 
 INTERVAL_S = 5.0
 QUICK_INTERVAL_S = 1.0
@@ -83,6 +83,17 @@ CATCH_UP_S = 20.0
 """The time within which an enrolled machine with an old gossip key fetches the new one or learns of its removal."""
 
 
+class EnrollmentStatus(Protocol):
+    """What the findings read from an enrolled machine."""
+
+    @property
+    def last_recovery(self) -> int: ...
+
+    def backup_status(self) -> BackupStatus: ...
+    def takeover_status(self) -> TakeoverStatus: ...
+    def renewal_error(self) -> str | None: ...
+
+
 class FindingSources(Record, kw_only=True):
     """The parts of an agent that the findings examine.
 
@@ -101,7 +112,7 @@ class FindingSources(Record, kw_only=True):
     join_error: Callable[[], str]
     reload_error: Callable[[], str]
     config_error: Callable[[], str]
-    enrollment: Enrollment | None
+    enrollment: EnrollmentStatus | None
     connectivity_changed: Notifier
     """Notified when the agent gets a new certificate, or a client learns of a server or of a new leader."""
 
@@ -113,7 +124,7 @@ class Findings:
         self,
         options: Options,
         env: Env,
-        node: ServerNode | ClientNode,
+        node: ServerNode[ProblemMonitor] | ClientNode,
         registry: Registry,
         log: Log,
         sources: FindingSources,
@@ -211,7 +222,7 @@ class Findings:
         if self._disk is not None:
             observations = await self._disk.observe(observations)
         if not isinstance(node, ClientNode):
-            observations = replace(observations, server=await node.observer.observe())
+            observations = replace(observations, server=await node.monitoring.observer.observe())
             observations = replace(observations, failing_receivers=self._sources.failing_receivers())
             observations = replace(observations, notification_settings=self._sources.notification_settings())
         observations = replace(

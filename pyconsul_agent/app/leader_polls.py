@@ -13,7 +13,7 @@ from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
 if TYPE_CHECKING:
-    from pyconsul_agent.app.factories import Node
+    from pyconsul_agent.server.delegate import ServerDelegate
 
 POLL_S = 1.0
 CALL_TIMEOUT_S = 1.5
@@ -25,7 +25,7 @@ SERVERS_CALLED_MAX = 3
 class LeaderPolls:
     """Polls for a leader. A server reads its own Raft state, and a client asks a server."""
 
-    def __init__(self, node: Node, datacenter: str, record: LeaderRecord) -> None:
+    def __init__(self, node: ServerDelegate | ClientNode, datacenter: str, record: LeaderRecord) -> None:
         self._node = node
         self._datacenter = datacenter
         self._leader_record = record
@@ -37,7 +37,7 @@ class LeaderPolls:
             members = len(self._node.lan_members()) if isinstance(self._node, ClientNode) else 0
             await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
 
-    async def _has_stable_leader(self, node: Node) -> bool:
+    async def _has_stable_leader(self, node: ServerDelegate) -> bool:
         """Return whether this server knows a leader in two consecutive polls, or for the first time.
 
         A server that resumes after a pause briefly still reports its old leader.

@@ -21,6 +21,7 @@ from pyconsul_agent.server.notifications.heartbeat import Heartbeat
 from pyconsul_agent.server.notifications.last_message import FatalErrorNotifier
 from pyconsul_agent.server.notifications.messages import Message
 from pyconsul_agent.server.notifications.notifier import Notifier, Sources
+from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.structs.diagnosis import Finding
 from pyconsul_agent.structs.notifications import Receiver
 
@@ -38,14 +39,14 @@ class Notifications:
         options: Options,
         env: Env,
         log: Log,
-        node: ServerNode,
+        node: ServerNode[ProblemMonitor],
         client: Client,
         findings: Callable[[], Sequence[Finding]],
     ) -> None:
         self._env = env
         self._client = client
         self._receivers: Sequence[Receiver] = ()
-        monitor, log = node.problems, log.named("notifications")
+        monitor, log = node.monitoring, log.named("notifications")
         sender = Sender(
             name=options.node_name,
             datacenter=options.datacenter,

@@ -21,7 +21,7 @@ from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 
 if TYPE_CHECKING:
-    from pyconsul_agent.server.node import ServerNode
+    from pyconsul_agent.app.factories import Node
 
 Reread = Callable[[], Options]
 
@@ -34,7 +34,7 @@ def warn_of_restart(startup_options: Options, new_options: Options, log: Log) ->
         log.warn("These changes need a restart", keys=", ".join(keys))
 
 
-def apply_node_limits(node: ClientNode | ServerNode, new_options: Options) -> None:
+def apply_node_limits(node: Node, new_options: Options) -> None:
     """Apply the reloadable RPC and Raft limits."""
     if isinstance(node, ClientNode):
         node.set_call_limit(new_options.limits.rpc_rate, new_options.limits.rpc_max_burst)

@@ -13,7 +13,6 @@ from pyconsul_agent.agent.registry import Registry
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.settings import http_defaults, servers_among
-from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.interfaces.http.acl_off import ACLsOff
 from pyconsul_agent.interfaces.http.agent import AgentEndpoints
@@ -48,12 +47,12 @@ from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.interfaces.http.virtual_ip import VirtualIPs
 
 if TYPE_CHECKING:
-    from pyconsul_agent.server.node import ServerNode
+    from pyconsul_agent.app.factories import Node
 
 
 def routes(
     options: Options,
-    delegate: ServerNode | ClientNode,
+    delegate: Node,
     registry: Registry,
     cache: Cache,
     leaf_source: LeafSource,
@@ -113,7 +112,7 @@ def routes(
     return [route for family in route_groups for route in family.routes() if route.pattern not in omitted_paths]
 
 
-def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
+def shortcuts(options: Options, delegate: Node, cache: Cache, tokens: OwnTokens) -> ShortcutParts:
     """Return the components of the HTTP fast paths: the handlers for simple reads, and the path for simple writes."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
 
@@ -127,7 +126,7 @@ def shortcuts(options: Options, delegate: ServerNode | ClientNode, cache: Cache,
 
 
 def _enrolled_ui(
-    delegate: ServerNode | ClientNode,
+    delegate: Node,
     defaults: Defaults,
     findings: CurrentFindings,
     new_uuid: Callable[[], str],
@@ -142,9 +141,7 @@ def _enrolled_ui(
     return (EnrolledUI(delegate, defaults, new_uuid, monotonic, certificate_ends),)
 
 
-def _acl_endpoints(
-    options: Options, delegate: ServerNode | ClientNode, defaults: Defaults, token_file: TokenFile
-) -> Sequence[RouteGroup]:
+def _acl_endpoints(options: Options, delegate: Node, defaults: Defaults, token_file: TokenFile) -> Sequence[RouteGroup]:
     if not options.acl.enabled:
         return (ACLsOff(),)
     # Imported lazily: only agents with ACLs need this code, and loading it slows startup noticeably.
@@ -153,9 +150,7 @@ def _acl_endpoints(
     return acl_route_groups(delegate, defaults, token_file)
 
 
-def _enrollment_endpoints(
-    options: Options, delegate: ServerNode | ClientNode, defaults: Defaults
-) -> Sequence[RouteGroup]:
+def _enrollment_endpoints(options: Options, delegate: Node, defaults: Defaults) -> Sequence[RouteGroup]:
     if options.enrolled is None:
         return ()
     from pyconsul_agent.interfaces.http.enrollment import EnrollmentEndpoints

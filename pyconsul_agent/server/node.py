@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -27,6 +27,7 @@ from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
+from pyconsul_agent.server.additions import EnrollmentFactory, MonitoredParts, SaveBackup, ServerMonitoring
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
 from pyconsul_agent.server.availability import LeaderPortWatch, StateWatch
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
@@ -46,11 +47,9 @@ from pyconsul_agent.server.leader.server_health import ServerState, states_if_fr
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, meter_endpoints
 from pyconsul_agent.server.methods import build_endpoints
-from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
-from pyconsul_agent.server.problems.monitor import ProblemMonitor
-from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller, ServerEnrollment
+from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.restore_record import RestoreRecord
@@ -63,13 +62,12 @@ from pyconsul_agent.telemetry.instruments import Instruments
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
-EnrollmentFactory = Callable[[Core, RemoteCaller, Callable[[], bool]], ServerEnrollment]
-"""A factory for a server's enrollment. Its last argument returns whether this server is the leader and is ready."""
+MonitoringT = TypeVar("MonitoringT", bound=ServerMonitoring)
 
 NEW_FOUNDER_PERIOD_S = 60.0
 
 
-class ServerNode(ServerDelegate):
+class ServerNode(ServerDelegate, Generic[MonitoringT]):
     """Implements `agent.delegate.Delegate` for server mode."""
 
     def __init__(
@@ -81,6 +79,8 @@ class ServerNode(ServerDelegate):
         listeners: Listeners,
         *,
         fatal: Callable[[BaseException], None],
+        monitoring: Callable[[MonitoredParts], MonitoringT],
+        save_backup: SaveBackup,
         meters: Instruments | None = None,
         tls: AgentTLS | None = None,
         tokens: OwnTokens | None = None,
@@ -129,10 +129,24 @@ class ServerNode(ServerDelegate):
         self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
         if self._enrolling is not None:
             methods.endpoints.extend(self._enrolling.endpoints())
-        self.problems = self._make_problem_monitor(core)
-        methods.endpoints.extend(self.problems.endpoints())
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
+        divergence_watch = DivergenceWatch(
+            lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
+        ).lines
+        monitored_parts = MonitoredParts(
+            core=core,
+            enrollment=self._enrolling,
+            peering=self.peering,
+            is_leading=lambda: core.raft.is_leader and self._leader.ready,
+            introduce=lambda name: self._leader.introduce(name),
+            server_states=server_states,
+            find_divergence=divergence_watch,
+            quota_status=quota.status,
+            ca_error=methods.connect.maintenance_error,
+        )
+        self.monitoring = monitoring(monitored_parts)
+        methods.endpoints.extend(self.monitoring.endpoints())
         self._leader: LeaderLoop = make_leader_loop(
             core,
             autopilot,
@@ -170,23 +184,11 @@ class ServerNode(ServerDelegate):
             own_name=config.node_name,
             members=core.lan.members,
         )
-        divergence_watch = DivergenceWatch(
-            lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
-        ).lines
-        self.observer = ServerObserver(
-            core,
-            server_states,
-            divergence_watch,
-            self._enrolling,
-            self.peering,
-            quota.status,
-            methods.connect.maintenance_error,
-        )
         super().__init__(
             core,
             dispatcher,
             MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
-            self._make_snapshots(core, consistency, access.admit),
+            self._make_snapshots(core, consistency, access.admit, save_backup),
             ServerGauges(
                 core.raft,
                 lambda: core.store,
@@ -195,7 +197,7 @@ class ServerNode(ServerDelegate):
                 lambda: len(session_timers),
                 datacenter=config.datacenter,
                 journal=core.history.journal,
-                extra_gauges=lambda: (*self.peering.gauges(), *self.problems.gauges()),
+                extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges()),
             ),
             LeaderWatch(
                 lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
@@ -228,24 +230,13 @@ class ServerNode(ServerDelegate):
         if core.history.journal is not None:
             core.history.journal.segments.disk_free_bytes = disk_free_bytes
 
-    def _make_problem_monitor(self, core: Core) -> ProblemMonitor:
-        return ProblemMonitor(
-            core.config.node_name,
-            core.store,
-            core.raft,
-            core.env.clock,
-            core.log,
-            member=core.lan.member,
-            servers=lambda: core.datacenters.servers_in(core.config.datacenter),
-            is_leading=lambda: core.raft.is_leader and self._leader.ready,
-            introduce=lambda name: self._leader.introduce(name),
-        )
-
     def _make_limiter(self, core: Core) -> RequestLimiter:
         rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
         return RequestLimiter(rates, core.env.clock.monotonic, lambda: core.raft.is_leader, core.meters.rpc, log)
 
-    def _make_snapshots(self, core: Core, consistency: Consistency, authorize: Admit) -> Snapshots:
+    def _make_snapshots(
+        self, core: Core, consistency: Consistency, authorize: Admit, save_backup: SaveBackup
+    ) -> Snapshots:
         env, log = core.env, core.log.named("snapshot")
         return Snapshots(
             core.raft,
@@ -262,7 +253,7 @@ class ServerNode(ServerDelegate):
             store=core.store,
             restore_index_of=core.history.index_after_restore,
             around_restore=RestoreRecord(
-                core, self._access_control.tokens, self._enrolling, consistency.prove, self.problems
+                core, self._access_control.tokens, self._enrolling, consistency.prove, self.monitoring, save_backup
             ).wrap_restore,
         )
 
@@ -351,7 +342,7 @@ class ServerNode(ServerDelegate):
         self._tasks.start(self.peering.maintain_port(), "peering port")
         self._tasks.start(self._leader_watch.run(), "leader watch")
         self._tasks.start(self._core.evidence.run(), "health data collection")
-        self._tasks.start(self.problems.run(), "problem monitor")
+        self._tasks.start(self.monitoring.run(), "problem monitor")
         self._tasks.start(self._state_watch.run(), "state watch")
         self._tasks.start(self._quota.run(), "storage quota")
         self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.server.core import Core
+from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
 from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.peering.findings import unknown_peers
-from pyconsul_agent.server.peering.switch import PeeringSwitch
-from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
 from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
-from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lifetime, QuotaStatus, ServerObservations
+from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lifetime, ServerObservations
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, PROBLEM_MESSAGES, is_external
 
@@ -32,25 +30,16 @@ SCAN_INTERVAL_S = 10.0
 
 
 class ServerObserver:
-    """Collects a server's observations. `server_states` returns autopilot's latest evaluation."""
+    """Collects a server's observations."""
 
-    def __init__(
-        self,
-        core: Core,
-        server_states: Callable[[], Mapping[str, ServerState]],
-        find_divergence: Callable[[], tuple[str, ...]],
-        enrollment: ServerEnrollment | None,
-        peering: PeeringSwitch,
-        quota_status: Callable[[], QuotaStatus | None],
-        ca_error: Callable[[], str],
-    ) -> None:
-        self._ca_error = ca_error
-        self._quota_status = quota_status
-        self._peering = peering
-        self._enrolling = enrollment
-        self._core = core
-        self._server_states = server_states
-        self._find_divergence = find_divergence
+    def __init__(self, parts: MonitoredParts) -> None:
+        self._ca_error = parts.ca_error
+        self._quota_status = parts.quota_status
+        self._peering = parts.peering
+        self._enrolling = parts.enrollment
+        self._core = parts.core
+        self._server_states = parts.server_states
+        self._find_divergence = parts.find_divergence
         self._next_scan_at = 0.0
         self._scanned_index = -1
         self._enrolled_names: tuple[str, ...] = ()

@@ -9,10 +9,10 @@ from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import ConsulError, RPCError, format_os_error
 from pyconsul_agent.runtime.gossip.listeners import RESTORED_EVENT
 from pyconsul_agent.runtime.raft.proposals import acting_as
+from pyconsul_agent.server.additions import SaveBackup, ServerMonitoring
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.history.rows import restore_note
-from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.server.protocols import ServerEnrollment
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import SnapshotMeta
@@ -20,7 +20,7 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TxnRequest
 
 
 class RestoreRecord:
-    """Records a restore on the leader. `prove` waits until the leader's state is current."""
+    """Records a restore on the leader. `wait_until_current` waits until the leader's state is current."""
 
     def __init__(
         self,
@@ -28,13 +28,15 @@ class RestoreRecord:
         tokens: TokenResolver,
         enrollment: ServerEnrollment | None,
         wait_until_current: Callable[[], Awaitable[None]],
-        problems: ProblemMonitor,
+        monitoring: ServerMonitoring,
+        save_plain_backup: SaveBackup,
     ) -> None:
         self._core = core
         self._tokens = tokens
         self._enrollment = enrollment
         self._wait_until_current = wait_until_current
-        self._problem_monitor = problems
+        self._monitoring = monitoring
+        self._save_plain_backup = save_plain_backup
         self._log = core.log.named("snapshot")
 
     @asynccontextmanager
@@ -48,7 +50,7 @@ class RestoreRecord:
         backup = "" if request.skip_backup else await self._save_backup()
         generation = self._core.store.generation
         try:
-            async with self._problem_monitor.restoring(meta.index):
+            async with self._monitoring.restoring(meta.index):
                 with self._core.history.restoring():
                     yield backup
                 try:
@@ -66,17 +68,14 @@ class RestoreRecord:
                 self._core.lan.user_event(RESTORED_EVENT, b"")
 
     async def _save_backup(self) -> str:
-        # Imported here so that a server without enrollment does not load that package at startup.
-        from pyconsul_agent.server.enrollment.backup_writer import save_before_restore
-
-        name, data_dir = self._core.config.node_name, self._core.config.data_dir
-        if not data_dir:
+        name = self._core.config.node_name
+        if not self._core.config.data_dir:
             return ""
         try:
             if self._enrollment is not None:
                 path = await self._enrollment.save_before_restore()
             else:
-                path = await save_before_restore(self._core, f"{data_dir}/backups", "server", public_key=None)
+                path = await self._save_plain_backup(self._core)
         except (OSError, ConsulError) as error:
             reason = format_os_error(error) if isinstance(error, OSError) else str(error)
             raise RPCError(

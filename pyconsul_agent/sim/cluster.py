@@ -24,6 +24,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
 from pyconsul_agent.server.node import ServerNode
+from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.sim.containers import ContainerNetwork
 from pyconsul_agent.sim.env import SyncingWorker
 from pyconsul_agent.sim.host import SimHost
@@ -205,7 +206,7 @@ class Node:
         return self.running and not (self._stop.is_set() or self._leave.is_set())
 
     @property
-    def server(self) -> ServerNode:
+    def server(self) -> ServerNode[ProblemMonitor]:
         """The running agent's server component."""
         assert self.agent is not None and isinstance(self.agent.delegate, ServerNode)
         return self.agent.delegate

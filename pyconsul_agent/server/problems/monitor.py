@@ -4,32 +4,31 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.capabilities import Capability, Server, servers_lacking
-from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.capabilities import Capability, servers_lacking
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenied
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.metadata import deleted_entry, written_entry
 from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
+from pyconsul_agent.server.observations import ServerObserver
 from pyconsul_agent.server.problems.catalog import CatalogProblemDetector, Detection, describe_problem
 from pyconsul_agent.server.problems.expected import ExpectationTracker
 from pyconsul_agent.server.service_gauges import REMOVED_SERVICE_SAMPLES, SERVICES_MAX
 from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
-from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
-from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.notifications import (
     CLUSTER,
@@ -51,42 +50,29 @@ POLL_INTERVAL_S = 1.0
 
 
 class ProblemMonitor(RPCService):
-    """The problems as one server sees them.
+    """The problems as one server sees them. Implements `server.additions.ServerMonitoring`."""
 
-    `is_leading` is true once this server is a caught-up leader. `introduce` adds a live member to the catalog.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        store: Store,
-        raft: RaftNode,
-        clock: Clock,
-        log: Log,
-        *,
-        member: Callable[[str], Member | None],
-        servers: Callable[[], Sequence[Server]],
-        is_leading: Callable[[], bool],
-        introduce: Callable[[str], Awaitable[None]],
-    ) -> None:
-        self._name = name
-        self.store = store
-        self.raft = raft
-        self._clock = clock
-        self._log = log
-        self._member = member
-        self._is_leading = is_leading
-        self._introduce = introduce
-        self._servers = servers
+    def __init__(self, parts: MonitoredParts) -> None:
+        core = parts.core
+        self._name = core.config.node_name
+        self.store = core.store
+        self.raft = core.raft
+        self.observer = ServerObserver(parts)
+        self._clock = core.env.clock
+        self._log = core.log
+        self._member = core.lan.member
+        self._is_leading = parts.is_leading
+        self._introduce = parts.introduce
+        self._servers = partial(core.datacenters.servers_in, core.config.datacenter)
         self._can_store = self._is_restoring = False
-        self._expectations = ExpectationTracker(store, clock.monotonic, self._has_left)
+        self._expectations = ExpectationTracker(core.store, core.env.clock.monotonic, self._has_left)
         self._write_lock = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
         self._gauge_labels: set[tuple[str, str]] = set()
         self._down_reads_left: dict[str, int] = {}
         self.notifier: Notifier | None = None
         """Set once notifications are configured."""
-        store.on_commit = self._on_commit
+        core.store.on_commit = self._on_commit
 
     async def run(self) -> None:
         """Store the losses while this server is the leader, until cancelled."""

@@ -18,10 +18,7 @@ def offered_methods(connect_enabled=True):
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
     all_endpoints = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     all_endpoints += (
-        ProblemMonitor(
-            "", core, core, core, core, member=bool, servers=list, is_leading=bool, introduce=bool
-        ).endpoints()
-        + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
+        ProblemMonitor(MagicMock()).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
     )
     return {endpoint.method.name: endpoint.method for endpoint in all_endpoints}
 
