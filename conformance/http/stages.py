@@ -34,7 +34,7 @@ from conformance.http.agent import (
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.world import World
@@ -184,10 +184,10 @@ class _Node(Node):
     def _config_sources(self) -> Sources:
         return Sources(flags=self.flags, paths=(self.config_file,))
 
-    def _make_raft_storage(self, env: Env) -> SimRaftStorage:
+    def _make_raft_storage(self, env: Env) -> MemoryRaftStorage:
         disk = self.host.disk.store.setdefault(f"raft of {self.name}", RaftDisk())
         assert isinstance(disk, RaftDisk)
-        return SimRaftStorage(disk, blocking=env.blocking.worker("raft"))
+        return MemoryRaftStorage(disk, blocking=env.blocking.worker("raft"))
 
 
 class SimulatedAgent:

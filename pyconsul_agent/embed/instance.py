@@ -30,7 +30,7 @@ from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.storage import RaftStorage, SqliteRaftStorage
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import HEALTH_NODE_CHECKS
@@ -169,7 +169,7 @@ class Instance:
     def _make_storage(self, options: Options) -> RaftStorage:
         blocking = self._env.blocking
         if not options.data_dir:
-            return SimRaftStorage(self._machine.disk, blocking=blocking.worker("raft"))
+            return MemoryRaftStorage(self._machine.disk, blocking=blocking.worker("raft"))
         return SqliteRaftStorage(
             os.path.join(options.data_dir, "raft"),
             blocking=blocking.worker("raft log"),

@@ -22,7 +22,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.sim.containers import ContainerNetwork
@@ -103,7 +103,7 @@ class Node:
             sources = self._config_sources()
             return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
-        def storage(options: Options) -> SimRaftStorage:
+        def storage(options: Options) -> MemoryRaftStorage:
             # The simulated Raft disk represents this directory, which a restore moves or removes.
             if options.enrolled is not None and not env.files.exists(f"{DATA_DIR}/raft"):
                 self.host.disk.store.pop("raft", None)
@@ -162,11 +162,11 @@ class Node:
             role="server" if options.server else "client",
         )
 
-    def _make_raft_storage(self, env: Env) -> SimRaftStorage:
+    def _make_raft_storage(self, env: Env) -> MemoryRaftStorage:
         disk = self.host.disk.store.setdefault("raft", RaftDisk())
         assert isinstance(disk, RaftDisk)
         worker = SyncingWorker(env.blocking.worker("raft"), self.host.disk)
-        return SimRaftStorage(disk, blocking=worker, wall_ns=env.clock.wall_ns)
+        return MemoryRaftStorage(disk, blocking=worker, wall_ns=env.clock.wall_ns)
 
     def _attach_probes(self, agent: Agent) -> None:
         if not isinstance(agent.delegate, ServerNode):

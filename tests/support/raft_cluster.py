@@ -8,7 +8,7 @@ from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.world import World
@@ -124,7 +124,7 @@ class Member:
         node = RaftNode(
             config=self.config,
             local_server=server(self.number),
-            storage=SimRaftStorage(self.disk, blocking=env.blocking),
+            storage=MemoryRaftStorage(self.disk, blocking=env.blocking),
             machine=self.machine,
             dialer=ServerDialer(env.net, local_host=f"10.0.0.{self.number}"),
             clock=env.clock,

@@ -1,6 +1,6 @@
 """In-memory Raft storage for embedded agents and the simulator. Only completed commits survive a crash.
 
-`RaftDisk` is the medium and outlives the process; `SimRaftStorage` is one process's view of it. Delays come from the
+`RaftDisk` is the medium and outlives the process; `MemoryRaftStorage` is one process's view of it. Delays come from the
 environment's `blocking`. An injected fault makes the nth next operation fail without storing anything.
 """
 
@@ -53,7 +53,7 @@ class RaftDisk(MutableRecord):
             self.fail_in -= 1
 
 
-class SimRaftStorage:
+class MemoryRaftStorage:
     """An implementation of `runtime.raft.storage.RaftStorage` that is backed by a `RaftDisk`."""
 
     def __init__(self, disk: RaftDisk, *, blocking: Worker, wall_ns: Callable[[], int] | None = None) -> None:
@@ -188,19 +188,19 @@ class SimRaftStorage:
 
         await self._blocking(work)
 
-    def receive_snapshot(self, meta: SnapshotMeta) -> SimSink:
+    def receive_snapshot(self, meta: SnapshotMeta) -> MemorySink:
         """Return a sink for a snapshot that arrives in chunks."""
         number = len(self._disk.snapshots) if self._wall_ns is None else self._wall_ns() // 1_000_000
         while (name := f"{meta.term}-{meta.index}-{number}") in self._disk.snapshots:
             number += 1
-        return SimSink(self._disk, replace(meta, id=name), self._blocking)
+        return MemorySink(self._disk, replace(meta, id=name), self._blocking)
 
-    async def open_snapshot(self, snapshot_id: str) -> SimSource:
+    async def open_snapshot(self, snapshot_id: str) -> MemorySource:
         """Open a stored snapshot, or the newest one if `snapshot_id` is empty."""
         name = snapshot_id or next(reversed(self._disk.snapshots), "")
         if name not in self._disk.snapshots:
             raise StorageError(f"raft snapshots: {name or 'any'} does not exist")
-        return SimSource(*self._disk.snapshots[name])
+        return MemorySource(*self._disk.snapshots[name])
 
     async def check_location(self) -> None:
         """Do nothing, because this log has no path."""
@@ -298,7 +298,7 @@ class _Reader(Record):
         return result
 
 
-class SimSink:
+class MemorySink:
     """An in-memory `SnapshotSink`. A crash before `publish` leaves nothing behind."""
 
     def __init__(self, disk: RaftDisk, meta: SnapshotMeta, blocking: Worker) -> None:
@@ -349,7 +349,7 @@ class SimSink:
         """Discard the snapshot, unless it has been published."""
 
 
-class SimSource:
+class MemorySource:
     """An in-memory `SnapshotSource`."""
 
     def __init__(self, meta: SnapshotMeta, data: bytes) -> None:

@@ -224,7 +224,7 @@ class Snapshotter:
 
     async def snapshot_in_memory(self) -> SnapshotSource:
         """Snapshot the state machine without using the disk, for a server whose log is detached. Raises RaftError."""
-        from pyconsul_agent.runtime.raft.memory_storage import SimSource
+        from pyconsul_agent.runtime.raft.memory_storage import MemorySource
 
         self._check_can_snapshot()
         index, term = self._applier.index, self._applier.term
@@ -239,7 +239,7 @@ class Snapshotter:
             configuration_index=configuration_index,
             size=len(state),
         )
-        return SimSource(meta, state)
+        return MemorySource(meta, state)
 
     def _check_can_snapshot(self) -> None:
         """Raise RaftError unless the state machine holds a committed state."""

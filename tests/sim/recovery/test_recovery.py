@@ -9,7 +9,7 @@ import pytest
 
 from pyconsul_agent.errors import RaftError, StorageError
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Suffrage
@@ -77,7 +77,7 @@ def ruins_are_made():
 
 async def request(member, wanted):
     await recover(
-        SimRaftStorage(member.disk, blocking=run_inline), ListMachine(), wanted, blocking=run_inline, log=Recorder()
+        MemoryRaftStorage(member.disk, blocking=run_inline), ListMachine(), wanted, blocking=run_inline, log=Recorder()
     )
 
 

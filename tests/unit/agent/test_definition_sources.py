@@ -15,7 +15,7 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.world import World
@@ -201,7 +201,7 @@ class SharedServer:
         worker, self.net = env.blocking.worker("raft"), env.net
         self.agent = Agent(
             self.options(), env, LogStream(write=lambda text: None, wall_ns=env.clock.wall_ns),
-            lambda _: SimRaftStorage(RaftDisk(), blocking=worker), reread=self.options,
+            lambda _: MemoryRaftStorage(RaftDisk(), blocking=worker), reread=self.options,
         )  # fmt: skip
         await self.agent.start()
         await self.until("/v1/catalog/nodes", bool)

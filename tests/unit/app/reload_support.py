@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.cli.commands.agent import build_options, sources_from_flags
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
@@ -45,7 +45,7 @@ def run(scenario, base=BASE):
             write(base)
             logs = LogStream(write=console.append, wall_ns=env.clock.wall_ns, level=parse_level("INFO"), role="client")
             worker = env.blocking.worker("raft")
-            agent = Agent(read(), env, logs, lambda _: SimRaftStorage(RaftDisk(), blocking=worker), reread=read)
+            agent = Agent(read(), env, logs, lambda _: MemoryRaftStorage(RaftDisk(), blocking=worker), reread=read)
             try:
                 await agent.start()
                 await scenario(SimpleNamespace(agent=agent, write=write, console=console, logs=logs, env=env))

@@ -13,7 +13,7 @@ from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress, open_stream
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream
@@ -113,7 +113,7 @@ class Cluster:
         logs = LogStream(write=self._line, wall_ns=env.clock.wall_ns)
         worker = env.blocking.worker("raft")
         env.files.make_dirs("/d")
-        agent = Agent(options, env, logs, lambda _: SimRaftStorage(RaftDisk(), blocking=worker))
+        agent = Agent(options, env, logs, lambda _: MemoryRaftStorage(RaftDisk(), blocking=worker))
         self.agents.append(agent)
         await agent.start()
 

@@ -16,7 +16,7 @@ from pyconsul_agent.errors import (
     StorageError,
 )
 from pyconsul_agent.runtime.raft.apply import Applier
-from pyconsul_agent.runtime.raft.memory_storage import SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.sim.process import ProcessKilled
@@ -448,7 +448,7 @@ def test_restore_replicated_to_one_follower_survives_leader_crash():
 
 
 def test_failed_snapshot_write_is_retried(monkeypatch):
-    create, failed_indexes = SimRaftStorage.create_snapshot, []
+    create, failed_indexes = MemoryRaftStorage.create_snapshot, []
 
     async def create_later(storage, meta, chunks):
         if not failed_indexes:
@@ -457,7 +457,7 @@ def test_failed_snapshot_write_is_retried(monkeypatch):
         return await create(storage, meta, chunks)
 
     async def scenario(cluster):
-        monkeypatch.setattr(SimRaftStorage, "create_snapshot", create_later)
+        monkeypatch.setattr(MemoryRaftStorage, "create_snapshot", create_later)
         leader = await cluster.boot()
         for n in range(20):
             await cluster.write(b"%d" % n)
@@ -663,7 +663,7 @@ def test_last_survivor_resumes_after_recovery():
         for member in cluster.members.values():
             member.kill()
         survivor = cluster[1]
-        storage = SimRaftStorage(survivor.disk, blocking=at_once)
+        storage = MemoryRaftStorage(survivor.disk, blocking=at_once)
         await recover(storage, ListMachine(), configuration(1), blocking=at_once, log=Recorder())
         survivor.process.start()
         await cluster.write(b"after")

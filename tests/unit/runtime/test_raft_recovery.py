@@ -11,7 +11,7 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_requested
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
@@ -86,7 +86,7 @@ def test_recovery_compacts_log_into_snapshot_with_new_configuration():
     old = replace(SINGLE_SERVER, servers=(Server(id="z", address="10.0.0.9:8300"),))
 
     def storage():
-        return SimRaftStorage(disk, blocking=run_inline)
+        return MemoryRaftStorage(disk, blocking=run_inline)
 
     async def scenario():
         machine = ListMachine()
@@ -113,7 +113,7 @@ def test_recovery_compacts_log_into_snapshot_with_new_configuration():
 
 def test_recovery_rejects_server_without_state():
     async def scenario():
-        storage = SimRaftStorage(RaftDisk(), blocking=run_inline)
+        storage = MemoryRaftStorage(RaftDisk(), blocking=run_inline)
         with pytest.raises(RaftError, match="refused to recover cluster with no initial state"):
             await raft_recovery.recover(storage, ListMachine(), SINGLE_SERVER, blocking=run_inline, log=Recorder())
 
@@ -176,7 +176,7 @@ def test_startup_reports_nothing_to_recover(tmp_path):
         env.files.write_atomic(f"{directory}/peers.json", peers_json("10.0.0.1:8300"))
         with pytest.raises(RaftError, match=r"^recovery failed: refused to recover cluster with no initial state"):
             await recover_if_requested(
-                env, directory, lambda: SimRaftStorage(RaftDisk(), blocking=run_inline), Recorder()
+                env, directory, lambda: MemoryRaftStorage(RaftDisk(), blocking=run_inline), Recorder()
             )
         assert env.files.exists(f"{directory}/peers.json")
         await env.blocking.close()

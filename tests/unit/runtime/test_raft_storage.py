@@ -19,7 +19,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import snapshot_files as raft_snapshots
 from pyconsul_agent.runtime.raft import storage as raft_storage
 from pyconsul_agent.runtime.raft.log_file import ROWS_PER_STATEMENT, row_to_entry
-from pyconsul_agent.runtime.raft.memory_storage import RaftDisk, SimRaftStorage
+from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
@@ -55,7 +55,9 @@ def opened(request, tmp_path):
     """A maker of contexts in which the storage is loaded: (storage, initial state)."""
     disk = RaftDisk()
     make = (
-        sqlite_storage(tmp_path) if request.param == "sqlite" else lambda: SimRaftStorage(disk, blocking=on_this_thread)
+        sqlite_storage(tmp_path)
+        if request.param == "sqlite"
+        else lambda: MemoryRaftStorage(disk, blocking=on_this_thread)
     )
 
     @asynccontextmanager
