@@ -7,7 +7,7 @@ import time
 import pytest
 
 from conformance.stack.walk import soon
-from pyconsul_agent.server.notifications.messages import ZERO_WIDTH_SPACE
+from pyconsul_agent.ops.monitoring.notifications.messages import ZERO_WIDTH_SPACE
 from tests.support.programs import program
 from tests.support.waiting import wait_for
 

@@ -17,11 +17,9 @@ from pyconsul_agent.agent.reload import Definitions, load
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.agent.watches import Watches, WatchResponse, parse_watches
 from pyconsul_agent.app import factories, info, xds
-from pyconsul_agent.app.certificates import OwnCertificates
 from pyconsul_agent.app.config_check import ConfigCheck
 from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR, EXIT_REMOVED, EXIT_RESTART
 from pyconsul_agent.app.files import socket_owner
-from pyconsul_agent.app.findings import Findings, FindingSources
 from pyconsul_agent.app.host_stats import host_document
 from pyconsul_agent.app.in_process_http import local_api_fetcher, send_request
 from pyconsul_agent.app.joins import Joins, missing_servers_error
@@ -54,6 +52,8 @@ from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
+from pyconsul_agent.ops.monitoring.findings.driver import Findings, FindingSources
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
@@ -61,8 +61,8 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:
-    from pyconsul_agent.app.notifications import Notifications
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
+    from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
 
 
 class Agent:
@@ -508,7 +508,7 @@ class Agent:
         options, node = self.options, self.delegate
         is_wanted = options.notifications or options.heartbeat.url
         if self._notifications is None and is_wanted and not isinstance(node, ClientNode):
-            from pyconsul_agent.app.notifications import Notifications
+            from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
 
             client, findings = self._handler_client, self._findings.latest
             self._notifications = Notifications(options, self._env, self._log, node, client, findings)

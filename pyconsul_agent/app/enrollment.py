@@ -7,10 +7,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.first_start import configured_seeds, create_enrollment_client
 from pyconsul_agent.app.joins import ResolveAddresses
-from pyconsul_agent.app.leader_polls import LeaderPolls
 from pyconsul_agent.config.enrolled import check_names_unchanged, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
 from pyconsul_agent.env import issuing
@@ -21,21 +19,23 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
+from pyconsul_agent.ops.cluster.backup.backups import Backups
+from pyconsul_agent.ops.cluster.backup.factory import make_backups
+from pyconsul_agent.ops.cluster.enrollment.machine.final_stop import STOPPED_FILE, with_stop_recording
+from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore, load_machine_key
+from pyconsul_agent.ops.cluster.enrollment.machine.peers import PeerAuthorizer
+from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Renewal
+from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
+from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
+from pyconsul_agent.ops.cluster.recovery.earlier_cluster import yield_to_older_cluster
+from pyconsul_agent.ops.cluster.recovery.leader_polls import LeaderPolls
+from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
+from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
+from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
+from pyconsul_agent.ops.cluster.recovery.surviving_node import SurvivingNode
 from pyconsul_agent.record import replace
-from pyconsul_agent.recovery.earlier_cluster import yield_to_older_cluster
-from pyconsul_agent.recovery.leader_record import LeaderRecord
-from pyconsul_agent.recovery.restored_server import RestoreRejoin
-from pyconsul_agent.recovery.service import RecoveryService
-from pyconsul_agent.recovery.surviving_node import SurvivingNode
-from pyconsul_agent.runtime.enrollment.final_stop import STOPPED_FILE, with_stop_recording
-from pyconsul_agent.runtime.enrollment.identity_store import IdentityStore, load_machine_key
-from pyconsul_agent.runtime.enrollment.peers import PeerAuthorizer
-from pyconsul_agent.runtime.enrollment.renewal import Renewal
-from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.enrollment.backups import Backups
-from pyconsul_agent.server.enrollment.service import EnrollmentService
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus

@@ -68,11 +68,11 @@ if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
     from pyconsul_agent.interfaces.ipc.server import IPCServer
+    from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
     from pyconsul_agent.runtime.raft.storage import RaftStorage
     from pyconsul_agent.server.additions import EnrollmentFactory
     from pyconsul_agent.server.core import Core
     from pyconsul_agent.server.node import ServerNode
-    from pyconsul_agent.server.problems.monitor import ProblemMonitor
     from pyconsul_agent.swim.keyring import Keyring
 
     StorageFactory = Callable[[Options], RaftStorage]
@@ -93,7 +93,7 @@ class Enrollment(Protocol):
 
 async def _save_plain_backup(core: Core) -> str:
     # Imported here so that a server without enrollment does not load that package at startup.
-    from pyconsul_agent.server.enrollment.backup_writer import save_before_restore
+    from pyconsul_agent.ops.cluster.backup.backup_writer import save_before_restore
 
     return await save_before_restore(core, f"{core.config.data_dir}/backups", "server", public_key=None)
 
@@ -114,8 +114,8 @@ def make_node(
 ) -> Node:
     """Create the server node or client node. `fatal` receives the error if a server cannot continue."""
     if options.server:
+        from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
         from pyconsul_agent.server.node import ServerNode
-        from pyconsul_agent.server.problems.monitor import ProblemMonitor
 
         providers = ProviderClient(lambda trust: make_http_client(env, trust))
         config = server_config(options, node_id)

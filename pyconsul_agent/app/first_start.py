@@ -8,7 +8,6 @@ from contextlib import aclosing
 from functools import partial
 
 from pyconsul_agent.agent.persist import lock_data_dir
-from pyconsul_agent.app import reenrollment
 from pyconsul_agent.app.joins import ResolveAddresses, cloud_resolver
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import stored_identity
@@ -20,21 +19,22 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, format_os_error
 from pyconsul_agent.hostport import endpoint, split
-from pyconsul_agent.record import replace
-from pyconsul_agent.recovery import recovered_start, restore
-from pyconsul_agent.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
-from pyconsul_agent.runtime.enrollment import certificates, grants
-from pyconsul_agent.runtime.enrollment.exchange import EnrollmentClient, Unfit
-from pyconsul_agent.runtime.enrollment.final_stop import refuse_if_stopped
-from pyconsul_agent.runtime.enrollment.identity_store import load_machine_key, write_identity
-from pyconsul_agent.runtime.enrollment.init_secret import (
+from pyconsul_agent.ops.cluster.enrollment import reenrollment
+from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
+from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient, Unfit
+from pyconsul_agent.ops.cluster.enrollment.machine.final_stop import refuse_if_stopped
+from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import load_machine_key, write_identity
+from pyconsul_agent.ops.cluster.enrollment.machine.init_secret import (
     FILE_BYTES_MAX,
     parse_init_secret,
     token_rows,
     with_prepared_ca,
 )
-from pyconsul_agent.runtime.enrollment.renewal import Seeds
-from pyconsul_agent.runtime.enrollment.server_prober import ServerProber
+from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Seeds
+from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
+from pyconsul_agent.ops.cluster.recovery import recovered_start, restore
+from pyconsul_agent.ops.cluster.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME_PATTERN, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.cloud_join import is_cloud_join

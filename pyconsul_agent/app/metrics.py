@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 
-from pyconsul_agent.agent.findings.overload import OverloadTracker
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
 from pyconsul_agent.structs.diagnosis import Diagnosis
 from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.telemetry.instruments import Instruments

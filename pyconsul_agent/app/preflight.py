@@ -12,9 +12,7 @@ from collections.abc import Iterator, Mapping
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.persist import validate_node_id
 from pyconsul_agent.agent.watches import parse_watches
-from pyconsul_agent.app.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
-from pyconsul_agent.app.certificates import CertificateInspector
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.joins import cloud_warnings, missing_servers_error
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
@@ -27,6 +25,8 @@ from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.ops.cluster.backup.backup_s3 import ca_file_problem, check_s3
+from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspector
 
 
 def check_options(options: Options, environ: Mapping[str, str]) -> None:

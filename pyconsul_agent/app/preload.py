@@ -23,16 +23,14 @@ DELAY_S = 1.0
 ROOT_PACKAGE = "pyconsul_agent"
 NON_AGENT_MODULES = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
 PLAIN_CLIENT_EXCLUSIONS = (
-    "app.backups",
     "app.enrollment",
     "app.first_start",
-    "app.leader_polls",
-    "app.notifications",
-    "app.reenrollment",
     "fsm",
+    "ops.cluster",
+    "ops.monitoring.findings.observations",
+    "ops.monitoring.notifications",
+    "ops.monitoring.problems",
     "raft",
-    "recovery",
-    "runtime.enrollment",
     "runtime.raft",
     "server",
     "state",

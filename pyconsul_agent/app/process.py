@@ -10,7 +10,6 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.app import preload
-from pyconsul_agent.app.backup_s3 import check_ca_file
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR, EXIT_REMOVED, EXIT_RESTART
 from pyconsul_agent.app.files import log_sinks, pid_file, write_address_file
@@ -29,6 +28,7 @@ from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, Removed, one_line
+from pyconsul_agent.ops.cluster.backup.backup_s3 import check_ca_file
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.telemetry.sinks import StreamSink
 

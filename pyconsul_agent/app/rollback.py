@@ -8,7 +8,7 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
-from pyconsul_agent.server.enrollment.roster import ROSTER_FILE, read_roster
+from pyconsul_agent.ops.cluster.enrollment.server.roster import ROSTER_FILE, read_roster
 from pyconsul_agent.structs.enrollment import Identity
 
 

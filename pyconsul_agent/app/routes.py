@@ -31,7 +31,6 @@ from pyconsul_agent.interfaces.http.keyring import Keyring
 from pyconsul_agent.interfaces.http.kv import KV
 from pyconsul_agent.interfaces.http.metrics import MetricsEndpoints
 from pyconsul_agent.interfaces.http.node_operations import NodeOperationEndpoints
-from pyconsul_agent.interfaces.http.notifications import Notifications
 from pyconsul_agent.interfaces.http.operator import USAGE_PATH, Operator
 from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.peering import PeeringEndpoints
@@ -45,6 +44,7 @@ from pyconsul_agent.interfaces.http.status import CurrentFindings, Status
 from pyconsul_agent.interfaces.http.txn import Transactions
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.interfaces.http.virtual_ip import VirtualIPs
+from pyconsul_agent.ops.monitoring.notifications.http import Notifications
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
@@ -132,7 +132,7 @@ def _enrolled_ui(
     new_uuid: Callable[[], str],
     monotonic: Callable[[], float],
 ) -> Sequence[RouteGroup]:
-    from pyconsul_agent.interfaces.http.ui_enrolled import EnrolledUI
+    from pyconsul_agent.ops.cluster.enrollment.ui_enrolled import EnrolledUI
 
     async def certificate_ends() -> dict[str, int]:
         await findings(lambda node: False)  # this requests fresh reports from all members
@@ -153,6 +153,6 @@ def _acl_endpoints(options: Options, delegate: Node, defaults: Defaults, token_f
 def _enrollment_endpoints(options: Options, delegate: Node, defaults: Defaults) -> Sequence[RouteGroup]:
     if options.enrolled is None:
         return ()
-    from pyconsul_agent.interfaces.http.enrollment import EnrollmentEndpoints
+    from pyconsul_agent.ops.cluster.enrollment.http import EnrollmentEndpoints
 
     return (EnrollmentEndpoints(delegate, defaults),)

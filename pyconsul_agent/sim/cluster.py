@@ -20,11 +20,11 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.server.node import ServerNode
-from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.sim.containers import ContainerNetwork
 from pyconsul_agent.sim.env import SyncingWorker
 from pyconsul_agent.sim.host import SimHost

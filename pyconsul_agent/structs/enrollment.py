@@ -178,7 +178,7 @@ class Grant(GoStruct):
     dns_token: str = wire("DNSToken", default="", secret=True)
     trust: Trust = wire("Trust", default=Trust())
     voucher: str = wire("Voucher", default="", secret=True, json_omit=True)
-    """A client's proof of its enrollment: see `runtime.enrollment.vouchers`."""
+    """A client's proof of its enrollment: see `ops.cluster.enrollment.machine.vouchers`."""
 
 
 class Identity(GoStruct):

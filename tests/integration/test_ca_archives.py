@@ -8,7 +8,7 @@ import pytest
 
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.recovery import sealed_ca
+from pyconsul_agent.ops.cluster.recovery import sealed_ca
 from pyconsul_agent.sync import Agent
 from tests.support.certificates import Authority, p256_key, private
 

@@ -5,8 +5,8 @@ import json
 from unittest.mock import patch
 
 from pyconsul_agent.env.base import serve_streams
+from pyconsul_agent.ops.cluster.enrollment.server import service
 from pyconsul_agent.raft import replication
-from pyconsul_agent.server.enrollment import service
 from tests.sim.enrollment_support import simulate
 from tests.sim.oracle_support import HEARTBEAT_S, SETTINGS
 from tests.support.acl_cluster import API

@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from pyconsul_agent.recovery.stopped_server import request_recovery
+from pyconsul_agent.ops.cluster.recovery.stopped_server import request_recovery
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import NoAnswer

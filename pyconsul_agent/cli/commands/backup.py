@@ -11,7 +11,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_er
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.recovery.saved_cluster import SavedCluster
+from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedCluster
 from pyconsul_agent.structs.enrollment import SERVER
 
 

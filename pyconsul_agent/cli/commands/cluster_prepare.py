@@ -17,7 +17,11 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import DecodeError, add_path_to_errors
-from pyconsul_agent.runtime.enrollment.init_secret import InitSecret, generate_init_secret, parse_init_secret
+from pyconsul_agent.ops.cluster.enrollment.machine.init_secret import (
+    InitSecret,
+    generate_init_secret,
+    parse_init_secret,
+)
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson

@@ -13,7 +13,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, format_os_error
-from pyconsul_agent.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
+from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 UNDONE_REMOVALS_NOTICE = (

@@ -3,7 +3,7 @@
 import asyncio
 import json
 
-from pyconsul_agent.interfaces.http.ui_enrolled import CODE_TTL_S, PREFIX
+from pyconsul_agent.ops.cluster.enrollment.ui_enrolled import CODE_TTL_S, PREFIX
 from tests.sim.enrollment_support import simulate
 
 

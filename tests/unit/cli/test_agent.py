@@ -380,7 +380,7 @@ def test_client_agent_imports_no_server_modules():
 
 
 def test_plain_start_imports_no_enrollment_modules():
-    names = ("config.enrolled", "structs.enrollment", "runtime.enrollment", "server.enrollment", "wire.join_token")
+    names = ("config.enrolled", "structs.enrollment", "ops.cluster.enrollment", "wire.join_token")
     modules = "pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process, pyconsul_agent.server.node"
     assert modules_imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []
 

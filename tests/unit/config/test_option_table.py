@@ -22,7 +22,6 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.joining import RetryPolicy
 from pyconsul_agent.app import factories, files
 from pyconsul_agent.app import settings as made
-from pyconsul_agent.app.backups import make_backups
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _run_until_stopped, log_stream
 from pyconsul_agent.config import build
@@ -30,6 +29,7 @@ from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.ops.cluster.backup.factory import make_backups
 from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
@@ -187,8 +187,8 @@ def optional_parts(options):
             "pyconsul_agent.agent.checks.external.ExternalChecks",
             "pyconsul_agent.agent.containers.registration.ContainerRegistrar",
             "pyconsul_agent.app.factories.TokenFile",
-            "pyconsul_agent.app.backups.Backups",
-            "pyconsul_agent.app.backups.S3Bucket",
+            "pyconsul_agent.ops.cluster.backup.factory.Backups",
+            "pyconsul_agent.ops.cluster.backup.factory.S3Bucket",
         ):
             patch.setattr(name, lambda *arguments, **kwargs: (arguments, kwargs))
         external = factories.make_external_checks(options, *[UNUSED] * 4, NO_TOKENS, UNUSED)

@@ -4,10 +4,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.methods import build_endpoints
 from pyconsul_agent.server.peering.switch import PeeringSwitch
-from pyconsul_agent.server.problems.monitor import ProblemMonitor
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import METHODS, Where
 

@@ -1,5 +1,0 @@
-"""Findings: the problems that an agent diagnoses in itself or its cluster.
-
-This package performs no I/O; `app.findings` collects the observations. To add a finding, add a row to `kinds.KINDS` and
-a rule to `rules.RULES` that reads a field of `Observations`. `ledger` tracks findings over time.
-"""

@@ -1,0 +1,1 @@
+"""The lifecycle of a cluster: `enrollment`, `backup` and `recovery`. These three import each other."""

@@ -1,0 +1,118 @@
+"""Writes, verifies and deletes one server's backups in a directory. Everything here blocks, and may raise OSError."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterable, Iterator
+from datetime import UTC, datetime
+
+from pyconsul_agent.env.base import Files
+from pyconsul_agent.ops.cluster.backup.backup_retention import Retention, oldest_first
+from pyconsul_agent.wire.backup import BLOCK_BYTES
+from pyconsul_agent.wire.snapshot import ArchiveReader
+
+MIB = 1 << 20
+RESERVE_BYTES_MAX = 1024 * MIB
+"""The disk space to leave free, on top of room for two Raft snapshots. On a small disk, a quarter is left free."""
+KEPT_WHEN_FULL = 2
+TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+
+
+def read_chunks(files: Files, path: str) -> Iterator[bytes]:
+    """Yield a file's content."""
+    for start in range(0, files.size(path), BLOCK_BYTES):
+        yield from files.read_parts(path, [(start, start + BLOCK_BYTES)])
+
+
+class BackupDirectory:
+    """Manages the files named `TIME-ending` in a directory. Other files are never touched."""
+
+    def __init__(self, files: Files, path: str, suffix: str, *, reserve_bytes: int = RESERVE_BYTES_MAX) -> None:
+        self._files = files
+        self._path = path
+        self._name_suffix = f"-{suffix}"
+        self._reserve_bytes = reserve_bytes
+        self._unverified_path = f"{path}/.{suffix.rpartition('.')[0]}.unverified"
+
+    def name_at(self, time: int) -> str:
+        """Return the file name for a backup taken at `time`."""
+        return datetime.fromtimestamp(time, UTC).strftime(TIME_FORMAT) + self._name_suffix
+
+    def path_at(self, time: int) -> str:
+        """Return the path for a backup taken at `time`."""
+        return f"{self._path}/{self.name_at(time)}"
+
+    def parse_timestamps(self, names: Iterable[str]) -> list[int]:
+        """Return the timestamps in the file names that belong to this backup series."""
+        timestamps = []
+        for name in names:
+            try:
+                time = int(datetime.strptime(name, TIME_FORMAT + self._name_suffix).replace(tzinfo=UTC).timestamp())
+            except ValueError:
+                continue
+            if self.name_at(time) == name:
+                timestamps.append(time)
+        return timestamps
+
+    def times(self, now: int) -> list[int]:
+        """Return the timestamps of the existing backups, oldest first."""
+        names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
+        return oldest_first(self.parse_timestamps(names), now)
+
+    def prepare(self, now: int, state_bytes: int) -> int:
+        """Create the directory, clean up any interrupted save, and check for free space. Return an unused timestamp."""
+        self._files.make_dirs(self._path)
+        self.discard()
+        self._require_space(state_bytes)
+        time = now
+        while self._files.exists(self.path_at(time)):
+            time += 1
+        return time
+
+    def saving(
+        self,
+        backup: Iterable[bytes],
+        extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]],
+        time: int,
+        size: int,
+    ) -> Iterator[None]:
+        """Write the backup of a state of `size` bytes, read it back, and only then give it its final name.
+
+        Yields between short steps. May also raise DecodeError.
+        """
+        for chunk in backup:
+            self._require_space(size)
+            self._files.append(self._unverified_path, chunk)
+            yield
+        self._files.append(self._unverified_path, b"", sync=True)
+        reader = ArchiveReader(lambda state: None)
+        yield from map(reader.feed, extract_archive(read_chunks(self._files, self._unverified_path)))
+        reader.finish()
+        self._files.rename(self._unverified_path, self.path_at(time))
+        self._files.sync_dir(self._path)
+
+    def discard(self) -> None:
+        """Remove the unverified file of an interrupted or failed save."""
+        if self._files.exists(self._unverified_path):
+            self._files.remove(self._unverified_path)
+
+    def prune(self, now: int, retention: Retention, state_bytes: int) -> list[str]:
+        """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""
+        for time in retention.expired(self.times(now), now):
+            self._files.remove(self.path_at(time))
+        times, deleted_paths = self.times(now), []
+        for time in times[:-KEPT_WHEN_FULL]:
+            if self._spare_bytes(state_bytes) > 2 * self._files.size(self.path_at(times[-1])):
+                break
+            self._files.remove(self.path_at(time))
+            deleted_paths.append(self.path_at(time))
+        return deleted_paths
+
+    def _spare_bytes(self, state_bytes: int) -> int:
+        free_bytes, total = self._files.space(self._path)
+        return free_bytes - min(self._reserve_bytes, total // 4) - 2 * state_bytes
+
+    def _require_space(self, state_bytes: int) -> None:
+        if (spare_bytes := self._spare_bytes(state_bytes)) < 0:
+            text = f"the disk is too full: free {-spare_bytes // MIB + 1} more megabytes to leave room for raft"
+            raise OSError(errno.ENOSPC, text, self._path)

@@ -1,0 +1,89 @@
+"""Saves a server's state as a file in a backup directory, without blocking the event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory
+from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
+from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.server.agreed_time import AgreedTime
+from pyconsul_agent.server.core import Core
+from pyconsul_agent.wire import backup
+from pyconsul_agent.wire.snapshot import write_archive
+
+STEPS_PER_BATCH = 16
+BEFORE_RESTORE_RETENTION = Retention(retain=5)
+
+
+class BackupWriter:
+    """Saves backups into one directory, one at a time."""
+
+    def __init__(
+        self, env: Env, raft: RaftNode, agreed_time: AgreedTime, log: Log, folder: BackupDirectory, retention: Retention
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._agreed_time = agreed_time
+        self._folder = folder
+        self._retention = retention
+        self._log = log.named("backup")
+        self._worker = env.blocking.worker("backups")
+        self._state_bytes = 0
+
+    async def save(self, public_key: bytes | None) -> str:
+        """Save and verify a backup, delete the expired ones, and return its path.
+
+        Without a key the file is an ordinary archive. Raises OSError and ConsulError.
+        """
+        directory, token_bytes = self._folder, self._env.token_bytes
+        time = await self._worker(partial(directory.prepare, self._agreed_time.estimate_s(), self._state_bytes))
+        source = await self._raft.open_snapshot()
+        try:
+            self._state_bytes = size = source.meta.size
+            content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
+            extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
+            if public_key is not None:
+                file_key = token_bytes(backup.KEY_BYTES)
+                content = backup.encrypt_archive(content, public_key, file_key, token_bytes)
+                extract_archive = partial(backup.decrypt_with_file_key, file_key=file_key)
+            await self.run_on_worker(directory.saving(content, extract_archive, time, size))
+        finally:
+            with suppress(OSError):  # the next save tries again
+                await self._worker(directory.discard)
+            await source.close()
+        self._log.info("backup saved and verified", path=directory.path_at(time), index=source.meta.index)
+        for path in await self._worker(partial(directory.prune, time, self._retention, size)):
+            self._log.warn("removed a backup early, because its disk is nearly full", path=path)
+        return directory.path_at(time)
+
+    async def exists(self, path: str) -> bool:
+        """Return whether a backup exists. This uses the backups' own worker, because their disk may hang."""
+        return await self._worker(partial(self._env.files.exists, path))
+
+    async def run_on_worker(self, steps: Iterator[object]) -> None:
+        """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
+        while await self._worker(lambda: list(islice(steps, STEPS_PER_BATCH))):
+            continue
+
+
+async def save_before_restore(core: Core, directory: str, owner: str, *, public_key: bytes | None) -> str:
+    """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError.
+
+    These files have their own names and retention, so that regular backups do not displace them. They may use the
+    disk's reserve, since a restore is often urgent.
+    """
+    folder = pre_restore_directory(core.env.files, directory, owner, "snap" if public_key is None else "backup")
+    return await BackupWriter(core.env, core.raft, core.agreed_time, core.log, folder, BEFORE_RESTORE_RETENTION).save(
+        public_key
+    )
+
+
+def pre_restore_directory(files: Files, directory: str, owner: str, extension: str) -> BackupDirectory:
+    """Return the `BackupDirectory` for the backups that are saved just before a restore."""
+    return BackupDirectory(files, directory, f"{owner}-before-restore.{extension}", reserve_bytes=0)

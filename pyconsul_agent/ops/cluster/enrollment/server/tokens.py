@@ -1,0 +1,102 @@
+"""Enrollment's ACL tokens: the leader keeps them in line with the trust record and the enrolled machines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from pyconsul_agent.ops.cluster.enrollment.machine.grants import DNS, admin_secret, agent_secret, token_secret
+from pyconsul_agent.record import replace
+from pyconsul_agent.server.endpoints.acl.tokens import management_token
+from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.leader.acl import BATCH_ROWS
+from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.state import acl, acl_reads
+from pyconsul_agent.state.keys import exact_key
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
+from pyconsul_agent.structs.acl import ACLNodeIdentity, ACLPolicy, ACLToken, ACLTokenPolicyLink
+from pyconsul_agent.structs.acl_commands import (
+    ACLPolicyBatchSetRequest,
+    ACLTokenBatchDeleteRequest,
+    ACLTokenBatchSetRequest,
+    ACLTokenBootstrapRequest,
+)
+from pyconsul_agent.structs.base import to_go_time
+from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.enrollment import HTTPS, Machine, Trust
+
+DNS_POLICY = ACLPolicy(
+    id="7079636f-6e73-456c-8000-000000000001",
+    name="enrollment-dns",
+    description="What the DNS interface of enrolled agents may answer",
+    rules="".join(f'{kind}_prefix "" {{ policy = "read" }}\n' for kind in ("node", "service", "query")),
+)
+
+
+def is_of_enrollment(token: ACLToken) -> bool:
+    """Return whether enrollment created this token, by its accessor ID, which cannot be changed or cloned."""
+    return token.accessor_id == _accessor_id_for(token.secret_id)
+
+
+class EnrollmentTokens:
+    """Maintains enrollment's ACL tokens. Runs on the leader."""
+
+    def __init__(self, store: Store, proposer: Proposer, wall_ns: Callable[[], int]) -> None:
+        self._store = store
+        self._proposer = proposer
+        self._wall_ns = wall_ns
+
+    async def reconcile(self, trust: Trust, machines: Sequence[Machine]) -> None:
+        """Delete the tokens that are no longer needed, and create the missing ones. Raises RPCError."""
+        desired_tokens = {token.secret_id: token for token in _desired_tokens(trust, machines)}
+        table = self._store.tables.acl_tokens
+        obsolete_ids = [
+            token.accessor_id
+            for token in table.scan()
+            if token.secret_id not in desired_tokens and is_of_enrollment(token)
+        ]
+        for offset in range(0, len(obsolete_ids), BATCH_ROWS):
+            deletion = ACLTokenBatchDeleteRequest(token_ids=tuple(obsolete_ids[offset : offset + BATCH_ROWS]))
+            await propose(self._proposer, CommandType.ACL_TOKEN_DELETE, deletion)
+        if acl_reads.policy(self._store, WatchSet(), DNS_POLICY.id)[1] is None:
+            policy = replace(DNS_POLICY, hash=acl.policy_hash(DNS_POLICY))
+            await propose(self._proposer, CommandType.ACL_POLICY_SET, ACLPolicyBatchSetRequest(policies=(policy,)))
+        missing_tokens = [
+            self._with_hash(token) for secret, token in desired_tokens.items() if table.get(exact_key(secret)) is None
+        ]
+        # Create the first token as the bootstrap token. Otherwise any caller could still run `acl bootstrap`.
+        if missing_tokens and not acl_reads.bootstrap_index(self._store):
+            await propose(
+                self._proposer, CommandType.ACL_BOOTSTRAP, ACLTokenBootstrapRequest(token=missing_tokens.pop(0))
+            )
+        for offset in range(0, len(missing_tokens), BATCH_ROWS):
+            batch = ACLTokenBatchSetRequest(tokens=tuple(missing_tokens[offset : offset + BATCH_ROWS]))
+            await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
+
+    def _with_hash(self, token: ACLToken) -> ACLToken:
+        token = replace(token, accessor_id=_accessor_id_for(token.secret_id), create_time=to_go_time(self._wall_ns()))
+        return replace(token, hash=acl.token_hash(token))
+
+
+def _desired_tokens(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLToken]:
+    """Yield the tokens that should exist, starting with the management token.
+
+    The management token comes from the newest seed only. The others exist for every seed, so that no request fails
+    during a rotation.
+    """
+    yield management_token("Enrollment: admin.token of the servers", admin_secret(trust))
+    link = ACLTokenPolicyLink(id=DNS_POLICY.id, name=DNS_POLICY.name)
+    removed_keys = set(trust.removed)
+    for seed in trust.seeds:
+        yield ACLToken(secret_id=token_secret(seed, DNS), description="Enrollment: DNS", policies=(link,))
+        for machine in machines:
+            if machine.fingerprint not in removed_keys and machine.role != HTTPS:
+                yield ACLToken(
+                    secret_id=agent_secret(seed, machine),
+                    description=f"Enrollment: agent of {machine.name}",
+                    node_identities=(ACLNodeIdentity(node_name=machine.name, datacenter=trust.datacenter),),
+                )
+
+
+def _accessor_id_for(secret: str) -> str:
+    return token_secret(secret, "accessor")

@@ -1,0 +1,120 @@
+"""Recovery from a lost quorum: examines the surviving servers' data, and requests that they continue alone.
+
+It works on the data directories of stopped agents. The request is `raft/peers.json`, which `server/recovery` applies at
+the next start.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping, Sequence
+
+from pyconsul_agent.agent.persist import LOCK_FILE, lock_data_dir
+from pyconsul_agent.config.options import IDENTITY_FILE
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.ops.cluster.recovery import recoverable_data, rules
+from pyconsul_agent.record import Record
+from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, LOG_FILE, SqliteRaftStorage
+from pyconsul_agent.structs.enrollment import Identity
+from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+
+
+class Survivor(Record):
+    """The state in a server's data directory. `voters` maps Raft IDs to addresses in its last known configuration."""
+
+    data_dir: str
+    node_id: str
+    last_term: int
+    last_index: int
+    voters: Mapping[str, str]
+    recovering: bool
+    """Whether the server has already applied a recovery request, and has had no leader since."""
+    is_enrolled: bool
+    log: DataCopy
+    is_complete: bool
+    """Whether the log is intact. Otherwise, the other fields describe its good prefix."""
+    reached: int
+    """The highest index that the log has had."""
+
+    @property
+    def address(self) -> str:
+        """This server's last Raft address, or "" if it was not a voter."""
+        return self.voters.get(self.node_id, "")
+
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The last term and index. A server with a higher value has every committed entry that the other has."""
+        return self.last_term, self.last_index
+
+
+async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
+    """Read a stopped server's data directory. Raises ConfigError, StorageError."""
+    files, directory = env.files, f"{data_dir}/raft"
+    if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, HIGH_WATER_FILE)) or not files.exists(
+        f"{data_dir}/node-id"
+    ):
+        raise ConfigError(f"{data_dir} is not a server's data directory")
+    unlock = lock_data_dir(files, data_dir)
+    storage = SqliteRaftStorage(directory, blocking=env.blocking.worker("raft log"), wall_ns=env.clock.wall_ns, log=log)
+    try:
+        log_data = await recoverable_data.inspect_stopped_server(storage)
+    finally:
+        unlock()
+    servers = log_data.best.configuration.servers or ()
+    return Survivor(
+        data_dir=data_dir,
+        node_id=files.read(f"{data_dir}/node-id").decode("ascii", "replace").strip().lower(),
+        last_term=log_data.best.term,
+        last_index=log_data.best.index,
+        voters={server.id: server.address for server in servers if server.suffrage == Suffrage.VOTER},
+        recovering=log_data.is_recovering,
+        log=log_data.log,
+        is_complete=log_data.is_complete,
+        reached=log_data.best.reached,
+        is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
+    )
+
+
+async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> ServerReport | None:
+    """Describe an enrolled server's data directory, or return None if its agent is running.
+
+    Raises as `inspect_data_dir`.
+    """
+    try:
+        env.files.lock(f"{data_dir}/{LOCK_FILE}")()
+    except BlockingIOError:
+        return None
+    survivor = await inspect_data_dir(env, data_dir, log)
+    return ServerReport(
+        name=identity.name,
+        id=survivor.node_id,
+        address=survivor.address,
+        restored=identity.grant.trust.restored,
+        is_stopped=True,
+        is_complete=survivor.is_complete,
+        reached=survivor.reached,
+        log=survivor.log
+        if survivor.address
+        else DataCopy(),  # a server that was no voter has no address to recover with
+    )
+
+
+def have_quorum(voters: Collection[str], survivors: Sequence[Survivor], other_servers: Collection[str]) -> bool:
+    """Return whether the survivors can elect a leader without a recovery.
+
+    `other_servers` are the IDs of survivors on other hosts. Their logs are assumed to be intact, unless one here is
+    damaged.
+    """
+    is_damaged = any(not survivor.is_complete for survivor in survivors)
+    lacks_log = dict.fromkeys(other_servers, is_damaged)
+    lacks_log.update((survivor.node_id, not survivor.is_complete) for survivor in survivors)
+    return rules.have_quorum(len(voters), (lacks_log[voter] for voter in voters if voter in lacks_log))
+
+
+def request_recovery(env: Env, data_dir: str, servers: Mapping[str, str]) -> None:
+    """Write a request for a server to form a cluster of only `servers` (Raft ID to address). Raises OSError."""
+    rows = [{"id": name, "address": address, "non_voter": False} for name, address in sorted(servers.items())]
+    env.files.write_atomic(f"{data_dir}/raft/peers.json", json.dumps(rows, indent=2).encode())

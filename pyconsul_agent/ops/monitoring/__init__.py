@@ -1,0 +1,1 @@
+"""Monitoring: `findings` about agents, `problems` in the catalog, and `notifications` about both."""

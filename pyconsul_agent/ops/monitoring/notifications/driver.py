@@ -1,0 +1,141 @@
+"""Connects a server's notifications and heartbeat to its options and its HTTP client. Imported at their first use."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from urllib.parse import urlsplit
+
+from pyconsul_agent.agent.outgoing.client import Client
+from pyconsul_agent.agent.outgoing.request import Request
+from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
+from pyconsul_agent.config.options import Options
+from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
+from pyconsul_agent.ops.monitoring.notifications.channel import Sender
+from pyconsul_agent.ops.monitoring.notifications.heartbeat import Heartbeat
+from pyconsul_agent.ops.monitoring.notifications.last_message import FatalErrorNotifier
+from pyconsul_agent.ops.monitoring.notifications.messages import Message
+from pyconsul_agent.ops.monitoring.notifications.notifier import Notifier, Sources
+from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
+from pyconsul_agent.server.node import ServerNode
+from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.notifications import Receiver
+
+DELIVERY_TIMEOUT_S = 10.0
+RESPONSE_BYTES_MAX = 1024
+RETRY_AFTER_S_MAX = 3600.0
+USER_AGENT = ("User-Agent", "pyconsul")
+
+
+class Notifications:
+    """A server's notifier, heartbeat and last message. They run until `close`."""
+
+    def __init__(
+        self,
+        options: Options,
+        env: Env,
+        log: Log,
+        node: ServerNode[ProblemMonitor],
+        client: Client,
+        findings: Callable[[], Sequence[Finding]],
+    ) -> None:
+        self._env = env
+        self._client = client
+        self._receivers: Sequence[Receiver] = ()
+        monitor, log = node.monitoring, log.named("notifications")
+        sender = Sender(
+            name=options.node_name,
+            datacenter=options.datacenter,
+            env=env,
+            log=log,
+            store=monitor.store,
+            is_leading=monitor.is_leading,
+            post=self._post_notification,
+        )
+        sources = Sources(problems=monitor.detect, findings=findings, members=node.lan_members)
+        self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources, options.data_dir)
+        self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._send_heartbeat)
+        self._fatal_error_notifier = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
+        self._tasks = TaskOwner(log)
+        self._tasks.start(self._heartbeat.run(), "heartbeat")
+        self._tasks.start(
+            self._fatal_error_notifier.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution"
+        )
+
+    def apply_options(self, options: Options) -> None:
+        """Apply new options."""
+        self._receivers = configured_receivers(options)
+        self._notifier.set_receivers(self._receivers)
+        self._heartbeat.url, self._heartbeat.interval_s = options.heartbeat.url, options.heartbeat.interval
+
+    def failing_receivers(self) -> dict[str, str]:
+        """Return the error of each receiver that does not accept messages, including the heartbeat's."""
+        errors_by_receiver = self._notifier.failing_receivers()
+        if self._heartbeat.error:
+            errors_by_receiver[f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"] = self._heartbeat.error
+        return errors_by_receiver
+
+    async def close(self, fatal_error: str) -> None:
+        """Stop, and then report the fatal error if there is one."""
+        await self._tasks.close()
+        await self._notifier.close()
+        if fatal_error and self._receivers:
+            await self._fatal_error_notifier.send(fatal_error)
+
+    async def _post_notification(self, receiver: Receiver, message: Message) -> None:
+        """Send a notification. A redirect is a failure: following it would turn the POST into a GET."""
+        headers = {name.lower(): (name, value) for name, value in (USER_AGENT, *message.headers, *receiver.headers)}
+        await self._send(
+            Request(url=receiver.url, method="POST", headers=tuple(headers.values()), body=message.body, follows=False)
+        )
+
+    async def _send_heartbeat(self, url: str) -> None:
+        """Send a heartbeat. A redirect is a failure, because a login page would otherwise count as a success."""
+        await self._send(Request(url=url, headers=(USER_AGENT,), follows=False))
+
+    async def _send(self, request: Request) -> None:
+        try:
+            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_MAX), timeout_s=DELIVERY_TIMEOUT_S)
+        except NetTimeout:
+            raise DeliveryError(f"no response within {DELIVERY_TIMEOUT_S:.0f} s") from None
+        except NetError as error:
+            # Use the cause, because the client's own error message includes the URL.
+            reason = str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"
+            raise DeliveryError(reason) from None
+        if not 200 <= response.status < 300:
+            wait_s = retry_after_s(response.headers.get("retry-after", ""), self._env.clock.wall_ns() / 1e9)
+            raise DeliveryError(f"status {response.status}", status=response.status, retry_after_s=wait_s)
+
+
+def configured_receivers(options: Options) -> list[Receiver]:
+    """Return the receivers of validated options."""
+    return [
+        Receiver(
+            label=f"{block.name or f'notifications[{number}]'} ({urlsplit(block.url).hostname})",
+            name=block.name,
+            url=block.url,
+            headers=tuple(block.headers.items()),
+            format=block.format,
+            after_s=block.after,
+            severity=block.severity,
+            services=block.services,
+        )
+        for number, block in enumerate(options.notifications)
+    ]
+
+
+def retry_after_s(header: str, wall_s: float) -> float:
+    """Return the delay that a `Retry-After` header asks for, in seconds or as a date, or 0 if it is invalid."""
+    try:
+        if header.replace(".", "", 1).isdecimal():
+            wait_s = float(header)
+        else:
+            date = parsedate_to_datetime(header)
+            wait_s = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - wall_s
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(max(wait_s, 0.0), RETRY_AFTER_S_MAX)

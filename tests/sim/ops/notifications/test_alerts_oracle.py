@@ -1,0 +1,298 @@
+"""Every long outage that is visible from outside reaches the receiver, and routine work causes no critical message.
+
+The oracle knows no fault. It resolves every service, writes through every agent, and reads the receiver's messages.
+"""
+
+import asyncio
+import json
+import math
+import re
+
+import pytest
+
+from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.ops.monitoring.notifications.episodes import Episodes, FailureTimer
+from pyconsul_agent.ops.monitoring.notifications.heartbeat import Heartbeat
+from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
+from pyconsul_agent.server.evidence import links
+from pyconsul_agent.sim.http_client import NoAnswer
+from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, in_office
+from tests.support.acl_cluster import API
+from tests.support.tiers import seed_params
+
+OUTAGE_S = 120
+FAULT_S = 170
+PROBE_S = 10
+SERVICES = ("db", "web")
+
+
+@pytest.fixture(autouse=True)
+def fewer_link_checks(monkeypatch):
+    """Check working links less often, to save TLS handshakes. This can only delay the report of an outage."""
+    monkeypatch.setattr(links, "INTERVAL_S", 30.0)
+    monkeypatch.setattr(links, "RESULT_TTL_S", 40.0)
+
+
+class Unreported(AssertionError):
+    """An outage has no open incident, although the heartbeat continues."""
+
+
+class FalseAlarm(AssertionError):
+    """Routine work has caused a critical message."""
+
+
+class Oracle:
+    """Measures the outages of services and machines, and compares them with the open incidents."""
+
+    def __init__(self, office):
+        self._office = office
+        self._down_since = {}
+        self._reported = set()
+        self.long_outages = set()
+
+    async def watch(self, duration_s):
+        until = self._office.now() + duration_s
+        while self._office.now() < until:
+            probes = [*map(self._write_through, self._office.machines), *map(self._resolve, SERVICES)]
+            await run_all([asyncio.sleep(PROBE_S), *probes])
+
+    async def _try_request(self, node, line):
+        try:
+            response = await API(self._office.site.env.net, node).ask(line, token=self._office.token, timeout_s=4)
+        except NoAnswer:
+            return None
+        return json.loads(response.body) if response.status == 200 else None
+
+    async def _write_through(self, node):
+        self._judge(node.name, is_up=await self._try_request(node, f"PUT /v1/kv/oracle/{node.name}"))
+
+    async def _resolve(self, name):
+        for node in self._office.servers:
+            if (instances := await self._try_request(node, f"GET /v1/health/service/{name}?passing")) is not None:
+                break
+        self._judge(name, is_up=instances)
+
+    def _judge(self, subject, *, is_up):
+        office = self._office
+        if is_up:
+            self._down_since.pop(subject, None)
+            self._reported.discard(subject)
+            return
+        down_s = office.now() - self._down_since.setdefault(subject, office.now())
+        if down_s > OUTAGE_S:
+            self.long_outages.add(subject)
+        if any(re.search(rf"\b{subject}\b", message["Summary"]) for message in office.open_incidents()):
+            self._reported.add(subject)
+        elif office.now() - max(office.heartbeats, default=0) > 3 * HEARTBEAT_INTERVAL_S:
+            return
+        elif subject in self._reported:
+            raise Unreported(f"the incident of {subject} was resolved during its outage")
+        elif down_s > OUTAGE_S:
+            raise Unreported(f"{subject} has been down for {down_s:.0f} s")
+
+
+# --- outages ----------------------------------------------------------------------------------------------------------
+
+
+async def shut_down_machine(office, draw):
+    await office.n4.leave()
+
+
+async def cut_power_of_machine(office, draw):
+    draw.choice(office.machines).kill(power_loss=True)
+
+
+async def lose_client_in_power_cut(office, draw):
+    for node in office.machines:
+        node.kill(power_loss=True)
+    await asyncio.sleep(draw.uniform(1, 10))
+    for node in (*office.servers, office.n5):
+        node.start()
+
+
+async def lose_client_and_restart_servers(office, draw):
+    office.n4.kill()
+    await asyncio.sleep(draw.uniform(20, 70))
+    await restart_servers(office, draw)
+
+
+async def isolate_machine(office, draw):
+    office.site.cluster.isolate(draw.choice(office.machines))
+
+
+async def remove_failing_service(office, draw):
+    await office.set(office.n4, "db", "fail")
+    await asyncio.sleep(draw.uniform(1, 60))
+    await office.deregister(office.n4, "db")
+
+
+async def crash_service_repeatedly(office, draw):
+    for _ in range(10):
+        await office.deregister(office.n4, "db")
+        await asyncio.sleep(draw.uniform(5, 20))
+        await office.register(office.n4, "db", "critical")
+        await asyncio.sleep(draw.uniform(1, 5))
+
+
+async def lose_instances_one_by_one(office, draw):
+    await office.set(office.n5, "web", "fail")
+    await asyncio.sleep(draw.uniform(1, 45))
+    await office.n4.leave()
+
+
+async def lose_quorum(office, draw):
+    for node in draw.sample(office.servers, draw.choice([2, 3])):
+        node.kill()
+
+
+async def hang_disks(office, draw):
+    for node in office.servers:
+        node.host.disk.sync_delay_s = math.inf
+
+
+OUTAGES = (
+    shut_down_machine,
+    cut_power_of_machine,
+    lose_client_in_power_cut,
+    lose_client_and_restart_servers,
+    isolate_machine,
+    remove_failing_service,
+    crash_service_repeatedly,
+    lose_instances_one_by_one,
+    lose_quorum,
+    hang_disks,
+)
+
+# --- routine work -----------------------------------------------------------------------------------------------------
+
+
+async def deploy(office, draw):
+    """Start eight instances one after the other. Together they are critical for longer than `after`."""
+    for number in range(8):
+        await office.register(office.n5, "web", "critical", f"web-{number}")
+        await asyncio.sleep(draw.uniform(5, 12))
+        await office.set(office.n5, f"web-{number}", "pass")
+    for number in range(8):
+        await office.deregister(office.n5, f"web-{number}")
+
+
+async def run_batch_jobs(office, draw):
+    for _ in range(4):
+        duration_s = draw.uniform(3, 40)
+        await office.register(office.n5, "report", "critical")
+        await asyncio.sleep(2)
+        await office.set(office.n5, "report", "pass")
+        await asyncio.sleep(duration_s)
+        await office.deregister(office.n5, "report")
+        await asyncio.sleep(58 - duration_s)
+
+
+async def scale_to_zero(office, draw):
+    for node in (office.n4, office.n5):
+        await office.deregister(node, "web")
+    await asyncio.sleep(draw.uniform(40, 70))
+    for node in (office.n4, office.n5):
+        await office.register(node, "web")
+
+
+async def reboot_quickly(office, draw):
+    node = draw.choice([office.n4, office.n5])
+    await node.leave()
+    await asyncio.sleep(draw.uniform(2, 15))
+    node.start()
+    await office.site.serving(node)
+
+
+async def restart_servers(office, draw):
+    for node in draw.sample(office.servers, 3):
+        await node.stop()
+        await asyncio.sleep(draw.uniform(1, 8))
+        node.start()
+        await office.site.serving(node)
+        await asyncio.sleep(15)
+
+
+async def drain_and_shut_down(office, draw):
+    node = draw.choice(office.machines)
+    await office.ok(node, "PUT /v1/agent/maintenance?enable=true")
+    await asyncio.sleep(2)
+    await (node.stop() if node in office.servers else node.leave())
+    await asyncio.sleep(draw.uniform(60, 90))
+    node.start()
+    await office.site.cluster.until("the agent runs", lambda: node.running, 60)
+    await asyncio.sleep(30)
+    await office.ok(node, "PUT /v1/agent/maintenance?enable=false")
+
+
+ROUTINE_WORK = (deploy, run_batch_jobs, scale_to_zero, reboot_quickly, restart_servers, drain_and_shut_down)
+
+
+def run_outage(seed, outage=None):
+    async def scenario(office):
+        oracle, draw = Oracle(office), office.site.world.draw("outage")
+        cause = outage or OUTAGES[seed % len(OUTAGES)]
+        print(cause.__name__)
+        await run_all([cause(office, draw), oracle.watch(FAULT_S + 50)])
+        assert oracle.long_outages
+        for node in office.servers:
+            node.host.disk.sync_delay_s = 0.0
+
+    in_office(scenario, seed)
+
+
+def run_routine_work(seed, tasks=None):
+    async def scenario(office):
+        draw = office.site.world.draw("routine")
+        for task in tasks or draw.sample(ROUTINE_WORK, 2):
+            print(task.__name__)
+            await task(office, draw)
+            await asyncio.sleep(35)
+        if critical := [message["Summary"] for message in office.messages if message["Severity"] == "critical"]:
+            raise FalseAlarm(critical)
+        assert await office.problems() == []
+
+    in_office(scenario, seed)
+
+
+@pytest.mark.parametrize("seed", seed_params([2], pytest.mark.heavy, long=140))
+def test_long_outage_is_reported_until_it_ends(seed):
+    run_outage(seed)
+
+
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
+def test_routine_operations_send_no_critical_notification(seed):
+    run_routine_work(seed)
+
+
+@pytest.mark.long
+def test_oracle_detects_unreported_missing_service(monkeypatch):
+    monkeypatch.setattr(ExpectationTracker, "committed", lambda self, index, replaced_rows: None)
+    with pytest.raises(Unreported, match="db has been down"):
+        run_outage(1, shut_down_machine)
+
+
+@pytest.mark.long
+def test_oracle_detects_an_early_resolution(monkeypatch):
+    monkeypatch.setattr(Episodes, "current", lambda self, key: None)
+    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: 30 <= self.failed_s < 32)
+    monkeypatch.setattr(Episodes, "is_resolved", lambda self, key, now: now - self._episodes[key].bad_since > 60)
+    with pytest.raises(Unreported, match="was resolved during its outage"):
+        run_outage(1, shut_down_machine)
+
+
+@pytest.mark.long
+def test_oracle_detects_heartbeat_sent_without_commit(monkeypatch):
+    async def beat_without_commit(self):
+        await self._call(self.url)
+        return True
+
+    monkeypatch.setattr(Heartbeat, "_beat", beat_without_commit)
+    with pytest.raises(Unreported, match="has been down"):
+        run_outage(1, hang_disks)
+
+
+@pytest.mark.long
+def test_oracle_detects_premature_notification(monkeypatch):
+    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: self.is_failing)
+    with pytest.raises(FalseAlarm):
+        run_routine_work(1, [deploy])
