@@ -1,46 +1,31 @@
 """Everything that a release offered is still offered.
 
-The routes, flags, configuration keys and metrics in the reference pages of each release are compared with today's,
-which another test holds to the code.
+The names in `names.tsv` are compared with today's reference pages, which another test compares with the code.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from conformance.released.names import PAGES, missing_names, read_page
 from conformance.released.python_surface import offered, still_takes
 
 HERE = Path(__file__).resolve().parent
-TODAY = HERE.parents[1] / "docs" / "reference"
-ROW = re.compile(r"\| `([^`]+)` \|")
 
 
-def rows(page: Path) -> Iterator[tuple[str, str]]:
-    """(heading, name) of every table row of a page that begins with a name in code."""
-    heading = ""
-    for line in page.read_text().splitlines():
-        if line.startswith("## "):
-            heading = line[3:].strip()
-        elif cell := ROW.match(line):
-            yield heading, cell[1]
-
-
-def missing(page: Path) -> list[str]:
-    """What a page of a release lists and today's does not. Flags belong to their command, others may move."""
-    by_heading = page.name == "cli.md"
-    offered = {row if by_heading else row[1] for row in rows(TODAY / page.name)}
-    return [" ".join(row).strip() for row in rows(page) if (row if by_heading else row[1]) not in offered]
-
-
-@pytest.mark.parametrize("page", sorted(HERE.glob("*/reference/*.md")), ids=lambda path: str(path.relative_to(HERE)))
+@pytest.mark.parametrize("page", PAGES)
 def test_released_routes_flags_keys_and_metrics_still_exist(page):
-    assert missing(page) == []
+    assert missing_names(page, read_page(page)) == []
+
+
+def test_flag_removed_from_one_command_is_reported():
+    before, heading, after = read_page("cli").partition("## kv put\n")
+    without_flag = before + heading + after.replace("| `-cas` |", "", 1)
+    assert missing_names("cli", without_flag) == ["kv put: -cas"]
 
 
 @pytest.mark.parametrize("listing", sorted(HERE.glob("*/python.json")), ids=lambda path: path.parent.name)
