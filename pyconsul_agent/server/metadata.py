@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
@@ -24,7 +25,10 @@ ValueT = TypeVar("ValueT")
 
 
 class Codec(Record, Generic[ValueT]):
-    """Converts between a table's values and the stored text. `name` describes the encoding in the manual."""
+    """Converts between a table's values and the stored text. `name` describes the encoding in the manual.
+
+    `decode` ignores unknown fields, which a later release may add. It raises ValueError or DecodeError.
+    """
 
     name: str
     encode: Callable[[ValueT], str]
@@ -37,6 +41,9 @@ class MetadataTable(Generic[ValueT]):
     A table with a single row uses the empty ID, and has no `id_name`. `content`, `bound` and `on_restore` are the
     table's description in the manual. The writes of an optional table are skipped by Consul before 1.9, which would
     otherwise crash on them.
+
+    A row that cannot be decoded is read as absent, so it grants nothing and ends no task. If a row limits access, its
+    reader must ask `is_unreadable`, and deny.
     """
 
     def __init__(
@@ -71,14 +78,33 @@ class MetadataTable(Generic[ValueT]):
         """Return the IDs of all rows, sorted."""
         return [entry.key[len(self.prefix) :] for entry in self.entries(tables)]
 
+    def decode(self, text: str) -> ValueT | None:
+        """Return the value of a row's text, or None if it is unreadable."""
+        try:
+            return self.codec.decode(text)
+        except (ValueError, DecodeError):  # a finding reports the row: see `metadata_tables.unreadable_rows`
+            return None
+
     def get(self, tables: Tables, row_id: str = "") -> ValueT | None:
-        """Return a row's value, or None if there is no such row."""
+        """Return a row's value, or None if the row is absent or unreadable."""
         entry = self.entry(tables, row_id)
-        return None if entry is None else self.codec.decode(entry.value)
+        return None if entry is None else self.decode(entry.value)
 
     def values(self, tables: Tables) -> list[ValueT]:
-        """Return all values, sorted by ID. Use a `CachedReader` to do this often."""
-        return [self.codec.decode(entry.value) for entry in self.entries(tables)]
+        """Return all readable values, sorted by ID. Use a `CachedReader` to do this often."""
+        values = (self.decode(entry.value) for entry in self.entries(tables))
+        return [value for value in values if value is not None]
+
+    def is_unreadable(self, tables: Tables, row_id: str = "") -> bool:
+        """Return whether a row exists but cannot be decoded."""
+        entry = self.entry(tables, row_id)
+        return entry is not None and self.decode(entry.value) is None
+
+    def unreadable_entries(self, tables: Tables) -> list[SystemMetadataEntry]:
+        """Return the rows that cannot be decoded, sorted by ID."""
+        # The key of a table with a single row may be a prefix of another table's keys.
+        entries = self.entries(tables) if self.id_name else [self.entry(tables)]
+        return [entry for entry in entries if entry is not None and self.decode(entry.value) is None]
 
     async def put(self, proposer: Proposer, value: ValueT, row_id: str = "") -> None:
         """Create or replace a row. Must run on the leader. Raises RPCError."""
@@ -110,7 +136,7 @@ class CachedReader(Generic[ValueT]):
     def __init__(self, table: MetadataTable[ValueT], store: Store) -> None:
         self._table = table
         self._store = store
-        self._values_by_text: dict[str, ValueT] = {}
+        self._values_by_text: dict[str, ValueT | None] = {}
         """The values of the previous read, keyed by their stored text."""
         self._entries: list[SystemMetadataEntry] = []
         self._values: list[ValueT] = []
@@ -118,7 +144,8 @@ class CachedReader(Generic[ValueT]):
     def get(self) -> ValueT | None:
         """Return the value of a table with a single row, or None."""
         entry = self._table.entry(self._store.tables)
-        return None if entry is None else self._decode([entry])[0]
+        values = [] if entry is None else self._decode([entry])
+        return values[0] if values else None
 
     def values(self) -> list[ValueT]:
         """Return all values, sorted by ID."""
@@ -129,12 +156,19 @@ class CachedReader(Generic[ValueT]):
         entries = self._table.entries(self._store.tables, id_prefix)
         return self._decode(sorted(entries, key=lambda entry: entry.create_index))
 
+    def unreadable_entries(self) -> list[SystemMetadataEntry]:
+        """Return the rows that `values` omits."""
+        self.values()
+        return [entry for entry in self._entries if self._values_by_text[entry.value] is None]
+
     def _decode(self, entries: list[SystemMetadataEntry]) -> list[ValueT]:
         if entries != self._entries:
-            cache, decode = self._values_by_text, self._table.codec.decode
+            cache = self._values_by_text
             texts = [entry.value for entry in entries]
-            self._values_by_text = {text: cache[text] if text in cache else decode(text) for text in texts}
-            self._entries, self._values = entries, [self._values_by_text[text] for text in texts]
+            self._values_by_text = {text: cache[text] if text in cache else self._table.decode(text) for text in texts}
+            values = (self._values_by_text[text] for text in texts)
+            self._values = [value for value in values if value is not None]
+            self._entries = entries
         return list(self._values)
 
 

@@ -1,7 +1,8 @@
 """Declares the replicated state that pyconsul stores in addition to Consul's tables.
 
 `scripts/reference` generates docs/reference/stored-state.md from these declarations. A key or an encoding is part of
-the data format: once released, it changes only with a migration.
+the data format: once released, it changes only with a migration. Readers ignore unknown fields, but releases up to
+0.5.0 reject them, so a new field goes in a second JSON value or a new table while those may share the cluster.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTable
 from pyconsul_agent.state import system
+from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.key_expiry import KEYS_AGED_OP
 from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService, RevivedServices
@@ -47,7 +49,10 @@ def _encode_json(value: GoStruct) -> str:
 
 
 def _decode_json(struct_type: type[StructT], text: str) -> StructT:
-    return gojson_reader.decode(struct_type, gojson_reader.parse(text.encode()))
+    fields = gojson_reader.parse(text.encode())
+    if not isinstance(fields, dict):
+        raise ValueError("the row is not a JSON object")
+    return gojson_reader.decode(struct_type, fields, lenient=True)
 
 
 def _decode_backup_key(text: str) -> BackupKey:
@@ -88,7 +93,7 @@ def _encode_token_expiry(expiry: TokenExpiry) -> str:
 
 
 def _decode_token_expiry(text: str) -> TokenExpiry:
-    digest, _, seconds = text.partition(" ")
+    digest, seconds = text.split(" ")[:2]
     return TokenExpiry(digest, int(seconds))
 
 
@@ -138,7 +143,7 @@ BACKUP_KEY = MetadataTable(
 
 KEPT_VALUES = MetadataTable(
     "pyconsul-history/kept-values",
-    Codec("JSON, with hexadecimal prefixes", setting.Setting.encode, setting.decode),
+    Codec("JSON, with hexadecimal prefixes", setting.Setting.encode, setting.parse),
     content="The key prefixes whose values the history keeps",
     bound=f"one row with {KEPT_PREFIXES_MAX} prefixes of {KEPT_PREFIX_BYTES_MAX:,} bytes",
     on_restore=f"{RESTORE_REPLACES_TEXT}; if it has none, the leader writes the current setting back",
@@ -259,3 +264,12 @@ KEY_AGES = MetadataOperation(
     bound="one timer for each expiring key",
     on_restore="timers resume from the snapshot's last checkpoint",
 )
+
+TABLES: tuple[MetadataTable[Any], ...] = tuple(
+    value for value in globals().values() if isinstance(value, MetadataTable)
+)
+
+
+def unreadable_rows(tables: Tables) -> list[str]:
+    """Return the keys of the rows that this release cannot decode. This decodes every row."""
+    return [entry.key for table in TABLES for entry in table.unreadable_entries(tables)]

@@ -53,7 +53,9 @@ def decode_row(struct_type: type[StructT], text: str) -> StructT:
     if not (isinstance(fields, dict) and isinstance(newer_fields, dict)):
         raise ValueError("an enrollment record is not a JSON object")
     _check_format("the cluster's trust record", fields | newer_fields)
-    return decode(struct_type, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields})
+    return decode(
+        struct_type, fields | {name: newer_fields[name] for name in NEWER_FIELDS if name in newer_fields}, lenient=True
+    )
 
 
 def takeover_file(generation: int) -> str:
@@ -99,7 +101,7 @@ def decode_identity(data: bytes, terms: bytes = b"", extras: bytes = b"") -> Ide
                 trust.update(newer_fields["Trust"])
     except (KeyError, TypeError):
         raise ValueError("the enrollment record is missing a required field") from None
-    return decode(Identity, fields)
+    return decode(Identity, fields, lenient=True)
 
 
 def _check_format(subject: str, fields: Any) -> None:

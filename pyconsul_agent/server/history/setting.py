@@ -32,10 +32,18 @@ class Setting(Record):
 NEW_CLUSTER_DEFAULT = Setting(FROM_DEFAULT, (b"",))
 
 
+def parse(text: str) -> Setting:
+    """Parse a stored setting. Raises ValueError."""
+    fields = json.loads(text)
+    try:
+        return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
+    except (KeyError, TypeError):
+        raise ValueError("the setting lacks a valid Source or Prefixes") from None
+
+
 def decode(text: str) -> Setting:
     """Parse a stored setting. If it is unreadable, each server's own configuration applies."""
     try:
-        fields = json.loads(text)
-        return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
-    except (ValueError, KeyError, TypeError):
+        return parse(text)
+    except ValueError:
         return Setting()

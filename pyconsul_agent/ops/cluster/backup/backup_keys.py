@@ -62,6 +62,8 @@ class BackupKeys:
             self._newest_key = state_key
         if self._newest_key.version:
             return self._newest_key
+        if self._stored_key.unreadable_entries():
+            return None  # it may have replaced the derived key, which must then not open new backups
         identity_store = self._identity_store
         has_caught_up = self._raft.settled and self._rows.trust().generation >= identity_store.trust.generation
         if identity_store.identity.founding or has_caught_up:
@@ -135,7 +137,9 @@ class BackupKeys:
     def _read_record(self) -> BackupKey:
         path = self._path(RECORD_FILE)
         try:
-            record = decode(BackupKey, parse(self._files.read(path))) if self._files.exists(path) else None
+            record = (
+                decode(BackupKey, parse(self._files.read(path)), lenient=True) if self._files.exists(path) else None
+            )
             return self._own_cluster_key_or_empty(record)
         except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)

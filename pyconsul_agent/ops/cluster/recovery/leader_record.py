@@ -42,7 +42,9 @@ class LeaderRecord:
 
     def _load(self) -> tuple[Span, ...]:
         try:
-            return decode(StoredSpans, parse(self._env.files.read(self._path, bytes_max=FILE_BYTES_MAX))).spans
+            return decode(
+                StoredSpans, parse(self._env.files.read(self._path, bytes_max=FILE_BYTES_MAX)), lenient=True
+            ).spans
         except FileNotFoundError:
             return ()
         except (OSError, ValueError, DecodeError) as error:

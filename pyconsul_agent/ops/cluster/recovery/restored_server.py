@@ -102,7 +102,7 @@ class RestoreRejoin:
         machines.
         """
         try:
-            return decode(AwaitedMachines, parse(self._env.files.read(self._path)))
+            return decode(AwaitedMachines, parse(self._env.files.read(self._path)), lenient=True)
         except FileNotFoundError:
             pass
         except (OSError, ValueError, DecodeError) as error:

@@ -86,11 +86,14 @@ class SavedCluster(Archive):
     def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
         super().__init__(files, path, keys)
         tables = stream.read(self.state())[0].tables
-        if (trust := TRUST.get(tables)) is None:
+        if (trust_entry := TRUST.entry(tables)) is None:
             raise DecodeError(
                 "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
             )
-        self.trust = trust
+        try:
+            self.trust = TRUST.codec.decode(trust_entry.value)
+        except ValueError as error:
+            raise DecodeError(f"the snapshot's trust record is unreadable: {error}") from None
         self.machines = {machine.name.lower(): machine for machine in MACHINES.values(tables)}
         self.nodes = {name: node for name in self.machines if (node := tables.nodes.get(fold(name))) is not None}
         """The catalog nodes of the machines. Like `machines`, it is keyed by lowercase name."""

@@ -266,9 +266,7 @@ class Admission(RPCService):
         return next((machine for machine in self._rows.machines() if machine.fingerprint == request.fingerprint), None)
 
     def _is_used_up(self, token: StoredJoinToken) -> bool:
-        return (
-            0 < token.uses_max <= token.spent + sum(machine.join_token == token.id for machine in self._rows.machines())
-        )
+        return 0 < token.uses_max <= self._rows.possible_uses(token)
 
 
 def _machine_row(request: AdmitRequest, role: str) -> Machine:

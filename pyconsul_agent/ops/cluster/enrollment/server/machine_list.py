@@ -151,6 +151,8 @@ class MachineList:
         rows, identity_store = self._rows, self._identity_store
         if rows.trust().format > FORMAT_VERSION:
             raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
+        if unreadable_keys := rows.unreadable_keys():
+            self._log.warn("stored rows are unreadable, using this server's copies", rows=", ".join(unreadable_keys))
         if not rows.trust().generation:  # any existing rows came from another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
             for join_token in identity_store.identity.join_tokens if identity_store.identity.founding else ():

@@ -34,7 +34,7 @@ class StoredRoster(GoStruct):
 def read_roster(files: Files, data_dir: str) -> StoredRoster:
     """Return the stored roster, which is empty without its file. Raises OSError, ValueError and DecodeError."""
     try:
-        return decode(StoredRoster, parse(files.read(f"{data_dir}/{ROSTER_FILE}")))
+        return decode(StoredRoster, parse(files.read(f"{data_dir}/{ROSTER_FILE}")), lenient=True)
     except FileNotFoundError:
         return StoredRoster()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.server.metadata import CachedReader, MetadataTable, metadata_version
 from pyconsul_agent.server.metadata_tables import DEPARTURES, JOIN_TOKENS, MACHINES, TRUST
 from pyconsul_agent.server.protocols import Proposer
@@ -47,9 +48,12 @@ class EnrollmentRows:
 
     def _usable_trust(self, entry: SystemMetadataEntry) -> Trust:
         try:
-            stored_trust, own_trust = TRUST.codec.decode(entry.value), self._own_trust()
+            stored_trust = TRUST.codec.decode(entry.value)
         except NewerFormat as error:
             return Trust(format=error.found)
+        except (ValueError, DecodeError):  # nothing is granted until the leader has written its own copy back
+            return Trust()
+        own_trust = self._own_trust()
         if stored_trust.cluster != own_trust.cluster or stored_trust.restored > own_trust.restored:
             return Trust()
         takeover_cas = {stored_trust.takeover.authority, own_trust.takeover.authority} - {""}
@@ -76,6 +80,22 @@ class EnrollmentRows:
     def join_tokens(self) -> list[StoredJoinToken]:
         """Return all join tokens, sorted by ID."""
         return JOIN_TOKENS.values(self._store.tables)
+
+    def possible_uses(self, token: StoredJoinToken) -> int:
+        """Return how often a join token may have been used. Any later machine with an unreadable row counts."""
+        tables = self._store.tables
+        token_entry = JOIN_TOKENS.entry(tables, token.id)
+        created_at = token_entry.create_index if token_entry else 0
+        known_uses = sum(machine.join_token == token.id for machine in self.machines())
+        unknown_uses = sum(entry.modify_index > created_at for entry in self._machines.unreadable_entries())
+        return token.spent + known_uses + unknown_uses
+
+    def unreadable_keys(self) -> list[str]:
+        """Return the keys of the unreadable rows that the leader replaces from its own copies, if it has them."""
+        tables = self._store.tables
+        entries = [*TRUST.unreadable_entries(tables), *DEPARTURES.unreadable_entries(tables)]
+        entries += self._machines.unreadable_entries()
+        return [entry.key for entry in entries]
 
     async def put(self, row: Row) -> None:
         """Create or replace a row. Raises RPCError."""
