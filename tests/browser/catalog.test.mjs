@@ -296,3 +296,18 @@ browse("the connection: lost, and back", async (page, context) => {
   await context.setOffline(false);
   await page.getByText("Live", { exact: true }).waitFor();
 });
+
+browse("a service of Nomad with Traefik's tags is readable without a service mesh", async (page) => {
+  const ID = "_nomad-task-5229c7f8-376b-3ccc-edd9-981e238f7033-group-bookshop-bookshop-http";
+  const Tags = ["v1.2", "traefik.enable=true", "traefik.http.routers.bookshop.rule=Host(`shop.example.com`)"];
+  await register("worker", { Service: { ID, Service: "bookshop", Tags } });
+  const body = "Connect must be enabled in order to use this endpoint";
+  await page.route("**/v1/connect/intentions*", (route) => route.fulfill({ status: 500, body }));
+  await open(page, "services/bookshop/instances");
+  await page.getByText("v1.2.bookshop.service.consul").waitFor();
+  await page.locator("#intentions").waitFor({ state: "detached" });
+  assert.doesNotMatch(await page.locator("aside").last().textContent(), /traefik|Connect/);
+  assert.equal(await page.locator(".instance summary b").textContent(), "5229c7f8 group-bookshop-bookshop-http");
+  await page.getByText(ID).waitFor();
+  await deregister("worker");
+});

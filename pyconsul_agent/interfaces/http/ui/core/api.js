@@ -4,7 +4,7 @@ import { cluster } from "./connection.js";
 import { fitsAPath, route } from "./route.js";
 import { token } from "./token.js";
 
-/** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "absent" | "refused"} Trouble absent: the servers lack it */
+/** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "meshless" | "absent" | "refused"} Trouble absent: the servers lack it */
 /** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean }} Options `isRead`: it changes nothing, whatever its method */
 /** @typedef {{ data: any, index: number, rights: string, size: number, isFiltered: boolean }} Answer
  *   rights: a hash of the token's, which the index does not cover; filtered: ACLs left rows out */
@@ -149,6 +149,7 @@ function troubleOf(status, text) {
   if (status === 403) return "denied";
   if (status === 404) return "missing";
   if (status === 401 && text.includes("ACL support disabled")) return "off";
+  if (text.includes("Connect must be enabled")) return "meshless";
   if (text.includes("rpc: can't find")) return "absent";
   if (status === 502 || status === 504) return "lost";
   return text.includes("No cluster leader") ? "leaderless" : "refused";

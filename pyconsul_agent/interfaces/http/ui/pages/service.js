@@ -244,6 +244,7 @@ function textOf(instance) {
 
 /** @param {string} name @param {Live} intentions */
 function intentionsView(name, { data, error }) {
+  if (error?.trouble === "meshless") return null;
   /** @type {import("../model/types.js").Intention[]} */
   const all = data ?? [];
   const none = access.isClosed ? "None visible for this service." : "None for this service.";

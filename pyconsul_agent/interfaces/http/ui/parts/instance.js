@@ -20,6 +20,11 @@ import { tagLinks } from "./tags.js";
  * @typedef {import("../model/manage.js").Owner} Owner
  */
 
+/** Shortens Nomad's IDs to start with the allocation's short ID, as `nomad status` shows it. @param {string} id */
+function shortID(id) {
+  return id.replace(/^_nomad-task-([\da-f]{8})-[\da-f-]{27}-/, "$1 ");
+}
+
 /** @param {Instance} instance */
 export function addressOf({ Node, Service }) {
   const host = Service.Address || Node.Address;
@@ -52,7 +57,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
         "summary",
         null,
         isUnknown ? unknownMark() : healthColumns(tally([health]), { isQuiet: true }),
-        h("b", null, Service.ID),
+        h("b", { title: Service.ID }, shortID(Service.ID)),
         h("span", { class: "soft" }, Node.Node),
         h("code", null, addressOf(instance)),
         isUnknown ? unknownWord() : healthWord(health),
@@ -75,6 +80,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
           h(
             "dl",
             { class: "facts" },
+            shortID(Service.ID) !== Service.ID && [h("dt", null, "ID"), h("dd", null, copyable(Service.ID, "the ID"))],
             h("dt", null, "Address"),
             h("dd", null, copyable(addressOf(instance), "the address")),
             h("dt", null, "Node"),

@@ -8,6 +8,8 @@ import { domainOf, isHome } from "../model/self.js";
 import { copyable } from "./copy.js";
 
 const TAGS_MAX = 12;
+/** Tags that can be part of a host name. Others carry settings, such as Traefik's rules. */
+const DNS_TAG = /^[\w-]{1,63}(\.[\w-]{1,63})*$/;
 
 /**
  * @param {string} name
@@ -17,7 +19,7 @@ const TAGS_MAX = 12;
  */
 export function reachView(name, tagLists, self, hasIngress) {
   const { dc } = route();
-  const tags = [...new Set(tagLists.flat())].sort();
+  const tags = [...new Set(tagLists.flat())].filter((tag) => DNS_TAG.test(tag)).sort();
   const together = tagLists
     .map((list) => list.filter((tag) => /^[\w-]+$/.test(tag)).slice(0, 2))
     .find((list) => list.length > 1);

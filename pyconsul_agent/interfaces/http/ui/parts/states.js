@@ -72,6 +72,7 @@ export function hiddenNote(what) {
 const TEXTS = {
   missing: "It was removed, or never existed. If it returns, it appears here.",
   leaderless: "Nothing can be read or changed until the servers agree on one.",
+  meshless: "To use it, set connect.enabled = true on the servers.",
   lost: "It may be stopped or unreachable. This page retries automatically.",
 };
 
@@ -85,6 +86,7 @@ export function trouble(source) {
     leaderless: "The cluster has no leader",
     missing: "Not found",
     off: "Access control is off",
+    meshless: "The service mesh is off",
     absent: "Not supported by the servers",
     refused: "The agent refused",
   }[error.trouble];
