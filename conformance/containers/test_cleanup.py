@@ -31,6 +31,17 @@ def test_cleanup_removes_running_container_with_its_network_and_volume(image, na
     assert existing_kinds(name) == ()
 
 
+def test_container_has_fixed_subnet_and_no_outside_name_server(image, name):
+    docker("network", "create", name)
+    try:
+        docker("run", "-d", "--name", name, "--network", name, "--entrypoint=sleep", image, "600")
+        assert docker("exec", name, "hostname", "-i") == "172.28.7.2"
+        assert docker("exec", name, "printenv", "PYCONSUL_RECURSORS") == "none"
+        assert docker("inspect", "-f", "{{.HostConfig.Dns}}", name) == "[127.0.0.1]"
+    finally:
+        remove_test_objects()
+
+
 def test_cleanup_keeps_unlabeled_container_and_volume(image, name):
     docker("create", "--name", name, "-v", f"{name}:/data", image)  # unlike `run`, this command gets no label
     try:

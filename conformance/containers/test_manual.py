@@ -99,7 +99,8 @@ def as_admin(container: str, command: str) -> str:
 @contextmanager
 def run_compose(file: str) -> Iterator[list[str]]:
     """Run a compose file until its four agents are members. Provides the compose command for that file."""
-    compose = [*(["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]), "-f", file]
+    program = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+    compose = [*program, "-f", file, "-f", "conformance/containers/compose.offline.yml"]
     try:
         for command in (
             [*compose, "up", "--build", "-d"],
