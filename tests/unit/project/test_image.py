@@ -25,7 +25,8 @@ def test_image_scripts_use_portable_interpreter():
     assert "python3 -m venv --without-pip /opt/pyconsul " in dockerfile
     first = {path.name: path.read_text().partition("\n")[0] for path in (ROOT / "docker").iterdir() if path.is_file()}
     programs = {name: line for name, line in first.items() if "python" in line}
-    assert programs == dict.fromkeys(["check-container", "pyconsul-init", "start"], f"#!{python} -IS")
+    assert programs.pop("start") == f"#!{python} -I"  # it imports the package
+    assert programs == dict.fromkeys(["check-container", "pyconsul-init"], f"#!{python} -IS")
 
 
 def test_entrypoint_has_both_legacy_names():

@@ -1,7 +1,5 @@
 """The image's entry point: which agent, and which user, the ways of starting a container lead to."""
 
-import importlib.machinery
-import importlib.util
 import json
 import os
 import subprocess
@@ -13,26 +11,18 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.cli.commands.agent import FLAGS
+from pyconsul_agent.cli.container.hints import BITNAMI
+from pyconsul_agent.cli.container.host import SETGID, SETUID
+from pyconsul_agent.cli.container.main import require_writable, write_local_config
+from pyconsul_agent.cli.container.plan import User, make_plan
+from pyconsul_agent.cli.container.run_line import docker_run_line
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.main import COMMANDS
 from tests.support.platforms import needs_proc
 
 ROOT = Path(__file__).resolve().parents[3]
 IMAGE_CONFIG = {"pyconsul.json": (ROOT / "docker" / "config" / "pyconsul.json").read_text()}
 ALL_CAPABILITIES = (1 << 40) - 1
-
-
-def load():
-    loader = importlib.machinery.SourceFileLoader("image_start", str(ROOT / "docker" / "start"))
-    module = importlib.util.module_from_spec(importlib.util.spec_from_loader("image_start", loader))
-    sys.dont_write_bytecode, before = True, sys.dont_write_bytecode
-    try:
-        loader.exec_module(module)
-    finally:
-        sys.dont_write_bytecode = before
-    return module
-
-
-start = load()
 
 
 class Host:
@@ -47,13 +37,13 @@ class Host:
 
     def user(self, name):
         if name != "pyconsul":
-            raise start.Refused(f"no user {name}")
+            raise Failure(f"no user {name}")
         return 850, 850
 
     def interface_address(self, name):
         return {"eth0": "10.1.0.2", "eth1": "10.2.0.2"}[name]
 
-    def texts(self, folder):
+    def config_texts(self, folder):
         return self._configs.get(folder, {})
 
     def exists(self, path):
@@ -62,7 +52,7 @@ class Host:
     def is_program(self, name):
         return name in ("sh", "/bin/ls")
 
-    def group_of(self, path):
+    def socket_group(self, path):
         return self._docker
 
     def gateway(self):
@@ -70,7 +60,7 @@ class Host:
 
 
 def command(*words, **facts):
-    return start.command_of(list(words), Host(**facts)).command
+    return make_plan(list(words), Host(**facts)).command
 
 
 def test_leading_flags_select_legacy_image_mode():
@@ -102,14 +92,14 @@ def test_agent_command_finds_older_release_data():
 
 def test_agent_command_warns_when_using_legacy_data_dir():
     def warning(line, **environ):
-        return start.command_of(line.split(), Host(environ, configs={"/config": {"web.json": "{}"}})).warning
+        return "".join(make_plan(line.split(), Host(environ, configs={"/config": {"web.json": "{}"}})).warnings)
 
     assert "state goes to /data, not to /consul/data" in warning("agent -server")
     assert "state goes to /data, not to /srv/state" in warning("agent -server", CONSUL_DATA_DIR="/srv/state")
     assert warning("agent -server", CONSUL_DATA_DIR="/data/") == ""
     assert warning("agent -dev") == warning("agent -data-dir=/consul/data") == warning("-server") == ""
-    assert start.command_of(["agent", "-server"], Host()).warning == ""
-    assert start.command_of(["agent", "-server"], Host(files=("/data/node-id",))).warning == ""
+    assert make_plan(["agent", "-server"], Host()).warnings == ()
+    assert make_plan(["agent", "-server"], Host(files=("/data/node-id",))).warnings == ()
 
 
 def test_mounted_config_still_gets_data_dir():
@@ -157,36 +147,37 @@ def test_explicit_recursor_replaces_defaults():
 
 
 def test_root_drops_privileges_and_keeps_port_53():
-    launch = start.command_of(["-server"], Host(uid=0, capabilities=ALL_CAPABILITIES, is_init=True, docker=998))
+    launch = make_plan(["-server"], Host(uid=0, capabilities=ALL_CAPABILITIES, is_init=True, docker=998))
     assert launch.command[:6] == [
         "setpriv", "--reuid=850", "--regid=850", "--groups=850,998", "--inh-caps=-all,+net_bind_service",
         "--ambient-caps=-all,+net_bind_service",
     ]  # fmt: skip
     assert launch.command[6:9] == ["pyconsul-init", "pyconsul", "agent"]
-    assert (launch.owned_folders, launch.owner, launch.warning) == (("/data", "/config"), (850, 850), "")
+    assert (launch.owned_dirs, launch.user, launch.warnings) == (("/data", "/config"), User(850, 850, [850, 998]), ())
 
 
 def test_missing_capabilities_skip_caps_flags_or_warn_about_running_as_root():
-    minimal_caps = start.SETUID | start.SETGID
+    minimal_caps = SETUID | SETGID
     assert not [word for word in command(uid=0, capabilities=minimal_caps) if "caps" in word]
-    launch = start.command_of([], Host(uid=0, capabilities=start.SETUID))
+    launch = make_plan([], Host(uid=0, capabilities=SETUID))
     assert launch.command[0] == "pyconsul"
-    assert launch.warning.startswith("not permitted to become pyconsul, running as root: use --user 850")
+    assert launch.warnings[0].startswith("not permitted to become pyconsul, running as root: use --user 850")
 
 
 def test_privilege_drop_can_be_disabled():
-    launch = start.command_of(["-server"], Host({"PYCONSUL_RUN_AS": "root"}, uid=0, capabilities=ALL_CAPABILITIES))
+    launch = make_plan(["-server"], Host({"PYCONSUL_RUN_AS": "root"}, uid=0, capabilities=ALL_CAPABILITIES))
     assert launch.command[0] == "pyconsul"
-    assert not launch.warning
+    assert not launch.warnings
 
 
 def test_chown_can_be_disabled():
     environ = {"CONSUL_DISABLE_PERM_MGMT": "true"}
-    assert start.command_of([], Host(environ, uid=0, capabilities=ALL_CAPABILITIES)).owned_folders == ()
+    assert make_plan([], Host(environ, uid=0, capabilities=ALL_CAPABILITIES)).owned_dirs == ()
 
 
 def test_image_exposes_every_cli_command():
-    assert {name.split()[0] for name in COMMANDS} - {"agent"} == start.COMMANDS
+    for name in COMMANDS.keys() - {"agent"}:
+        assert command(*name.split()) == ["pyconsul", *name.split()]
     assert command("kv", "get", "a b") == ["pyconsul", "kv", "get", "a b"]
     assert command("-version") == ["pyconsul", "version"]
     assert command("-help") == ["pyconsul", "agent", "-help"]
@@ -194,7 +185,7 @@ def test_image_exposes_every_cli_command():
 
 def test_other_programs_run_directly_and_unknown_ones_fail():
     assert command("sh", "-c", "echo $PATH") == ["sh", "-c", "echo $PATH"]
-    with pytest.raises(start.Refused, match="serve is neither a pyconsul command nor a program in this image"):
+    with pytest.raises(Failure, match="serve is neither a pyconsul command nor a program in this image"):
         command("serve")
 
 
@@ -206,59 +197,59 @@ def test_cmd_run_generates_docker_run_command_line():
     dns = "-p 172.17.0.1:53:53 -p 172.17.0.1:53:53/udp"
     head = f"eval docker run --name consul -h $HOSTNAME {ports} {dns}"
     host = Host()
-    assert start.line_for_run(["10.0.1.1", "-d", "-v", "/mnt:/data"], host) == (
+    assert docker_run_line(["10.0.1.1", "-d", "-v", "/mnt:/data"], host) == (
         f"{head} -d -v /mnt:/data pyconsul -server -advertise 10.0.1.1 -bootstrap-expect 3"
     )
-    assert start.line_for_run(["10.0.1.1::10.0.1.2"], host) == (
+    assert docker_run_line(["10.0.1.1::10.0.1.2"], host) == (
         f"{head} pyconsul -server -advertise 10.0.1.1 -join 10.0.1.2"
     )
-    assert start.line_for_run(["10.0.1.1::10.0.1.2::client"], host) == (
+    assert docker_run_line(["10.0.1.1::10.0.1.2::client"], host) == (
         f"{head} pyconsul -advertise 10.0.1.1 -join 10.0.1.2"
     )
-    assert start.line_for_run(["10.0.1.1"], Host({"EXPECT": "5"})).endswith("-bootstrap-expect 5")
-    with pytest.raises(start.Refused, match="usage: cmd:run"):
-        start.line_for_run([], host)
+    assert docker_run_line(["10.0.1.1"], Host({"EXPECT": "5"})).endswith("-bootstrap-expect 5")
+    with pytest.raises(Failure, match="usage: cmd:run"):
+        docker_run_line([], host)
 
 
 def test_unwritable_directory_is_rejected(tmp_path):
     tmp_path.chmod(0o755)
     owner = os.stat(tmp_path).st_uid
-    with pytest.raises(start.Refused, match=rf"{tmp_path} belongs to uid {owner} and is not writable for uid 4321"):
-        start.examine(str(tmp_path), 4321, [4321], may_all=False)
-    start.examine(str(tmp_path), owner, [4321], may_all=False)
-    start.examine(str(tmp_path), 4321, [4321], may_all=True)
-    with pytest.raises(start.Refused, match="cannot be used: No such file or directory"):
-        start.examine(str(tmp_path / "none"), 4321, [4321], may_all=True)
+    with pytest.raises(Failure, match=rf"{tmp_path} belongs to uid {owner} and is not writable for uid 4321"):
+        require_writable(str(tmp_path), 4321, [4321], overrides_modes=False)
+    require_writable(str(tmp_path), owner, [4321], overrides_modes=False)
+    require_writable(str(tmp_path), 4321, [4321], overrides_modes=True)
+    with pytest.raises(Failure, match="cannot be used: No such file or directory"):
+        require_writable(str(tmp_path / "none"), 4321, [4321], overrides_modes=True)
 
 
 def test_group_writable_directory_is_accepted(tmp_path):
     group = tmp_path.stat().st_gid
     tmp_path.chmod(0o775)
-    start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
+    require_writable(str(tmp_path), 4321, [4321, group], overrides_modes=False)
     tmp_path.chmod(0o755)
-    with pytest.raises(start.Refused, match="is not writable for uid 4321"):
-        start.examine(str(tmp_path), 4321, [4321, group], may_all=False)
+    with pytest.raises(Failure, match="is not writable for uid 4321"):
+        require_writable(str(tmp_path), 4321, [4321, group], overrides_modes=False)
 
 
 def test_agent_keeps_supplementary_groups_except_root():
     host = Host(uid=0, capabilities=ALL_CAPABILITIES)
     host.groups = {0, 2000}
-    plan = start.command_of(["-server"], host)
+    plan = make_plan(["-server"], host)
     assert "--groups=850,2000" in plan.command
-    assert plan.groups == [850, 2000]
+    assert plan.user.groups == [850, 2000]
 
 
 def test_read_only_directory_is_rejected(tmp_path, monkeypatch):
-    monkeypatch.setattr(start.os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
-    with pytest.raises(start.Refused, match=f"{tmp_path} is read-only: mount it without :ro"):
-        start.examine(str(tmp_path), 0, [0], may_all=True)
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_flag=os.ST_RDONLY))
+    with pytest.raises(Failure, match=f"{tmp_path} is read-only: mount it without :ro"):
+        require_writable(str(tmp_path), 0, [0], overrides_modes=True)
 
 
 def test_secret_config_is_readable_only_by_agent(tmp_path):
     path = tmp_path / "local.json"
     path.write_text("old")
     path.chmod(0o644)
-    start.write_local(str(path), '{"encrypt": "x"}', None)
+    write_local_config(str(path), '{"encrypt": "x"}', None)
     assert json.loads(path.read_text()) == {"encrypt": "x"}
     assert path.stat().st_mode & 0o777 == 0o600
 
@@ -268,10 +259,10 @@ def test_environment_config_needs_no_chown(monkeypatch):
     def refused(*_):
         raise PermissionError
 
-    monkeypatch.setattr(start.os, "fchown", refused)
+    monkeypatch.setattr(os, "fchown", refused)
     with tempfile.TemporaryDirectory() as folder:
         os.chmod(folder, 0o1777)  # as /dev/shm is
-        start.write_local(f"{folder}/local.json", "{}", (850, 851))
+        write_local_config(f"{folder}/local.json", "{}", User(850, 851, []))
         file_stat = os.stat(f"{folder}/local.json")
     assert (file_stat.st_uid, file_stat.st_mode & 0o777, os.geteuid()) == (850, 0o600, 0)
 
@@ -279,7 +270,10 @@ def test_environment_config_needs_no_chown(monkeypatch):
 @needs_proc
 def test_error_is_one_line_with_exit_code_1():
     done = subprocess.run(
-        [sys.executable, "-IS", str(ROOT / "docker" / "start"), "no-such-program"], capture_output=True, text=True
+        [sys.executable, ROOT / "docker" / "start", "no-such-program"],
+        env=os.environ | {"PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
     )
     assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr == "start: no-such-program is neither a pyconsul command nor a program in this image\n"
@@ -292,11 +286,11 @@ def test_command_is_wrapped_in_init_when_pid_1(before):
 
 def test_agent_started_by_program_name_reads_environment_config():
     host = Host({"CONSUL_LOCAL_CONFIG": '{"acl": {"enabled": true}}'})
-    launch = start.command_of(["consul", "agent", "-config-dir=/consul/config"], host)
-    assert launch.local == "/dev/shm/pyconsul-local.json"
+    launch = make_plan(["consul", "agent", "-config-dir=/consul/config"], host)
+    assert launch.local_config_path == "/dev/shm/pyconsul-local.json"
     assert launch.command == [
         "pyconsul", "agent", "-config-file=/opt/pyconsul/official.json", "-config-dir=/consul/config",
-        f"-config-file={launch.local}",
+        f"-config-file={launch.local_config_path}",
     ]  # fmt: skip
 
 
@@ -312,21 +306,19 @@ def test_agent_started_by_program_name_reads_environment_config():
     ],
 )
 def test_volume_must_be_writable_only_when_used(line, is_used):
-    assert start.command_of(line.split(), Host()).uses_data == is_used
+    assert make_plan(line.split(), Host()).uses_data_dir == is_used
 
 
 def test_missing_command_hints_at_dev_mode():
-    assert "agent -dev -client=0.0.0.0" in start.command_of([], Host()).warning
-    assert start.command_of(["-server"], Host()).warning == ""
-    assert start.command_of([], Host(configs={"/config": {"mine.json": "{}"}})).warning == ""
+    assert "agent -dev -client=0.0.0.0" in make_plan([], Host()).warnings[0]
+    assert make_plan(["-server"], Host()).warnings == ()
+    assert make_plan([], Host(configs={"/config": {"mine.json": "{}"}})).warnings == ()
 
 
 def test_bitnami_variables_get_flag_hints_without_values():
     host = Host({"CONSUL_BOOTSTRAP_EXPECT": "3", "CONSUL_GOSSIP_ENCRYPTION_KEY": "HUSH"})
-    with pytest.raises(
-        start.Refused, match=r"^CONSUL_BOOTSTRAP_EXPECT, CONSUL_GOSSIP\w+: .* -bootstrap-expect, -encrypt$"
-    ):
-        start.command_of([], host)
-    warning = start.command_of(["agent", "-bootstrap-expect=3"], host).warning
+    with pytest.raises(Failure, match=r"^CONSUL_BOOTSTRAP_EXPECT, CONSUL_GOSSIP\w+: .* -bootstrap-expect, -encrypt$"):
+        make_plan([], host)
+    warning = make_plan(["agent", "-bootstrap-expect=3"], host).warnings[0]
     assert warning == "CONSUL_GOSSIP_ENCRYPTION_KEY: bitnami's variables have no effect; use `agent` with -encrypt"
-    assert {flag[1:] for flag in start.BITNAMI.values()} <= {flag.name for flag in FLAGS}
+    assert {flag[1:] for flag in BITNAMI.values()} <= {flag.name for flag in FLAGS}

@@ -1,0 +1,95 @@
+"""Reads the facts about a container that determine how it starts."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import pwd
+import shutil
+import socket
+import stat
+import struct
+from collections.abc import Mapping
+
+from pyconsul_agent.cli.failures import Failure
+
+# The bits of capabilities(7).
+DAC_OVERRIDE = 1 << 1
+SETGID = 1 << 6
+SETUID = 1 << 7
+NET_BIND_SERVICE = 1 << 10
+
+SIOCGIFADDR = 0x8915
+RTF_GATEWAY = 2
+FALLBACK_GATEWAY = "172.17.42.1"
+"""The address of Docker's bridge at the time of progrium/consul."""
+
+
+class Host:
+    """Provides the facts about the container that `make_plan` needs. Tests substitute a fake."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.environ = environ
+        self.uid = os.geteuid()
+        self.groups = {os.getegid(), *os.getgroups()}
+        self.is_init = os.getpid() == 1
+        self.capabilities = _capabilities()
+
+    def user(self, name: str) -> tuple[int, int]:
+        """Return a user's uid and gid. Raises Failure."""
+        try:
+            account = pwd.getpwnam(name)
+        except KeyError:
+            raise Failure(f"no user {name} in this image (PYCONSUL_RUN_AS)") from None
+        return account.pw_uid, account.pw_gid
+
+    def interface_address(self, name: str) -> str:
+        """Return the first IPv4 address of a network interface. Raises Failure."""
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            try:
+                response = fcntl.ioctl(sock.fileno(), SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
+            except OSError:
+                available = ", ".join(other for _, other in socket.if_nameindex())
+                raise Failure(f"interface {name} has no IPv4 address; available interfaces: {available}") from None
+        return socket.inet_ntoa(response[20:24])
+
+    def config_texts(self, directory: str) -> dict[str, str]:
+        """Return the contents of a directory's configuration files, keyed by file name."""
+        contents = {}
+        try:
+            for name in sorted(os.listdir(directory)):
+                if name.endswith((".json", ".hcl")):
+                    with open(os.path.join(directory, name), encoding="utf-8", errors="replace") as file:
+                        contents[name] = file.read()
+        except OSError:
+            return contents  # the agent will report any file that it cannot read
+        return contents
+
+    def exists(self, path: str) -> bool:
+        return os.path.exists(path)
+
+    def is_program(self, name: str) -> bool:
+        return shutil.which(name) is not None
+
+    def socket_group(self, path: str) -> int | None:
+        """Return the group ID of the socket at `path`, or None if there is no socket."""
+        try:
+            status = os.stat(path)
+        except OSError:
+            return None
+        return status.st_gid if stat.S_ISSOCK(status.st_mode) else None
+
+    def gateway(self) -> str:
+        """Return the address of the default gateway."""
+        with open("/proc/net/route", encoding="ascii") as file:
+            for line in file.read().splitlines()[1:]:
+                fields = line.split()
+                if fields[1] == "00000000" and int(fields[3], 16) & RTF_GATEWAY:
+                    return socket.inet_ntoa(struct.pack("<L", int(fields[2], 16)))
+        return FALLBACK_GATEWAY
+
+
+def _capabilities() -> int:
+    with open("/proc/self/status", encoding="ascii", errors="replace") as file:
+        lines = dict(line.split(":", 1) for line in file if ":" in line)
+    return int(lines["CapEff"], 16) & int(lines["CapBnd"], 16)

@@ -1,0 +1,221 @@
+"""Decides which command a container runs, and as which user. It changes nothing."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+from pyconsul_agent.cli.container.arguments import flag_values, has_flag
+from pyconsul_agent.cli.container.hints import other_image_warning, unused_data_warning
+from pyconsul_agent.cli.container.host import NET_BIND_SERVICE, SETGID, SETUID, Host
+from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.record import Record, replace
+
+IMAGE_CONFIG_FILE = "pyconsul.json"
+OFFICIAL_DEFAULTS = "/opt/pyconsul/official.json"
+DOCKER_SOCKET = "/var/run/docker.sock"
+SCRATCH = "/dev/shm"  # noqa: S108 -- writable in every container, even with a read-only root
+PUBLIC_RECURSOR = "8.8.8.8"
+"""The DNS server that progrium/consul used for names outside its domain."""
+
+
+class User(Record):
+    """The user that the agent switches to."""
+
+    uid: int
+    gid: int
+    groups: Sequence[int]
+
+
+class StartPlan(Record):
+    """A command, and what to prepare before it runs."""
+
+    command: Sequence[str]
+    data_dir: str | None = None
+    user: User | None = None
+    """None if the command runs as the container's user."""
+    owned_dirs: Sequence[str] = ()
+    """The directories to give to `user`."""
+    local_config_path: str | None = None
+    """Where to write CONSUL_LOCAL_CONFIG."""
+    warnings: Sequence[str] = ()
+
+    @property
+    def uses_data_dir(self) -> bool:
+        """Whether the agent stores its state in `data_dir`, according to its flags."""
+        if self.data_dir is None:
+            return False
+        data_dirs = flag_values(self.command, "data-dir")
+        if not data_dirs:
+            return not has_flag(self.command, "dev")
+        return os.path.normpath(data_dirs[-1]) == os.path.normpath(self.data_dir)
+
+    def with_warning(self, warning: str | None) -> StartPlan:
+        if warning is None:
+            return self
+        return replace(self, warnings=(*self.warnings, warning))
+
+
+def make_plan(arguments: Sequence[str], host: Host) -> StartPlan:
+    """Return the plan for a container's arguments. Raises Failure."""
+    first, *rest = arguments or [""]
+    if first in ("-v", "-version", "--version"):
+        return StartPlan(["pyconsul", "version"])
+    if first in ("-h", "-help", "--help"):
+        return StartPlan(["pyconsul", "agent", "-help"])
+    if not first or first.startswith("-"):
+        return _plan_progrium_agent(arguments, host)
+    if first == "agent":
+        if _uses_progrium_dirs(host):
+            return _plan_agent_in_progrium_dirs(rest, host)
+        return _plan_official_agent(rest, host)
+
+    from pyconsul_agent.cli.main import COMMANDS, PROGRAM_NAMES  # the agents above start sooner without this import
+
+    if first in COMMANDS:
+        return StartPlan(_pyconsul_command(arguments, host))
+    if first in PROGRAM_NAMES:
+        if rest[:1] == ["agent"]:
+            return _plan_agent_as_typed(rest[1:], host)
+        return StartPlan(_pyconsul_command(rest, host))
+    if not host.is_program(first):
+        raise Failure(f"{first} is neither a pyconsul command nor a program in this image")
+    return StartPlan(arguments)
+
+
+def _pyconsul_command(arguments: Sequence[str], host: Host) -> list[str]:
+    """Return the command line that runs pyconsul with these arguments."""
+    if host.is_init:  # PID 1 ignores the signals that it has no handler for
+        return ["pyconsul-init", "pyconsul", *arguments]
+    return ["pyconsul", *arguments]
+
+
+def _uses_progrium_dirs(host: Host) -> bool:
+    """Return whether /data or /config is in use, and the official image's directories are not."""
+    if host.exists("/consul/data/node-id") or host.config_texts("/consul/config"):
+        return False
+    return host.exists("/data/node-id") or _has_user_config("/config", host)
+
+
+def _has_user_config(config_dir: str, host: Host) -> bool:
+    return any(name != IMAGE_CONFIG_FILE for name in host.config_texts(config_dir))
+
+
+def _plan_progrium_agent(given: Sequence[str], host: Host, *, reads_config_dir: bool = True) -> StartPlan:
+    """Plan an agent that behaves like progrium/consul. `given` are the user's flags."""
+    files = host.config_texts("/config")
+    texts = [*files.values(), host.environ.get("CONSUL_LOCAL_CONFIG", "")]
+    flags = ["-config-dir=/config"] if reads_config_dir else []
+    flags += _local_config_flags(host)
+    # The image's own configuration sets data_dir, but a configuration mounted over it might not.
+    if not has_flag(given, "dev") and not any("data_dir" in text for text in texts):
+        flags.append("-data-dir=/data")
+    flags += _interface_flags(host)
+
+    texts += _named_config_texts(given, host)
+    names_recursor = has_flag(given, "recursor") or any("recursor" in text for text in texts)
+    needs_recursor = IMAGE_CONFIG_FILE in files and not names_recursor
+    flags += _recursor_flags(host, default=PUBLIC_RECURSOR if needs_recursor else "none")
+    return _plan_agent(flags, given, host, config_dir="/config", data_dir="/data")
+
+
+def _plan_agent_in_progrium_dirs(given: Sequence[str], host: Host) -> StartPlan:
+    """Plan `agent` with /data and /config, where earlier releases kept its files."""
+    plan = _plan_progrium_agent(given, host, reads_config_dir=not has_flag(given, "config-dir"))
+    if host.exists("/data/node-id"):
+        return plan
+    return plan.with_warning(unused_data_warning(given, host.environ))
+
+
+def _plan_official_agent(given: Sequence[str], host: Host) -> StartPlan:
+    """Plan an agent that behaves like the official image."""
+    config_dir = host.environ.get("CONSUL_CONFIG_DIR") or "/consul/config"
+    data_dir = host.environ.get("CONSUL_DATA_DIR") or "/consul/data"
+    flags = [f"-config-file={OFFICIAL_DEFAULTS}", f"-config-dir={config_dir}"]
+    flags += _local_config_flags(host)
+    if not has_flag(given, "dev"):
+        flags.append(f"-data-dir={data_dir}")
+    flags += _interface_flags(host)
+    flags += _recursor_flags(host, default="none")
+    return _plan_agent(flags, given, host, config_dir=config_dir, data_dir=data_dir)
+
+
+def _plan_agent_as_typed(given: Sequence[str], host: Host) -> StartPlan:
+    """Plan `consul agent ...`, adding only the defaults and CONSUL_LOCAL_CONFIG.
+
+    Such a command specifies its own directories, which may belong to root.
+    """
+    arguments = ["agent", f"-config-file={OFFICIAL_DEFAULTS}", *given, *_local_config_flags(host)]
+    return StartPlan(_pyconsul_command(arguments, host), local_config_path=_local_config_path(host))
+
+
+def _plan_agent(
+    image_flags: Sequence[str], given: Sequence[str], host: Host, *, config_dir: str, data_dir: str
+) -> StartPlan:
+    """Plan an agent in the image's directories. The user's flags come last, so that they take precedence."""
+    command = _pyconsul_command(["agent", *image_flags, *given], host)
+    plan = StartPlan(command, data_dir=data_dir, local_config_path=_local_config_path(host))
+    plan = _drop_privileges(plan, host, owned_dirs=(data_dir, config_dir))
+    is_bare = not (given or plan.local_config_path or _has_user_config(config_dir, host))
+    return plan.with_warning(other_image_warning(given, host.environ, is_bare=is_bare))
+
+
+def _named_config_texts(given: Sequence[str], host: Host) -> Iterator[str]:
+    """Yield the contents of the files selected by -config-dir and -config-file. Both accept a file or a directory."""
+    for path in (*flag_values(given, "config-dir"), *flag_values(given, "config-file")):
+        yield from host.config_texts(path).values()
+        directory, name = os.path.split(path)
+        yield host.config_texts(directory).get(name, "")
+
+
+def _local_config_path(host: Host) -> str | None:
+    """Return the path to write CONSUL_LOCAL_CONFIG to, or None if that variable is empty."""
+    text = host.environ.get("CONSUL_LOCAL_CONFIG", "").strip()
+    if not text:
+        return None
+    extension = "json" if text.startswith("{") else "hcl"
+    return f"{SCRATCH}/pyconsul-local.{extension}"
+
+
+def _local_config_flags(host: Host) -> list[str]:
+    path = _local_config_path(host)
+    return [f"-config-file={path}"] if path else []
+
+
+def _interface_flags(host: Host) -> Iterator[str]:
+    if interface := host.environ.get("CONSUL_BIND_INTERFACE"):
+        yield f"-bind={host.interface_address(interface)}"
+    if interface := host.environ.get("CONSUL_CLIENT_INTERFACE"):
+        yield f"-client={host.interface_address(interface)}"
+
+
+def _recursor_flags(host: Host, *, default: str) -> list[str]:
+    text = host.environ.get("PYCONSUL_RECURSORS") or default
+    return [f"-recursor={address}" for address in text.replace(",", " ").split() if address != "none"]
+
+
+def _drop_privileges(plan: StartPlan, host: Host, *, owned_dirs: Sequence[str]) -> StartPlan:
+    """Make the plan run as PYCONSUL_RUN_AS, if we are root and can switch users."""
+    name = host.environ.get("PYCONSUL_RUN_AS") or "pyconsul"
+    if host.uid != 0 or name == "root":
+        return plan
+    uid, gid = host.user(name)
+    if not (host.capabilities & SETUID and host.capabilities & SETGID):
+        return plan.with_warning(
+            f"not permitted to become {name}, running as root: use --user {uid}, or grant SETUID, SETGID and CHOWN"
+        )
+
+    # Keep the container's groups (--group-add, or fsGroup in Kubernetes), which may own its volumes, but not root's.
+    groups = {gid} | (host.groups - {0})
+    if (docker_group := host.socket_group(DOCKER_SOCKET)) is not None:
+        groups.add(docker_group)
+    user = User(uid, gid, sorted(groups))
+
+    setpriv = ["setpriv", f"--reuid={uid}", f"--regid={gid}", f"--groups={','.join(map(str, user.groups))}"]
+    if host.capabilities & NET_BIND_SERVICE:
+        # Unlike a file capability, an ambient one works with no-new-privileges and needs no copy of the interpreter.
+        setpriv += ["--inh-caps=-all,+net_bind_service", "--ambient-caps=-all,+net_bind_service"]
+    if host.environ.get("CONSUL_DISABLE_PERM_MGMT"):
+        owned_dirs = ()
+    # The init process runs as the agent's user: without CAP_KILL, even root cannot signal another user's process.
+    return replace(plan, command=[*setpriv, *plan.command], user=user, owned_dirs=owned_dirs)
