@@ -8,17 +8,23 @@ on:
 permissions:
   contents: read
 
+# These jobs need only what the runner's image has: Python 3.12, Docker with Compose, curl and dig
+# (images/ubuntu/Ubuntu2404-Readme.md in actions/runner-images). The rest of .ci/run needs Debian and micromamba.
 jobs:
-  test:
+  quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # the upgrade tests check out earlier releases
           persist-credentials: false
-      - name: Pull the Dockerfile's base image
-        run: docker pull "$(sed -n 's/^ARG BASE_IMAGE=//p' Dockerfile)"
-      # Root installs the programs that the tests need, and gives each test process its own network namespace.
-      - name: Run the tests
-        run: sudo bash .ci/run
+      - run: scripts/test
+
+  containers:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: scripts/test -m "docker and not long" conformance/containers conformance/example
