@@ -422,18 +422,18 @@ def _dispatch(context: Context, argv: list[str], program: str) -> int:
         argv = [*topic.split(), "-help"]
     name, remaining_args = _find_command(argv)
     if not name:
-        context.err.write(_top_usage(program).removesuffix("\n") + _unknown_command_message(program, "", argv))
+        context.err.write(_missing_command_message(_top_usage(program).removesuffix("\n"), program, "", argv))
         return 127
     entry = COMMANDS[name]
     if entry.old_form and remaining_args and remaining_args[0].replace("--", "-", 1).startswith(entry.old_form[1]):
         entry = Entry(entry.synopsis, entry.old_form[0])
     if not entry.target:
-        is_help_request = bool(remaining_args) and remaining_args[0] in HELP_FLAGS
-        text = _group_usage(program, name, entry)
-        (context.out if is_help_request else context.err).write(
-            text if is_help_request else text + _unknown_command_message(program, name, remaining_args)
-        )
-        return 0 if is_help_request else 1
+        usage = _group_usage(program, name, entry)
+        if remaining_args and remaining_args[0] in HELP_FLAGS:
+            context.out.write(usage)
+            return 0
+        context.err.write(_missing_command_message(usage, program, name, remaining_args))
+        return 1
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
@@ -493,14 +493,26 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
 
 def _print_advice(context: Context, name: str) -> None:
     """Say what to do if a failed command's last request lacked an agent, a leader or a token."""
-    # compat: Consul prints only the error. A denial is routine in scripts, so they see only what Consul prints.
+    # compat: Consul prints only the error.
     if context.contact.has_failed:
         context.print_error(NO_AGENT_ADVICE)
     elif context.contact.lacks_leader:
         context.print_error(NO_LEADER_ADVICE)
-    elif context.contact.lacks_token and context.err.isatty() and name not in EXPLAIN_A_MISSING_TOKEN:
-        from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
+    elif context.contact.lacks_token and name not in EXPLAIN_A_MISSING_TOKEN:
+        _print_token_advice(context)
 
+
+def _print_token_advice(context: Context) -> None:
+    """Say how to pass a token. The command does not use admin.token itself: that would give scripts full access."""
+    from pyconsul_agent.cli.listings import ANONYMOUS_ADVICE
+    from pyconsul_agent.cli.recovery_token import local_admin_token_file
+
+    if path := local_admin_token_file(context.api()):
+        context.print_error(
+            f"No token was given. To use this server's management token, pass -token-file={path} or set "
+            "CONSUL_HTTP_TOKEN_FILE."
+        )
+    elif context.err.isatty():  # a denial is routine in scripts, so they see only what Consul prints
         context.print_error(ANONYMOUS_ADVICE)
 
 
@@ -533,16 +545,17 @@ def _list_subcommands(group: str) -> list[str]:
     return sorted(name for name in COMMANDS if name.startswith(prefix) and " " not in name.removeprefix(prefix))
 
 
-def _unknown_command_message(program: str, group: str, argv: Sequence[str]) -> str:
-    """Return the message about an unknown command, which is printed after the command list."""
+def _missing_command_message(usage: str, program: str, group: str, argv: Sequence[str]) -> str:
+    """Return the whole usage if no command was given, or else its first line and the names of similar commands."""
     if not argv:
-        return ""
+        return usage
     from difflib import get_close_matches
 
     suggestions = get_close_matches(argv[0], [name.split()[-1] for name in _list_subcommands(group)])
-    hint = f" Did you mean {' or '.join(suggestions)}?" if suggestions else ""
-    command_text = without_join_tokens(" ".join([program, *group.split(), argv[0]]))
-    return f"\nThere is no command {quote(command_text)}.{hint}\n"
+    parent = f"{program} {group}".strip()
+    hint = f"Did you mean {' or '.join(suggestions)}?" if suggestions else f"`{parent} -help` lists the commands."
+    command_text = without_join_tokens(f"{parent} {argv[0]}")
+    return f"{usage.splitlines()[0]}\n\nThere is no command {quote(command_text)}. {hint}\n"
 
 
 def _top_usage(program: str) -> str:

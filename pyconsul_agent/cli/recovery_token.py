@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -38,6 +39,14 @@ def admin_client(context: Context) -> API:
     if problems and not api.connection.token:
         context.print_error(f"Warning: {problems[0]}")
     return api
+
+
+def local_admin_token_file(api: API) -> Path | None:
+    """Return this machine's admin.token, if the user can read it and the client talks to this machine."""
+    if not _is_local_agent(api):
+        return None
+    paths = (Path(data_dir, "admin.token") for data_dir in DEFAULT_DATA_DIRS)
+    return next((path for path in paths if os.access(path, os.R_OK)), None)
 
 
 def recovery_clients(context: Context) -> list[API]:

@@ -101,3 +101,21 @@ def test_denied_restore_is_explained_without_a_terminal(token, advice):
     _, _, err, _ = run_command(arguments, lambda *_: (403, b"Permission denied"), CONSUL_HTTP_TOKEN=token)
     assert err.startswith("Error restoring snapshot: Unexpected response code: 403 (Permission denied)\n")
     assert advice in err
+
+
+def test_denied_write_on_an_enrolled_server_names_the_token_file(tmp_path, monkeypatch):
+    (tmp_path / "admin.token").write_text("secret")
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_DATA_DIRS", (str(tmp_path),))
+    code, _, err, requests = run_command(["kv", "put", "a", "b"], lambda *_: (403, b"Permission denied"))
+    assert (code, len(requests)) == (1, 1)
+    assert f"pass -token-file={tmp_path}/admin.token" in err
+
+
+@pytest.mark.parametrize(
+    ("command", "hint"),
+    [("memberz", "Did you mean members?"), ("kv imprt", "Did you mean import?"), ("zzz", "-help` lists the commands.")],
+)
+def test_unknown_command_prints_a_hint_instead_of_all_commands(command, hint):
+    _, _, err, _ = run_command(command.split())
+    assert len(err.splitlines()) == 3
+    assert err.endswith(f"{hint}\n")
