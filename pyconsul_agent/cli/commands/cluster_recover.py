@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Sequence
-from datetime import UTC, datetime
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.recover import (
     UNDONE_REMOVALS_NOTICE,
     ask_confirmation,
     become_directory_owner,
+    describe_extent,
     warnings_log,
 )
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
@@ -29,7 +29,7 @@ from pyconsul_agent.ops.cluster.recovery.plan import Plan
 from pyconsul_agent.ops.cluster.recovery.states import ClusterState
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import CLIENT, MachineProgress
-from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+from pyconsul_agent.structs.recovery import ServerReport
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 
@@ -110,8 +110,8 @@ def _show_servers(context: Context, plan: Plan) -> None:
             report.name,
             report.address or "-",
             _describe_state(report),
-            _describe_extent(report.log),
-            _describe_extent(report.backup),
+            describe_extent(report.log),
+            describe_extent(report.backup),
         ]
         for report in plan.reports
     ]
@@ -133,7 +133,7 @@ def _retirement_hint(plan: Plan, address: str) -> str:
     copies = [copy for report in plan.reports for copy in (report.log, report.backup)]
     if copies_with_voter := [copy for copy in copies if any(voter.address == address for voter in copy.voters)]:
         newest_copy = max(copies_with_voter, key=lambda copy: copy.position)
-        return f"It was a voter at {_describe_extent(newest_copy)}. {hint} since then."
+        return f"It was a voter at {describe_extent(newest_copy)}. {hint} since then."
     if any(report.log.voters for report in plan.reports):
         return f"No readable log has that address as a voter. {hint}."
     return f"{hint}."
@@ -144,14 +144,6 @@ def _describe_state(report: ServerReport) -> str:
         return "has a leader"
     log = "intact log" if report.is_complete else "damaged log" if report.reached else "no log"
     return f"stopped, {log}" if report.is_stopped else log
-
-
-def _describe_extent(data_copy: DataCopy) -> str:
-    if not data_copy.index:
-        return "-"
-    if not data_copy.written_s:
-        return f"index {data_copy.index}"
-    return f"index {data_copy.index} ({datetime.fromtimestamp(data_copy.written_s, UTC):%Y-%m-%d %H:%M:%S} UTC)"
 
 
 def _show_plan(context: Context, plan: Plan) -> None:
@@ -169,7 +161,7 @@ def _show_plan(context: Context, plan: Plan) -> None:
         context.print_line("Lost: all writes that only the earlier servers have.")
     else:
         context.print_line(f"Plan: continue from {plan.source.path} on {name}, which becomes the only voter.")
-        context.print_line(f"Kept: all writes up to {_describe_extent(plan.source)}.")
+        context.print_line(f"Kept: all writes up to {describe_extent(plan.source)}.")
         context.print_line(_describe_loss(plan))
     if plan.source.is_backup:
         context.print_line(
@@ -191,7 +183,7 @@ def _describe_loss(plan: Plan) -> str:
     if plan.is_latest:
         return "Lost: no write that a reachable server is known to have had."
     if not plan.lost_entries:
-        return f"Lost: all writes after {_describe_extent(plan.source)}. Their number is unknown."
+        return f"Lost: all writes after {describe_extent(plan.source)}. Their number is unknown."
     entries = "entry" if plan.lost_entries == 1 else "entries"
     return f"Lost: all later writes, at least {plan.lost_entries} log {entries}."
 

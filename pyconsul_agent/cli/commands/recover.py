@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
@@ -14,6 +15,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
+from pyconsul_agent.structs.recovery import DataCopy
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 UNDONE_REMOVALS_NOTICE = (
@@ -57,12 +59,15 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     _show_survivors(context, survivors, best_survivor, compared_all=not other_peers)
     if refusal := _refusal_reason(survivors, best_survivor, other_peers):
         return context.print_error(refusal)
-    lost_servers = [
-        f"{address} ({name})"
-        for name, address in best_survivor.voters.items()
-        if name not in other_peers and all(name != candidate.node_id for candidate in survivors)
-    ]
+    servers = {survivor.node_id: survivor.address for survivor in survivors} | dict(other_peers)
+    if refusal := _address_problem(servers):
+        return context.print_error(refusal)
+    lost_servers = [f"{address} ({name})" for name, address in best_survivor.voters.items() if name not in servers]
     context.print_line(f"\nLost servers: {', '.join(lost_servers) or 'none'}. Data stored only on them is lost.")
+    context.print_line(f"Kept: all writes up to {describe_extent(best_survivor.log)}, from {best_survivor.data_dir}.")
+    if best_survivor.node_id not in best_survivor.voters:
+        context.print_line("That server had left or had no vote, so the cluster may have accepted later writes.")
+        context.print_line("Continue only if the lost servers are gone for good. Otherwise, just start them.")
     if best_survivor.is_enrolled:
         context.print_line(UNDONE_REMOVALS_NOTICE)
         context.print_line("If they come back, start them one at a time: together they could form a second cluster.")
@@ -74,7 +79,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     )
     if not context.on("yes") and not ask_confirmation(context):
         return context.print_error("Nothing was changed")
-    servers = {**{candidate.node_id: candidate.address for candidate in survivors}, **other_peers}
     for candidate in survivors:
         try:
             with become_directory_owner(candidate.data_dir):
@@ -149,16 +153,13 @@ def _refusal_reason(
         return "Two of these directories have the same node ID, so one is a copy. Specify only the one that ran last"
     if empty_dirs := [candidate.data_dir for candidate in survivors if candidate.reached and not candidate.last_index]:
         return f"No part of the log is readable in {', '.join(empty_dirs)}. Use another server, or restore a backup"
-    if non_voter_dirs := [candidate.data_dir for candidate in survivors if not candidate.address]:
-        return (
-            f"These servers were never voters, or have been removed: {', '.join(non_voter_dirs)}. Omit them; "
-            "they can join as new servers"
-        )
+    if new_dirs := [candidate.data_dir for candidate in survivors if not candidate.last_index]:
+        return f"These servers have no data: {', '.join(new_dirs)}. Omit them; they can join as new servers"
     for name, address in other_servers.items():
-        if all(name not in candidate.voters for candidate in survivors):
+        if name not in names and all(name not in candidate.addresses for candidate in survivors):
             return (
-                f"-peer {name} is not a voter according to these directories. "
-                f"Known voters: {', '.join(best_survivor.voters)}"
+                f"-peer {name} is not a server according to these directories. "
+                f"Known servers: {', '.join(best_survivor.addresses)}"
             )
         if not _is_address(address):
             return f'-peer {name}: "{address}" is not of the form IP:port'
@@ -172,6 +173,27 @@ def _refusal_reason(
             "and nothing is lost"
         )
     return None
+
+
+def _address_problem(servers: Mapping[str, str]) -> str | None:
+    """Return why these addresses, by ID, cannot form a Raft configuration, or None."""
+    addresses = list(servers.values())
+    for name, address in servers.items():
+        advice = f"Give its next address with -peer={name}=IP:port"
+        if not address:
+            return f"The address of {name} is not recorded. {advice}"
+        if addresses.count(address) > 1:  # a container can inherit the address of one that left
+            return f"Another server has the last address of {name}, {address}. {advice}"
+    return None
+
+
+def describe_extent(data_copy: DataCopy) -> str:
+    """Return the index and the time at which a log or backup ends."""
+    if not data_copy.index:
+        return "-"
+    if not data_copy.written_s:
+        return f"index {data_copy.index}"
+    return f"index {data_copy.index} ({datetime.fromtimestamp(data_copy.written_s, UTC):%Y-%m-%d %H:%M:%S} UTC)"
 
 
 def _is_address(text: str) -> bool:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from pyconsul_agent.raft.messages import configuration_in
+from pyconsul_agent.raft.quorum import servers_of
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.raft import Configuration, LogEntry, SnapshotMeta
 
@@ -13,6 +14,8 @@ class LogCopy(Record, kw_only=True):
     """A snapshot, if any, and the intact entries that follow it without a gap."""
 
     directory: str
+    addresses: Mapping[str, str]
+    """The last address of each server in any configuration of this copy, by ID. It includes servers that left."""
     term: int = 0
     index: int = 0
     written_s: int = 0
@@ -45,14 +48,17 @@ def describe(
     base = snapshot or SnapshotMeta()
     term, index, written_unix_s = base.term, base.index, 0
     configuration, configuration_index = base.configuration, base.configuration_index
+    addresses = {server.id: server.address for server in servers_of(configuration)}
     for entry in entries():
         term, index = entry.term, entry.index
         if not entry.appended_at.is_zero:
             written_unix_s = entry.appended_at.unix_seconds
         if (new_configuration := configuration_in(entry)) is not None:
             configuration, configuration_index = new_configuration, index
+            addresses.update((server.id, server.address) for server in servers_of(configuration))
     return LogCopy(
         directory=directory,
+        addresses=addresses,
         term=term,
         index=index,
         written_s=written_unix_s,

@@ -13,16 +13,26 @@ from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.server.recovery import recover_if_requested
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server
-from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire import known_servers, msgpack
 from tests.support.loops import run_async
 from tests.support.raft_cluster import Recorder
 
 IDS = [f"{n}{n}{n}{n}{n}{n}{n}{n}-0000-0000-0000-000000000000" for n in range(1, 8)]
 SEVEN = Configuration(servers=tuple(Server(id=name, address=f"10.0.0.{n}:8300") for n, name in enumerate(IDS, 1)))
 FIVE = Configuration(servers=SEVEN.servers[:5])
+TWO = Configuration(servers=SEVEN.servers[:2])
+ONE = Configuration(servers=SEVEN.servers[:1])
 
 
-def server(folder: Path, number: int, *, term: int, index: int, among: Configuration = FIVE) -> str:
+def server(
+    folder: Path,
+    number: int,
+    *,
+    term: int,
+    index: int,
+    among: Configuration = FIVE,
+    ends_with: Configuration | None = None,
+) -> str:
     """The data directory of a stopped server, with a log up to there."""
     path = folder / f"s{number}"
     (path / "raft").mkdir(parents=True)
@@ -37,6 +47,8 @@ def server(folder: Path, number: int, *, term: int, index: int, among: Configura
         await storage.load()
         first = LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=msgpack.encode(among))
         rest = [LogEntry(index=n, term=term, type=EntryType.NOOP) for n in range(2, index + 1)]
+        if ends_with is not None:
+            rest[-1] = LogEntry(index=index, term=term, type=EntryType.CONFIGURATION, data=msgpack.encode(ends_with))
         await storage.commit(hard_state=HardState(term=term), entries=[first, *rest])
         await storage.close()
         await env.blocking.close()
@@ -133,6 +145,49 @@ def test_recover_refuses_when_survivors_form_quorum(tmp_path):
     assert not (Path(paths[0]) / "raft" / "peers.json").exists()
 
 
+def requested_addresses(path):
+    return [row["address"] for row in json.loads(Path(path, "raft/peers.json").read_bytes())]
+
+
+def test_servers_that_left_are_recovered_from_the_newest_copy(tmp_path):
+    older = server(tmp_path, 3, term=3, index=7, ends_with=TWO)
+    newer = server(tmp_path, 2, term=3, index=9, ends_with=ONE)
+    code, out, err = recover("-yes", older, newer)
+    assert (code, err) == (0, "")
+    assert f"Lost servers: 10.0.0.1:8300 ({IDS[0]})." in out
+    assert f"Kept: all writes up to index 9, from {newer}." in out
+    assert "may have accepted later writes" in out
+    assert requested_addresses(older) == requested_addresses(newer) == ["10.0.0.2:8300", "10.0.0.3:8300"]
+
+
+def test_peer_may_be_a_server_that_left(tmp_path):
+    path = server(tmp_path, 2, term=3, index=9, ends_with=ONE)
+    recover("-yes", f"-peer={IDS[2]}=10.0.0.3:8300", path)
+    assert requested_addresses(path) == ["10.0.0.2:8300", "10.0.0.3:8300"]
+
+
+def test_server_that_left_is_not_recovered_next_to_the_last_voter(tmp_path):
+    paths = [server(tmp_path, number, term=3, index=9, ends_with=ONE) for number in (2, 1)]
+    assert "1 of 1 voters are left, which is a quorum" in recover("-yes", *paths)[2]
+
+
+def test_address_that_the_log_lacks_comes_from_gossip(tmp_path):
+    path = server(tmp_path, 2, term=3, index=9, among=ONE)
+    own_row = known_servers.KnownServer(IDS[1], "s2", "10.0.0.22:8301")
+    Path(path, "serf").mkdir()
+    Path(path, "serf/servers.json").write_bytes(known_servers.encode([own_row], left=True))
+    recover("-yes", path)
+    assert requested_addresses(path) == ["10.0.0.22:8300"]
+
+
+def test_operator_supplies_an_address_that_is_unknown_or_taken(tmp_path):
+    paths = [server(tmp_path, 2, term=3, index=9, among=ONE), server(tmp_path, 3, term=3, index=7, ends_with=TWO)]
+    assert f"is not recorded. Give its next address with -peer={IDS[1]}=" in recover("-yes", *paths)[2]
+    assert "Another server has the last address" in recover("-yes", f"-peer={IDS[1]}=10.0.0.3:8300", *paths)[2]
+    recover("-yes", f"-peer={IDS[1]}=10.0.0.9:8300", *paths)
+    assert requested_addresses(paths[0]) == ["10.0.0.9:8300", "10.0.0.3:8300"]
+
+
 def test_copied_directory_is_rejected(tmp_path):
     paths = [server(tmp_path / name, 1, term=3, index=9) for name in ("a", "b")]
     code, _, err = recover("-yes", *paths)
@@ -162,7 +217,7 @@ def test_non_server_or_locked_directory_is_rejected(tmp_path):
     [
         (
             "s2=10.0.0.2:8300",
-            f"-peer s2 is not a voter according to these directories. Known voters: {IDS[0]}, {IDS[1]}",
+            f"-peer s2 is not a server according to these directories. Known servers: {IDS[0]}, {IDS[1]}",
         ),
         (f"{IDS[1]}=10.0.0.2", '"10.0.0.2" is not of the form IP:port'),
     ],

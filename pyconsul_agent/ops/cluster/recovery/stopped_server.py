@@ -10,16 +10,18 @@ import json
 from collections.abc import Collection, Mapping, Sequence
 
 from pyconsul_agent.agent.persist import LOCK_FILE, lock_data_dir
-from pyconsul_agent.config.options import IDENTITY_FILE
-from pyconsul_agent.env.base import Env
+from pyconsul_agent.config.options import IDENTITY_FILE, Ports
+from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.errors import ConfigError, DecodeError
+from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.ops.cluster.recovery import recoverable_data, rules
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, LOG_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.enrollment import Identity
-from pyconsul_agent.structs.raft import Suffrage
+from pyconsul_agent.structs.raft import Server, Suffrage
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
+from pyconsul_agent.wire import known_servers
 
 
 class Survivor(Record):
@@ -30,6 +32,8 @@ class Survivor(Record):
     last_term: int
     last_index: int
     voters: Mapping[str, str]
+    addresses: Mapping[str, str]
+    """The last Raft address of each server that this one knows, by ID. It includes servers that left."""
     recovering: bool
     """Whether the server has already applied a recovery request, and has had no leader since."""
     is_enrolled: bool
@@ -41,8 +45,8 @@ class Survivor(Record):
 
     @property
     def address(self) -> str:
-        """This server's last Raft address, or "" if it was not a voter."""
-        return self.voters.get(self.node_id, "")
+        """This server's last Raft address, or "" if the directory does not record it."""
+        return self.addresses.get(self.node_id, "")
 
     @property
     def progress(self) -> tuple[int, int]:
@@ -70,12 +74,35 @@ async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
         last_term=log_data.best.term,
         last_index=log_data.best.index,
         voters={server.id: server.address for server in servers if server.suffrage == Suffrage.VOTER},
+        addresses={**_addresses_from_gossip(files, data_dir, servers, log), **log_data.best.addresses},
         recovering=log_data.is_recovering,
         log=log_data.log,
         is_complete=log_data.is_complete,
         reached=log_data.best.reached,
         is_enrolled=files.exists(f"{data_dir}/{IDENTITY_FILE}"),
     )
+
+
+def _addresses_from_gossip(files: Files, data_dir: str, servers: Sequence[Server], log: Log) -> dict[str, str]:
+    """Return Raft addresses for the servers seen in gossip, because a snapshot forgets the servers that left.
+
+    The file has only gossip ports, so this assumes the Raft port of the first of `servers`. Once a server is running,
+    the others take its address from gossip.
+    """
+    path = f"{data_dir}/serf/servers.json"
+    if not servers or not files.exists(path):
+        return {}
+    try:
+        known = known_servers.decode(files.read(path, bytes_max=known_servers.FILE_BYTES_MAX))
+    except (OSError, DecodeError) as error:
+        log.warn("Cannot read the list of known servers", path=path, error=str(error))
+        return {}
+    _, raft_port = split(servers[0].address, Ports().server)
+    addresses = {}
+    for server in known.servers:
+        host, _ = split(server.address, 0)
+        addresses[server.id] = endpoint(host, int(raft_port))
+    return addresses
 
 
 async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> ServerReport | None:
@@ -96,9 +123,7 @@ async def report(env: Env, data_dir: str, identity: Identity, log: Log) -> Serve
         is_stopped=True,
         is_complete=survivor.is_complete,
         reached=survivor.reached,
-        log=survivor.log
-        if survivor.address
-        else DataCopy(),  # a server that was no voter has no address to recover with
+        log=survivor.log if survivor.address else DataCopy(),  # a recovery request needs an address
     )
 
 
