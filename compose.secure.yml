@@ -5,6 +5,7 @@
 #   docker exec server1 cat /data/admin.token        prints a management token
 #
 # `prepare` generates the secrets once. Each agent receives only its own secret, and needs it only on first start.
+# To replace a lost volume, see docs/guides/containers.md.
 x-agent: &agent
   image: pyconsul
   pull_policy: never
@@ -12,9 +13,12 @@ x-agent: &agent
   stop_grace_period: 15s
   depends_on:
     prepare: {condition: service_completed_successfully}
-x-joining: &joining
-  <<: *agent
   command: [-join-token-file, /secret/token, -retry-join, server1, -retry-join, server2, -retry-join, server3]
+x-server: &server
+  <<: *agent
+  environment:
+    # A stopped server stays a voter, so that any two volumes bring the cluster back.
+    CONSUL_LOCAL_CONFIG: '{"leave_on_terminate": false, "skip_leave_on_interrupt": true}'
 services:
   prepare:
     image: pyconsul
@@ -25,31 +29,44 @@ services:
       - sh
       - -ec
       - |
+        umask 077
         pyconsul cluster prepare -out /founder
-        cp /founder/server.token /servers/token
-        cp /founder/client.token /clients/token
+        echo "$${SERVER_TOKEN:-$$(cat /founder/server.token)}" > /servers/token
+        echo "$${CLIENT_TOKEN:-$$(cat /founder/client.token)}" > /clients/token
+        # If server1 has lost its volume and starts first, only the other volumes show that the cluster exists.
+        if [ -e /server2/enrollment.json ] || [ -e /server3/enrollment.json ]; then
+          cp /servers/token /founder/token
+          echo "-join-token-file /secret/token" > /founder/flags
+        else
+          echo "-init -init-file /secret/init.secret" > /founder/flags
+        fi
         chown -R pyconsul /founder /servers /clients
-    volumes: ["founder:/founder", "servers:/servers", "clients:/clients"]
+    volumes:
+      - founder:/founder
+      - servers:/servers
+      - clients:/clients
+      - secure-server2:/server2:ro
+      - secure-server3:/server3:ro
   server1:
-    <<: *agent
+    <<: *server
     hostname: server1
     container_name: server1
-    command: [-init, -init-file, /secret/init.secret, -retry-join, server2, -retry-join, server3]
+    command: [sh, -ec, "flags=$$(cat /secret/flags); exec start $$flags -retry-join server2 -retry-join server3"]
     # A login link is valid only on the agent that created it, and only a server has admin.token.
     ports: ["${PUBLISH_ON:-127.0.0.1}:8500:8500"]
     volumes: ["secure-server1:/data", "founder:/secret:ro"]
   server2:
-    <<: *joining
+    <<: *server
     hostname: server2
     container_name: server2
     volumes: ["secure-server2:/data", "servers:/secret:ro"]
   server3:
-    <<: *joining
+    <<: *server
     hostname: server3
     container_name: server3
     volumes: ["secure-server3:/data", "servers:/secret:ro"]
   client1:
-    <<: *joining
+    <<: *agent
     hostname: client1
     container_name: client1
     ports:

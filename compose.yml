@@ -10,6 +10,9 @@ x-agent: &agent
   depends_on: [server1]
 x-server: &server
   <<: *agent
+  environment:
+    # A stopped server stays a voter, so that any two volumes bring the cluster back.
+    CONSUL_LOCAL_CONFIG: '{"leave_on_terminate": false, "skip_leave_on_interrupt": true}'
   command: [-server, -bootstrap-expect, "3", -retry-join, server1, -retry-join, server2, -retry-join, server3]
 services:
   server1:
@@ -39,7 +42,9 @@ services:
       - "${PUBLISH_ON:-127.0.0.1}:8500:8500"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/udp"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/tcp"
+    volumes: ["client1:/data"]
 volumes:
   server1:
   server2:
   server3:
+  client1:

@@ -18,7 +18,7 @@ from functools import partial
 import pytest
 
 from conformance.containers.engine import docker
-from tests.support.docker_cleanup import remove_test_objects
+from tests.support.docker_cleanup import COMPOSE_PROJECT, remove_test_objects
 from tests.support.processes import ROOT
 from tests.support.waiting import SLOWNESS, until
 
@@ -139,6 +139,72 @@ def test_secure_compose_ui_login_works_after_plain_compose_run():
             origin, code = re.search(r"^(http://\S+)/ui/#login=(\S+)", output, re.MULTILINE).groups()
             response = run(["curl", "-sS", "-d", code, f"{origin}/v1/internal/ui/login"])
             assert "SecretID" in response.stdout
+
+
+def voters(server: str) -> list[str]:
+    """The names of the voters, according to the leader."""
+    rows = as_admin(server, "operator raft list-peers").splitlines()
+    return sorted(row.split()[0] for row in rows if " true " in row)
+
+
+def revoke_prepared_token() -> None:
+    """Make the servers' prepared join token useless, as it is a day after the first start."""
+    docker("exec", "server2", "sh", "-c", "pyconsul cluster token -revoke $(cat /secret/token)")
+
+
+def enroll_again(compose: list[str], lost: str, survivor: str) -> None:
+    """Run the guide's commands for an enrolled server that has lost its volume."""
+    guide = (ROOT / "docs/guides/containers.md").read_text()
+    (script,) = re.findall(r"```sh\n(.*?)```", guide.partition("## Replacing a lost volume")[2], re.DOTALL)
+    names = {"server1": lost, "server2": survivor}
+    script = re.sub(r"server[12]", lambda match: names[match[0]], script)
+    done = run(["sh", "-ec", script.replace("docker compose -f compose.secure.yml", " ".join(compose))], "")
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("file", ["compose.yml", "compose.secure.yml"])
+def test_compose_cluster_survives_the_loss_of_each_volume(file):
+    servers = ["server1", "server2", "server3"]
+    is_secure = file == "compose.secure.yml"
+    volume_prefix = f"{COMPOSE_PROJECT}_secure-" if is_secure else f"{COMPOSE_PROJECT}_"
+    acknowledged = ""
+
+    def wait_until(read, expected):
+        assert until(lambda: read() == expected, 2 * PATIENCE_S), (read(), run([*compose, "logs", "--tail=30"]).stdout)
+
+    with run_compose(file) as compose:
+        wait_until(partial(voters, "server1"), servers)
+        if is_secure:
+            revoke_prepared_token()
+        for lost, survivor in zip(servers, ["server2", "server3", "server1"], strict=True):
+            assert "Success" in as_admin(lost, f"kv put before/{lost} kept")
+            acknowledged += f"before/{lost}:kept\n"
+            assert run([*compose, "down"]).returncode == 0
+            docker("volume", "rm", volume_prefix + lost)
+
+            # The worst order: the empty server starts first, and finds no sign of its cluster on the network.
+            assert run([*compose, "up", "-d", lost]).returncode == 0
+            wait_until(partial(has_logged, lost, "agent running|Cannot enroll yet"), True)
+            assert not has_logged(lost, "Created a cluster|leadership acquired")
+            assert run([*compose, "up", "-d"]).returncode == 0
+            wait_until(partial(as_admin, survivor, "kv get -recurse before/"), acknowledged)
+
+            if is_secure:
+                enroll_again(compose, lost, survivor)
+            wait_until(partial(as_admin, lost, "kv get -stale -recurse before/"), acknowledged)
+            wait_until(partial(is_voter, lost), True)
+            wait_until(partial(voters, lost), servers)
+
+
+def has_logged(container: str, pattern: str) -> bool:
+    return bool(re.search(pattern, run(["docker", "logs", container]).stdout))
+
+
+def is_voter(server: str) -> bool:
+    """Whether the server votes under its current ID. Its name may also belong to its predecessor."""
+    node_id = docker("exec", server, "cat", "/data/node-id")
+    return bool(re.search(f"{node_id} .* true ", as_admin(server, "operator raft list-peers")))
 
 
 def is_replicated(servers: list[str], value: str) -> bool:

@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import yaml
 
 from conformance.example.backend import IMAGE_CONFIG
@@ -102,3 +103,14 @@ def test_compose_files_share_no_volume():
         yaml.safe_load((ROOT / name).read_text()) for name in ("compose.yml", "compose.secure.yml")
     )
     assert default_compose["volumes"].keys().isdisjoint(secure["volumes"])
+
+
+@pytest.mark.parametrize("file", ["compose.yml", "compose.secure.yml"])
+def test_compose_agents_have_named_volumes_and_servers_do_not_leave(file):
+    compose = yaml.safe_load((ROOT / file).read_text())
+    for name in ("server1", "server2", "server3", "client1"):
+        (mount,) = [mount for mount in compose["services"][name]["volumes"] if mount.endswith(":/data")]
+        assert mount.removesuffix(":/data") in compose["volumes"]
+    for name in ("server1", "server2", "server3"):
+        config = json.loads(compose["services"][name]["environment"]["CONSUL_LOCAL_CONFIG"])
+        assert config == {"leave_on_terminate": False, "skip_leave_on_interrupt": True}
