@@ -172,7 +172,7 @@ ALLOWED: dict[str, set[str]] = {
         "structs",
         "errors",
     },
-    "cli.commands.recover": {"ops", "cli", "env", "telemetry", "errors"},
+    "cli.commands.recover": {"ops", "cli", "env", "telemetry", "structs", "errors"},
 }
 CLUSTER_OPS = {
     "ops.cluster.backup",
@@ -193,6 +193,7 @@ FOLDERS: dict[str, set[str]] = {
     "cli.commands": {"cli", "cli.settings"},
     "cli.settings": {"cli", "cli.commands"},
     "cli.commands.acl": {"cli"},
+    "cli.container": {"cli"},
     "fsm.opaque": {"fsm"},
     "interfaces.dns": set(),
     "interfaces.http": {"interfaces.http.server"},
