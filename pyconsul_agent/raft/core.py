@@ -66,7 +66,7 @@ class Raft:
     """One server's part in the consensus protocol.
 
     Every input takes `now` (monotonic seconds, never smaller than before). After any input call `ready` until it
-    returns None, and arm one timer for the latest `ready.deadline` (or the property `deadline`).
+    returns None, and arm one timer for `deadline`.
     """
 
     def __init__(
@@ -399,9 +399,9 @@ class Raft:
         return entries
 
     def _emit(self, *, flushed: bool = False, **effects: Any) -> Ready:
-        """Build a Ready from `effects` and the pending ticket results, events and deadline."""
+        """Build a Ready from `effects` and the pending ticket results and events."""
         s = self._s
-        result = Ready(answers=tuple(s.answers), events=tuple(s.events), deadline=self.deadline, **effects)
+        result = Ready(answers=tuple(s.answers), events=tuple(s.events), **effects)
         s.before.clear()
         if flushed:
             s.after.clear()

@@ -451,7 +451,7 @@ def on_peer_refused(s: State, server_id: str, now: float) -> None:
     s.quick_tries = QUICK_TRIES  # several followers may split the vote, so retry quickly
     # The other followers must also wait for the lease. Their last contact was before the failure, and at most one
     # heartbeat after ours.
-    leases_expire_at = max(safe, min(now + s.config.read_lease_s, s.lease_bound_until + 2 * replication.HEARTBEAT_S))
+    leases_expire_at = max(safe, min(now + s.config.read_lease_s, s.lease_bound_until + replication.HEARTBEAT_S))
     stagger_rank = sum(server.id < s.me.id for server in s.current_voters() if server.id != server_id)
     s.timer_at = leases_expire_at + LAST_MESSAGE_SKEW_S + stagger_rank * CAMPAIGN_STAGGER_S
     if safe <= now:

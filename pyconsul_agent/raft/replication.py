@@ -3,7 +3,7 @@
 Implements docs/internals/raft.md 4.5 and 4.6; the follower's side is in `follower`.
 
 Each peer has two streams, so heartbeats never queue behind entries. Entries are sent one request at a time until the
-first success, and are then pipelined until an error or rejection. Heartbeats are sent every 50 to 100 ms regardless of
+first success, and are then pipelined until an error or rejection. Heartbeats are sent every 120 ms regardless of
 raft_multiplier. Autopilot considers a server healthy only if it heard from its leader within 200 ms, and the read lease
 is renewed by heartbeat responses. hashicorp/raft achieves the same with a constant trickle of empty appends, which
 pyconsul does not send.
@@ -30,7 +30,8 @@ from pyconsul_agent.structs.raft import (
     RaftResponse,
 )
 
-HEARTBEAT_S = 0.05
+HEARTBEAT_S = 0.12
+"""The interval between rounds of heartbeats. It leaves 30 ms for a round trip before the read lease expires."""
 BACKOFF_BASE_S = 0.01
 BACKOFF_FAILURES_MAX = 12
 
@@ -169,15 +170,21 @@ def _knows_removal(peer: Peer) -> bool:
 def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> None:
     is_due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
     # To confirm leadership, send an extra heartbeat now, unless one was already sent after the `verify` call.
-    newest_sequence = max(peer.heartbeats, default=peer.acknowledged)
-    needs_verification = newest_sequence <= verify_sequence and not peer.heartbeats and peer.heartbeat_failures == 0
+    needs_verification = peer.acknowledged <= verify_sequence and not peer.heartbeats and peer.heartbeat_failures == 0
     if not (is_due or needs_verification):
         return
     sequence = s.request(peer.server, messages.heartbeat(s, with_claim=peer.is_foreign), heartbeat=True)
     peer.heartbeats[sequence] = now
     if needs_verification:
         peer.served_at = now
-    peer.heartbeat_at = now + s.random_timeout(min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10))
+    peer.heartbeat_at = _next_heartbeat_round(s, now)
+
+
+def _next_heartbeat_round(s: State, now: float) -> float:
+    """Return the time of the next round of heartbeats. All peers share it, so that the leader wakes up only once."""
+    if now >= s.heartbeat_round_at:
+        s.heartbeat_round_at = now + min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10)
+    return s.heartbeat_round_at
 
 
 def _flush_entries(s: State, peer: Peer, now: float) -> None:

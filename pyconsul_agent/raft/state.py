@@ -387,6 +387,8 @@ class State(MutableRecord):
     stalled_at: float = float("-inf")
     proposed_in_term: int = 0
     """The last term in which we proposed a log ID."""
+    heartbeat_round_at: float = float("-inf")
+    """When the next round of heartbeats is due."""
     busy_at: float = float("-inf")
     """When several entries or `verify` calls were last waiting for a quorum at the same time."""
     released: int = 0

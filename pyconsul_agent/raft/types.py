@@ -6,7 +6,7 @@ The core (`raft.core.Raft`) is a state machine without clock, disk or network:
     raft.received_reply(sequence, reply, now)  the response to a Request, an error text, or None if it was lost
     raft.peer_reachable(id, now)               that server is reachable again, so end its backoff
     raft.peer_refused(id, now)                 evidence that its process is gone
-    raft.tick(now)                             time has passed; call at `ready.deadline`
+    raft.tick(now)                             time has passed; call at `raft.deadline`
     raft.bootstrap(configuration, now)         first configuration of a new server
     raft.propose(kind, data, now, extensions, appended_at) -> ticket
     raft.change(change, now) -> ticket         membership change
@@ -25,8 +25,8 @@ The driver processes a Ready in this order. First it sends `before_sync`. Then i
 `advance`. This order guarantees that nothing is acknowledged before it is durable.
 
 Call `advance` only for a Ready whose `must_sync` is true. At most one such Ready is outstanding at a time. The input
-methods and `ready` may be called during a disk write. The resulting Ready has only `before_sync`, `answers`, `events`
-and `deadline`, so a heartbeat never waits for the disk. Writes that accumulate during that time form the next
+methods and `ready` may be called during a disk write. The resulting Ready has only `before_sync`, `answers`
+and `events`, so a heartbeat never waits for the disk. Writes that accumulate during that time form the next
 transaction (group commit).
 
 A ticket is resolved in the Ready that delivers its entry, or in a later one, so apply `committed` before handling
@@ -163,8 +163,6 @@ class Ready(Record, eq=False):
     """The newly committed entries to apply, in order. Each entry is delivered exactly once per process."""
     answers: tuple[TicketResult, ...] = ()
     events: tuple[Event, ...] = ()
-    deadline: float | None = None
-    """The latest time at which the driver must call `tick`, in monotonic seconds."""
 
     @property
     def must_sync(self) -> bool:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from pyconsul_agent.env.base import Clock
 
-TIMER_MIN_S = 1e-6
-"""The shortest delay. The core's clock and the event loop's may round differently, and time must advance."""
+RESOLUTION_S = 0.001
+"""uvloop rounds a delay to this. A timer that fired early would be set again and again, so delays are rounded up."""
 
 
 class Alarm:
-    """Calls `ring` once, at the earliest time requested since the previous call."""
+    """Calls `callback` once, at the earliest time requested since the previous call."""
 
     def __init__(self, clock: Clock, callback: Callable[[], None]) -> None:
         self._clock = clock
@@ -29,7 +30,8 @@ class Alarm:
         if self._timer is None or not now < self._due_at <= due_at:
             self.cancel()
             self._due_at = due_at
-            self._timer = asyncio.get_running_loop().call_later(max(due_at - now, TIMER_MIN_S), self._fire)
+            steps = max(math.ceil((due_at - now) / RESOLUTION_S), 1)
+            self._timer = asyncio.get_running_loop().call_later(steps * RESOLUTION_S, self._fire)
 
     def cancel(self) -> None:
         """Cancel the pending call, if any."""

@@ -470,7 +470,8 @@ class Lane(MutableRecord, eq=False):
                 item = self._in_flight.popleft()
                 self._answered = True
                 self._failures = 0
-                self._wake.set()
+                if self._queue:
+                    self._wake.set()
                 self._record_latency(item)
                 self.peers.events.replied(item.request.sequence, response[0] or response[1])
             self._set_reply_timeout()
