@@ -27,7 +27,7 @@ class Broadcasts:
         self._ticket_count = 0
 
     def __len__(self) -> int:
-        return sum(len(queue) for queue in self._queues)
+        return len(self.intents) + len(self.queries) + len(self.events)
 
     def get(self, overhead: int, limit: int, members: int) -> list[bytes]:
         """Return messages to piggyback. Each costs `overhead` plus its length, up to a total of `limit`."""

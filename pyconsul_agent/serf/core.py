@@ -117,6 +117,8 @@ class Serf:
         self._snapshot_recorder: SnapshotRecorder | None = None
         self._reconnector = Reconnector(config, self._table, rng)
         self._schedule = PeriodicSchedule()
+        self._frequent_schedule = PeriodicSchedule()
+        """The tasks with short intervals, which set a deadline only while they have work."""
         self._started_at = 0.0
         if snapshot is not None:
             self._snapshot_recorder = SnapshotRecorder(config, snapshot, snapshot_bytes)
@@ -136,13 +138,12 @@ class Serf:
         intervals_s = {
             "reap": config.reap_interval_s,
             "reconnect": config.reconnect_interval_s,
-            "reconnect soon": config.reconnect_soon_interval_s,
             "leavers": LEAVE_REPEAT_INTERVAL_S,
             "queues": config.queue_check_interval_s,
         }
-        if self._snapshot_recorder is not None:
-            intervals_s["snapshot"] = config.snapshot_interval_s
         self._schedule.start(intervals_s, now)
+        short_intervals_s = {"reconnect soon": config.reconnect_soon_interval_s, "snapshot": config.snapshot_interval_s}
+        self._frequent_schedule.start(short_intervals_s, now)
 
     def take(self) -> list[SerfEffect]:
         """Return the effects since the last call, in order."""
@@ -155,9 +156,14 @@ class Serf:
         self._effects.clear()
         return effects
 
-    def next_deadline(self) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         """Return when `tick` must next be called, or None before `start`."""
         deadline = self._schedule.next_due_at
+        if deadline is not None:
+            if self._table.failed or self._table.lost:
+                deadline = min(deadline, self._frequent_schedule.next_round_at("reconnect soon", now))
+            if self._snapshot_recorder is not None and self._snapshot_recorder.is_behind(*self._last_clock_times()):
+                deadline = min(deadline, self._frequent_schedule.next_round_at("snapshot", now))
         flush_deadline = self._coalescer.next_deadline() if self._coalescer.is_on else None
         if flush_deadline is not None:
             deadline = flush_deadline if deadline is None else min(deadline, flush_deadline)
@@ -171,9 +177,6 @@ class Serf:
     def tick(self, now: float) -> None:
         """Run the tasks that are due: reaping, reconnects, pruning, timeouts and snapshot flushes."""
         self._now = now
-        deadline = self.next_deadline()
-        if deadline is None or now < deadline:
-            return
         self._table.prune_due(now)
         self._queries.expire(now)
         is_due = self._schedule.take_due
@@ -183,14 +186,14 @@ class Serf:
                 self._table.lost.clear()
         if is_due("reconnect", now) and self.state is SerfState.ALIVE:
             self._effects += self._reconnector.reconnect_any()
-        if is_due("reconnect soon", now) and self.state is SerfState.ALIVE:
+        if self._frequent_schedule.take_due("reconnect soon", now) and self.state is SerfState.ALIVE:
             self._effects += self._reconnector.reconnect_recent(now)
         if is_due("leavers", now):
             self._intents.repeat_leave_intents()
         if is_due("queues", now):
             self._effects += self._broadcasts.check_depth(len(self._table.records))
         self._effects += self._broadcasts.expired(now)
-        if is_due("snapshot", now):
+        if self._frequent_schedule.take_due("snapshot", now):
             self.flush_snapshot()
 
     def handle(self, effect: Effect, now: float) -> None:
@@ -381,11 +384,13 @@ class Serf:
         if self._snapshot_recorder is None:
             return
         self._collect_effects()
-        clocks = (self._table.clock, self._events.clock, self._queries.clock)
-        self._snapshot_recorder.clocks(*(clock.time - 1 for clock in clocks))
+        self._snapshot_recorder.clocks(*self._last_clock_times())
         write = self._snapshot_recorder.flush()
         if write is not None:
             self._effects.append(write)
+
+    def _last_clock_times(self) -> tuple[int, int, int]:
+        return self._table.clock.time - 1, self._events.clock.time - 1, self._queries.clock.time - 1
 
     def _ping_complete(self, node: Node, rtt_s: float, payload: bytes) -> None:
         if not payload:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from pyconsul_agent.swim.timing import next_round_at
+
 
 class PeriodicSchedule:
     """The due times of periodic tasks. A late run delays the next one, so runs are always a full interval apart."""
@@ -19,6 +21,10 @@ class PeriodicSchedule:
         self._intervals_s = dict(intervals_s)
         self._due_times = {name: now + interval_s for name, interval_s in intervals_s.items()}
         self.next_due_at = min(self._due_times.values(), default=None)
+
+    def next_round_at(self, task_name: str, now: float) -> float:
+        """Return when to run a task that may have skipped rounds for lack of work."""
+        return next_round_at(self._due_times[task_name], self._intervals_s[task_name], now)
 
     def take_due(self, task_name: str, now: float) -> bool:
         """Return whether a task is due, and if so schedule its next run. An unknown task is never due."""

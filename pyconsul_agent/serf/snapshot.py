@@ -86,6 +86,11 @@ class SnapshotRecorder:
             self._query_clock = query
             self._pending_lines.append(query_clock_line(query))
 
+    def is_behind(self, member: int, event: int, query: int) -> bool:
+        """Return whether there is anything to write, given the current clocks."""
+        has_advanced = member > self._clock or event > self._event_clock or query > self._query_clock
+        return bool(self._pending_lines) or (has_advanced and not self._has_left)
+
     def leave(self) -> None:
         """Record a deliberate leave, and stop recording."""
         if self._has_left:

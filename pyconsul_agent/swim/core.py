@@ -33,7 +33,7 @@ from pyconsul_agent.swim.members import Membership, alive_message
 from pyconsul_agent.swim.probe import Prober, ack_address
 from pyconsul_agent.swim.send import USER_MESSAGE_TYPE, Sender
 from pyconsul_agent.swim.streams import OpenedStream, Streams
-from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, push_pull_interval_ns
+from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, next_round_at, push_pull_interval_ns
 from pyconsul_agent.wire.gossip import (
     Ack,
     Address,
@@ -140,9 +140,11 @@ class Swim:
         self._effects.clear()
         return effects
 
-    def next_deadline(self) -> float | None:
+    def next_deadline(self, now: float) -> float | None:
         """Return the time by which `tick` must be called, or None before `start`."""
-        deadline = self._next_gossip_at
+        deadline = None
+        if self._next_gossip_at is not None and self._needs_rounds():
+            deadline = next_round_at(self._next_gossip_at, self._config.gossip_interval_s, now)
         for time in (
             self._next_push_pull_at,
             self._prober.next_deadline(),
@@ -153,6 +155,15 @@ class Swim:
             if time is not None and (deadline is None or time < deadline):
                 deadline = time
         return deadline
+
+    def _needs_rounds(self) -> bool:
+        """Return whether gossip rounds must run. An idle pool skips them, and wakes up only for its probes.
+
+        Rounds also run during a probe or a suspicion, because a late round reveals that this process has stalled.
+        """
+        if self._prober.is_waiting or self._broadcast_deadlines or self._members.next_deadline() is not None:
+            return True
+        return len(self._members) > 1 and (self._sender.may_have_broadcasts() or self._introductions.is_pending)
 
     def tick(self, now: float) -> None:
         """Run the tasks that are due: probes, suspicion timeouts, gossip and push/pull."""

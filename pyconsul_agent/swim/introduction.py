@@ -31,6 +31,11 @@ class Introductions:
         self._notified_names: set[str] = set()
         """The members notified in the current pass (there are two). Empty once the announcement is complete."""
 
+    @property
+    def is_pending(self) -> bool:
+        """Whether the current incarnation has not been fully announced."""
+        return self._steps_left > 0 or self._incarnation != self._members.local.incarnation
+
     def step(self) -> None:
         """Notify a few members, once per gossip interval. Dead members are included, since they may be alive."""
         members = self._members

@@ -127,6 +127,11 @@ class Prober:
         """Schedule the first probe for time `at`, and another one every interval after that."""
         self._next_probe_at = at
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a probe is waiting for its ack."""
+        return bool(self._probes)
+
     def next_deadline(self) -> float | None:
         """Return when `tick` next has work to do."""
         deadline = self._next_probe_at if self._periodic_probe_key is None else None

@@ -70,3 +70,10 @@ def extra_pings(node_count: int, limit: int) -> int:
         ),
         limit,
     )
+
+
+def next_round_at(due_at: float, interval_s: float, now: float) -> float:
+    """Return when a periodic task runs next, if it has skipped the rounds since `due_at` for lack of work."""
+    if due_at >= now:
+        return due_at
+    return now + (due_at - now) % interval_s

@@ -167,7 +167,7 @@ class GossipDriver:
         except Exception as error:  # no input from a peer may stop the pool
             peers = sorted({endpoint(*source) for _, source in unpacked_packets})[:8]
             self._log.error("gossip: error while handling packets", from_=peers, error=repr(error))
-            self._set_timer()
+            self._set_timer(now)
 
     def _answer_stream(self, message: StreamMessage, peer: Address) -> bytes | None:
         now = self._env.clock.monotonic()
@@ -267,7 +267,7 @@ class GossipDriver:
                 raise AssertionError("gossip effects are stuck in an endless loop")
         finally:
             self._is_performing_effects = False
-        self._set_timer()
+        self._set_timer(now)
 
     def _perform_effect(self, effect: Effect, now: float) -> None:
         match effect:
@@ -345,15 +345,15 @@ class GossipDriver:
         else:
             getattr(self._log, line.level.value)(line.message, **pairs)
 
-    def _set_timer(self) -> None:
+    def _set_timer(self, now: float) -> None:
         if self._is_stopped:
             return
-        deadlines = [
-            deadline for deadline in (self.swim.next_deadline(), self.serf.next_deadline()) if deadline is not None
-        ]
-        if not deadlines:
-            return
-        self._arm(min(deadlines))
+        if self._timer is not None and self._timer_due_at <= now:
+            return  # it is about to fire, and replacing it would skip the round that is due
+        deadlines = (self.swim.next_deadline(now), self.serf.next_deadline(now))
+        due_times = [deadline for deadline in deadlines if deadline is not None]
+        if due_times:
+            self._arm(min(due_times))
 
     def _arm(self, due_at: float) -> None:
         if self._timer is not None:

@@ -29,6 +29,8 @@ from pyconsul_agent.wire.gossip_stream import error_reply
 WRONG_KEYS_MAX = 8
 WRONG_KEY_TTL_S = 70.0
 """How long a wrong key is remembered: long enough for two attempts by an agent that is trying to join."""
+COMPRESS_BYTES_MIN = 12 * 1024
+"""A smaller message fits in TCP's initial window, so compression would cost milliseconds and save no round trip."""
 READ_BYTES = 64 * 1024
 OUTGOING_STREAMS_MAX = 128
 """The maximum number of concurrent outgoing streams. Further ones fail immediately."""
@@ -186,7 +188,8 @@ class GossipStreams:
             await _close(writer)
 
     def _write(self, writer: asyncio.StreamWriter, message: bytes, *, opens: bool) -> None:
-        data = self._encryption.stream(message, opens=opens, compress=self._compress)
+        compress = self._compress and len(message) >= COMPRESS_BYTES_MIN
+        data = self._encryption.stream(message, opens=opens, compress=compress)
         self._meter.tcp_sent.add(len(data))
         writer.write(data)
 

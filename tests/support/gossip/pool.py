@@ -344,7 +344,7 @@ class PoolWorld:
                     self.on_log(agent, effect)
 
     def _arm(self, agent: PoolAgent) -> None:
-        first, second = agent.swim.next_deadline(), agent.serf.next_deadline()
+        first, second = agent.swim.next_deadline(self.now), agent.serf.next_deadline(self.now)
         deadline = first if second is None or (first is not None and first <= second) else second
         if deadline is not None and deadline != agent.armed:
             agent.armed = deadline

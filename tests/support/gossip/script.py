@@ -146,7 +146,7 @@ class GossipScript:
         self.now = end
 
     def _deadline(self, member: _Member) -> float:
-        times = (member.swim.next_deadline(), member.serf.next_deadline())
+        times = (member.swim.next_deadline(self.now), member.serf.next_deadline(self.now))
         return min(time for time in times if time is not None)
 
     def stall(self, name: str, seconds: str) -> None:

@@ -55,7 +55,7 @@ class Rig:
     def until(self, kind):
         """Tick on until something of `kind` is sent; what was sent then."""
         for _ in range(1000):
-            self.now = self.swim.next_deadline()
+            self.now = self.swim.next_deadline(self.now)
             self.swim.tick(self.now)
             effects = self.swim.take()
             packets = [

@@ -155,7 +155,7 @@ class World:
                     self._dial(host, effect)
                 case _:
                     host.seen.append((self.now, effect))
-        deadline = host.swim.next_deadline()
+        deadline = host.swim.next_deadline(self.now)
         if deadline is not None and deadline != host.wake_at:
             host.wake_at = deadline
             self.at(max(deadline, self.now), lambda: self._tick(host, deadline))

@@ -58,7 +58,7 @@ class CheckedMember:
     def step(self, step):
         if isinstance(step, float):
             end = self.now + step
-            while (deadline := min(self.swim.next_deadline(), self.serf.next_deadline())) <= end:
+            while (deadline := min(self.swim.next_deadline(self.now), self.serf.next_deadline(self.now))) <= end:
                 self.now = max(self.now, deadline)
                 self.swim.tick(self.now)
                 self.serf.tick(self.now)

@@ -1,6 +1,6 @@
 """Scenario files of tests/scenarios/gossip: the whole trace is compared.
 
-`python tests/unit/gossip/test_scenarios.py --rewrite` writes what comes now; review the diff.
+`python -m tests.unit.gossip.test_scenarios --rewrite` writes what comes now; review the diff.
 """
 
 import sys

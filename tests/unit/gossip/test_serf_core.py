@@ -161,7 +161,7 @@ def test_pruning_live_member_waits_for_refutation():
     tell(serf, LeaveIntent(ltime=5, node="b", prune=True))
     tell(serf, LeaveIntent(ltime=6, node="c", prune=True))
     serf.tick(7.0)
-    assert serf.next_deadline() == 8.0
+    assert serf.next_deadline(7.0) == 8.0
     tell(serf, JoinIntent(ltime=9, node="c"), 1.0)
     serf.tick(8.0)
     assert format_events(serf.take()) == ["member-reap b"]
@@ -369,7 +369,7 @@ def test_query_deduplicates_responses_and_finishes_at_timeout():
     serf.receive(encode(QueryResponse(ltime=query_message.ltime + 1, id=number, from_="c", payload=b"x")), 1.0)
     answers = [e for e in serf.take() if isinstance(e, QueryAnswered)]
     assert answers == [QueryAnswered(number, "b", None), QueryAnswered(number, "b", b"x")]
-    assert serf.next_deadline() == 2.0
+    assert serf.next_deadline(1.0) == 2.0
     serf.tick(2.0)
     assert QueryFinished(number) in serf.take()
 

@@ -24,7 +24,7 @@ def make_quiet_rig(peer_count):
 def collect_introductions(rig, seconds):
     """Who got our record in the time that passes, as [(when, to, incarnation)]; nothing is gossiped."""
     end, introductions = rig.now + seconds, []
-    while (deadline := rig.swim.next_deadline()) <= end:
+    while (deadline := rig.swim.next_deadline(rig.now)) <= end:
         rig.swim._queue.prune(0)
         rig.now = deadline
         rig.swim.tick(deadline)
