@@ -12,8 +12,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.msgpack import unpack
-from pyconsul_agent.wire.unknown_fields import build_noting_unknown
+from pyconsul_agent.wire.unknown_fields import decode_noting_unknown
 
 T = TypeVar("T")
 
@@ -24,7 +23,7 @@ class NotApplied(RPCError):
 
 def decode_noting_losses(txn: Txn, request_type: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
-    request, lost_fields = build_noting_unknown(request_type, unpack(body), lost_only=True)
+    request, lost_fields = decode_noting_unknown(request_type, body, lost_only=True)
     for name in lost_fields:
         if name.endswith(".PeerName"):  # without it, the command would change a local row of the same name
             raise NotApplied(f"commands with {name}")

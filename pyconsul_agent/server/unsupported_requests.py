@@ -8,8 +8,8 @@ from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.wire.msgpack import decode, unpack
-from pyconsul_agent.wire.unknown_fields import build_noting_unknown
+from pyconsul_agent.wire.msgpack import decode
+from pyconsul_agent.wire.unknown_fields import decode_noting_unknown
 
 RequestT = TypeVar("RequestT")
 
@@ -28,7 +28,7 @@ def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
     """
     if method.name == methods.KVS_APPLY.name or not (method.write or _SELECTOR_PATTERN(body)):
         return decode(method.request, body)  # KV writes have the same fields in every version
-    request, unknown_fields = build_noting_unknown(method.request, unpack(body))
+    request, unknown_fields = decode_noting_unknown(method.request, body)
     names = [name for name in unknown_fields if method.write or name.endswith(SELECTOR_FIELDS)]
     if names:
         raise RPCError(f"{method.name}: this server does not support {', '.join(names[:NAMED_FIELDS_MAX])}")

@@ -92,7 +92,13 @@ def _struct_plan(kind: Any) -> _DecodePlan:
     for name in (field.name for field in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
         is_recursive = _can_contain(hint, kind, set())
-        plans[name] = _DecodePlan(hint, _raise_for_fallback) if is_recursive else _plan_for_type(hint)
+        if is_recursive:
+            plans[name] = _DecodePlan(hint, _raise_for_fallback)
+        elif _is_optional(hints[name]) and is_plain_struct(hint) and typed_decoder(hint) is None:
+            # An optional part, such as a transaction's intention, is usually nil. Any other value is declined.
+            plans[name] = _DecodePlan(bool, _raise_for_fallback)
+        else:
+            plans[name] = _plan_for_type(hint)
         # Nil means the field's default, but msgspec would store None in any field that allows it.
         loses_default = (hint is Any or _is_optional(hints[name])) and getattr(zero_struct, name) is not None
         needs_mirror |= loses_default or plans[name].decoded != hint

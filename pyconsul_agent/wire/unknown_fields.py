@@ -10,11 +10,23 @@ from pyconsul_agent.structs.base import Open
 from pyconsul_agent.structs.config_kinds import struct_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.wire.field_shapes import is_set, struct_shape
-from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly
+from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly, unpack
+from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 
 T = TypeVar("T")
 
 NAME_BYTES_MAX = 64
+
+
+def decode_noting_unknown(struct_type: type[T], data: bytes, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
+    """Decode a message, with the result of `build_noting_unknown`. Raises DecodeError."""
+    type_as_any: Any = struct_type
+    if (decoder := typed_decoder(type_as_any)) is not None:
+        try:
+            return decoder(data), ()
+        except FALLBACK_ERRORS:
+            pass  # it declines every message that has an unknown field
+    return build_noting_unknown(struct_type, unpack(data), lost_only=lost_only)
 
 
 def build_noting_unknown(struct_type: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:

@@ -13,7 +13,7 @@ from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.sim.owner import CURRENT_OWNER
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire import msgpack, yamux
+from pyconsul_agent.wire import msgpack, unknown_fields, yamux
 from tests.sim.writes_support import ACLS, put, request, slow_followers
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import WARM, example
@@ -161,6 +161,7 @@ def test_each_server_decodes_a_write_once(line, body):
         with (
             patch.object(msgpack.msgpack, "unpackb", counted(msgpack.msgpack.unpackb)),
             patch.object(msgpack, "typed_decoder", lambda form: counted(typed_decoder(form))),
+            patch.object(unknown_fields, "typed_decoder", msgpack.typed_decoder),
         ):
             await site.at(site.client).ok(line, body)
             await asyncio.sleep(1)

@@ -17,6 +17,7 @@ from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack, sliced
 from pyconsul_agent.wire.go.compiled import field_types
 from pyconsul_agent.wire.typed_decoding import typed_decoder
+from pyconsul_agent.wire.unknown_fields import build_noting_unknown, decode_noting_unknown
 
 DISCOVERY = [
     requests.IndexedCheckServiceNodes,
@@ -76,7 +77,7 @@ def message_variants(data, draw):
     offset = draw.randrange(len(data))
     yield from (data, data[:offset], data + b"\0", data[:offset] + draw.randbytes(1) + data[offset + 1 :])
     for _ in range(6):
-        holder = [library.unpackb(data)]
+        holder = [library.unpackb(data, unicode_errors="surrogateescape")]
         container, key = draw.choice(list(iter_slots(holder)))
         container[key] = draw.choice(UNUSUAL)
         yield library.packb(holder[0], unicode_errors="surrogateescape")
@@ -96,6 +97,9 @@ def outcome(decode):
 def assert_decoders_agree(form, data):
     lenient = outcome(lambda: msgpack.build(form, msgpack.unpack(data)))
     assert outcome(lambda: msgpack.decode(form, data)) == lenient, (form, data.hex())
+    if is_record(form):
+        noted = outcome(lambda: build_noting_unknown(form, msgpack.unpack(data)))
+        assert outcome(lambda: decode_noting_unknown(form, data)) == noted, (form, data.hex())
 
 
 @pytest.mark.parametrize("seed", range(8))
