@@ -272,6 +272,7 @@ def _apply_system_metadata(txn: Txn, body: bytes) -> bool | None:
         return True
     if request.op == KEYS_AGED_OP and request.entry is not None:
         txn.store.expiries.age(request.entry.modify_index, Duration(int(request.entry.value)), txn.now)
+        txn.store.on_expiries_changed()
         return True
     if request.entry is None or request.op not in ("upsert", "delete"):
         raise RPCError(f"Invalid SystemMetadata operation '{request.op}'")

@@ -6,14 +6,14 @@ from collections.abc import Callable
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.ticks import next_tick
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 
-CHECK_INTERVAL_S = 1.0
 STALL_THRESHOLD_S = 5.0
 """How long a follower may wait for its disk or for entries before it forwards stale reads to the leader."""
 PING_TIMEOUT_S = 1.5
@@ -46,7 +46,7 @@ class StateWatch:
         """Check the state until cancelled."""
         raft, was_usable = self._raft, True
         while True:
-            await sleep(CHECK_INTERVAL_S)
+            await next_tick()
             is_disk_stalled = raft.write_pending_s > STALL_THRESHOLD_S
             is_behind = is_disk_stalled or raft.behind_s > STALL_THRESHOLD_S
             is_stalled = is_behind and bool(raft.leader_address) and not raft.is_leader
@@ -71,7 +71,7 @@ class LeaderPortWatch:
         watched_id, reached_at, reported_id = "", 0.0, ""
         unreachable_count = 0
         while True:
-            await sleep(CHECK_INTERVAL_S)
+            await next_tick()
             leader_id, leader = raft.leader_id, self._leader()
             if leader_id != watched_id:
                 unreachable_count += bool(reported_id)

@@ -70,6 +70,10 @@ class KeyExpiries:
         """Return the time until an expiring key is due."""
         return max(self._deadlines[key] - now, 0.0)
 
+    def next_deadline(self) -> float | None:
+        """Return a time before which no key expires, or None if there are no timers."""
+        return self._deadline_heap[0][0] if self._deadline_heap else None
+
     def due(self, now: float, limit: int) -> list[bytes]:
         """Return up to `limit` expired keys, oldest first. Their timers remain until the keys are deleted."""
         due_keys: dict[bytes, float] = {}

@@ -87,6 +87,8 @@ class Store:
         """Called when a restore replaces existing state, which excludes the restore at startup."""
         self.on_peerings_changed: Callable[[], None] = lambda: None
         """Called while each peering command is applied, and on each restore."""
+        self.on_expiries_changed: Callable[[], None] = lambda: None
+        """Called when a commit starts or advances key expiry timers, and on each restore."""
         self.splits: dict[str, int] = {}
         """The first index of each divergence from Consul servers (`state.mixed_servers`) since the last restore."""
         self._open = False
@@ -138,6 +140,7 @@ class Store:
         self.generation += 1
         self.watchers.wake_all()
         self.on_peerings_changed()
+        self.on_expiries_changed()
 
     def _closed(self) -> None:
         self._open = False
@@ -270,6 +273,7 @@ class Txn:
                 self.store.recorder.committed(self.index, self._undo_log, self._bulk_deletions)
         if self._key_expiries:  # after the recorder, which reads the timers of the replaced versions
             self.store.expiries.update(self._key_expiries, self.now)
+            self.store.on_expiries_changed()
         if not self._touched_keys:
             return Changes(self.index, self._touched_keys)
         if self.store.watchers:

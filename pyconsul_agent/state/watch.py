@@ -109,9 +109,13 @@ class WatchRegistry:
         """The number of registered prefixes, by table and prefix length. Zero counts are removed."""
         self._journals: dict[int, list[Changes]] = {}
         """For each open `journal`, the commits since it was opened, in order."""
+        self._task_tokens: set[int] = set()
+
+    def __bool__(self) -> bool:
+        return bool(self._watchers or self._journals)
 
     def __len__(self) -> int:
-        return len(self._watchers) + len(self._journals)
+        return len(self._watchers) - len(self._task_tokens) + len(self._journals)
 
     @contextmanager
     def journal(self) -> Iterator[list[Changes]]:
@@ -130,6 +134,15 @@ class WatchRegistry:
         """
         if len(self._watchers) >= WATCHERS_MAX:
             return None
+        return self._add(watch, wake)
+
+    def register_task(self, watch: WatchSet, wake: Callable[[], None]) -> int:
+        """Register one of the server's own tasks. It is never refused, and does not count as a blocked read."""
+        token = self._add(watch, wake)
+        self._task_tokens.add(token)
+        return token
+
+    def _add(self, watch: WatchSet, wake: Callable[[], None]) -> int:
         token = self._next_token
         self._next_token += 1
         self._watchers[token] = (tuple(watch.rows), tuple(watch.prefixes), wake)
@@ -146,6 +159,7 @@ class WatchRegistry:
         registration = self._watchers.pop(token, None)
         if registration is None:
             return
+        self._task_tokens.discard(token)
         rows, prefixes, _ = registration
         for row_key in rows:
             _discard_token(self._rows, row_key, token)

@@ -7,12 +7,11 @@ from collections import deque
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.telemetry.stopwatch import Stopwatch
 
-SAMPLE_INTERVAL_S = 1.0
 IDLE_S = 10.0
 """The idle time after which the leader commits a barrier to check that commits still work."""
 ELECTIONS_WINDOW_S = 600.0
@@ -59,7 +58,7 @@ class CommitProbe:
                 self._note_election()
                 if self._raft.is_leader:
                     self._sample()
-                await sleep(SAMPLE_INTERVAL_S)
+                await next_tick()
         finally:
             await self._barrier_tasks.close()
 

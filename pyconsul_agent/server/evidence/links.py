@@ -6,7 +6,8 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.ticks import next_tick
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
@@ -15,10 +16,8 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.structs.raft import Server
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
-RETRY_INTERVAL_S = 1.0
-"""The interval between checks of a new or failed link."""
 INTERVAL_S = 5.0
-"""The interval between checks of a working link."""
+"""The interval between checks of a working link. A new or failed link is checked at every tick."""
 PROBE_TIMEOUT_S = 3.0
 RESULT_TTL_S = 15.0
 """How long the result of a link check stays valid."""
@@ -56,7 +55,7 @@ class LinkProbe:
                 self._results = {peer.id: self._results[peer.id] for peer in peers if peer.id in self._results}
                 if due_peers := [peer for peer in peers if self._is_due(peer)]:
                     await run_all([self._check(peer) for peer in due_peers])
-                await sleep(RETRY_INTERVAL_S)
+                await next_tick()
         finally:
             await self._pool.close()
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pyconsul_agent.acl.policies import MANAGEMENT, NEVER_NS, expires_ns
 from pyconsul_agent.acl.resolved import ANONYMOUS
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
@@ -37,7 +37,6 @@ from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.version import Presented, presented_for_release
 
-INTERVAL_S = 1.0
 BATCH_ROWS = 128
 """The maximum number of tokens that one command changes."""
 
@@ -136,7 +135,7 @@ class ACLDuties:
     async def run(self) -> None:
         """Delete expired tokens and upgrade legacy ones, until cancelled."""
         while True:
-            await sleep(INTERVAL_S)
+            await next_tick()
             await self._run_logging_errors(self._reap, "failed to reap expired ACL tokens")
             await self._run_logging_errors(self._store_server_token, "failed to store the servers' management token")
             if self._is_primary:

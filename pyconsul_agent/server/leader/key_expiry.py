@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.runtime.raft.proposals import current_actor
@@ -21,8 +22,8 @@ from pyconsul_agent.structs.txn import TxnKVOp, TxnOp
 from pyconsul_agent.wire.msgpack import decode, encode
 from pyconsul_agent.wire.raft import decode_chunk_info, single_chunk_extensions
 
-IDLE_POLL_S = 1.0
-POLL_INTERVAL_S = 0.2
+PAUSE_S = 0.2
+"""The shortest time between two attempts that delete nothing."""
 EXPIRY_MARGIN_S = 0.1
 """Extra time before an expired key is deleted.
 
@@ -62,12 +63,22 @@ class KeyReaper:
         self._store = store
         self._raft = raft
         self._now = now
+        self._timers_changed = Notifier()
+        store.on_expiries_changed = self._timers_changed.notify
 
     async def delete_expired(self) -> None:
         """Delete keys as they expire, until cancelled."""
         while True:
             if not await self._delete_batch():
-                await sleep(POLL_INTERVAL_S if self._store.expiries.rows else IDLE_POLL_S)
+                await sleep(PAUSE_S)
+                await self._wait_for_deadline()
+
+    async def _wait_for_deadline(self) -> None:
+        seen_version = self._timers_changed.version
+        deadline = self._store.expiries.next_deadline()
+        if deadline is not None:
+            deadline += EXPIRY_MARGIN_S
+        await self._timers_changed.until(lambda: self._timers_changed.version != seen_version, deadline)
 
     async def record_time(self) -> None:
         """Write to the log how much time has passed, so that long timers continue after a restart."""

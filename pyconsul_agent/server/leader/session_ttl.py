@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
@@ -65,6 +65,8 @@ class SessionTimers:
     def __init__(self) -> None:
         self._deadlines: dict[str, float] = {}
         self._deadline_heap: list[tuple[float, str]] = []
+        self.moved_forward = Notifier()
+        """Notified when a timer is set that expires before all others."""
         self.expiring: set[str] = set()
         """The expired sessions whose destruction is being committed. Renewing them must not be acknowledged."""
 
@@ -80,6 +82,8 @@ class SessionTimers:
     def set(self, session_id: str, deadline: float) -> None:
         """Make a session expire at `deadline` unless it is renewed first."""
         self._deadlines[session_id] = deadline
+        if not self._deadline_heap or deadline < self._deadline_heap[0][0]:
+            self.moved_forward.notify()
         heapq.heappush(self._deadline_heap, (deadline, session_id))
         if len(self._deadline_heap) > 2 * len(self._deadlines) + 64:
             self._deadline_heap = [(expires_at, name) for name, expires_at in self._deadlines.items()]
@@ -124,12 +128,6 @@ class SessionTimers:
 class SessionExpiry:
     """Destroys expired sessions through the raft log while this server is the leader."""
 
-    POLL_S = 1.0
-    """How often to check for new deadlines.
-
-    A new session may expire before the one being waited for, but never sooner than twice the minimum TTL.
-    """
-
     def __init__(
         self,
         store: Store,
@@ -153,15 +151,18 @@ class SessionExpiry:
         self._destroy_attempts.clear()
         try:
             while True:
-                deadline = self._timers.next_deadline()
-                pause_s = self.POLL_S if deadline is None else min(self.POLL_S, max(0.0, deadline - self._now()))
-                await sleep(pause_s)
+                await self._wait_for_deadline()
                 for session_id in self._timers.pop_expired(self._now()):
                     # Skip a session that was renewed while the earlier ones were being destroyed.
                     if not self._timers.has_timer(session_id):
                         await self._destroy(session_id)
         finally:
             self._timers.stop()
+
+    async def _wait_for_deadline(self) -> None:
+        notifier = self._timers.moved_forward
+        seen_version = notifier.version
+        await notifier.until(lambda: notifier.version != seen_version, self._timers.next_deadline())
 
     async def _destroy(self, session_id: str) -> None:
         row = self._store.tables.sessions.get(row_id(session_id))

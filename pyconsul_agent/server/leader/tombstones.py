@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Callable
 
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
+from pyconsul_agent.server.state_changes import wait_for_change
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.system import TombstoneRequest
 
@@ -78,32 +76,10 @@ class TombstoneReaper:
         timer = TombstoneTimer()
         while True:
             timer.hint(self._store.index(TOMBSTONES), self._now())
-            await self._wait_for_tombstone(timer.next_deadline())
+            await wait_for_change(self._store, TOMBSTONES, deadline=timer.next_deadline())
             index = timer.expired(self._now())
             if index is not None:
                 await self._reap(index)
-
-    async def _wait_for_tombstone(self, deadline: float | None) -> None:
-        """Wait until a tombstone is created, or until `deadline`."""
-        wakeup: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        def wake() -> None:
-            if not wakeup.done():
-                wakeup.set_result(None)
-
-        watch = WatchSet()
-        watch.table(TOMBSTONES)
-        token = self._store.watchers.register(watch, wake)
-        limit = GRANULARITY_S if token is None else None
-        wait = limit if deadline is None else max(0.0, deadline - self._now())
-        try:
-            async with timeout(wait):
-                await wakeup
-        except TimeoutError:
-            return
-        finally:
-            if token is not None:
-                self._store.watchers.unregister(token)
 
     async def _reap(self, index: int) -> None:
         started_at = self._now()

@@ -11,11 +11,11 @@ from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.features import POLL_INTERVAL_S, FeatureEnabler
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.state_changes import wait_for_change
 from pyconsul_agent.state import config_entry, virtual_ip
 from pyconsul_agent.state.catalog import SERVICES
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -54,7 +54,7 @@ class TransparentMode:
     async def run(self) -> None:
         """Wait until transparent mode is first used, then assign every service a virtual IP. Raises RPCError."""
         while not virtual_ip.is_transparent_mode_used(self._store.tables):
-            await self._wait_for_change()
+            await wait_for_change(self._store, SERVICES, config_entry.CONFIG_ENTRIES)
             await sleep(SCAN_PAUSE_S)
         if not virtual_ip.is_enabled(self._store.tables):
             await self._enable_virtual_ips()
@@ -62,19 +62,6 @@ class TransparentMode:
                 await self._reimport()
         await self._assign_instance_ips()
         await self._assign_entry_ips()
-
-    async def _wait_for_change(self) -> None:
-        change_event = asyncio.Event()
-        watch = WatchSet()
-        watch.table(SERVICES)
-        watch.table(config_entry.CONFIG_ENTRIES)
-        token = self._store.watchers.register(watch, change_event.set)
-        if token is None:  # the registry is full, so the caller polls
-            return
-        try:
-            await change_event.wait()
-        finally:
-            self._store.watchers.unregister(token)
 
     async def _enable_virtual_ips(self) -> None:
         """Wait until every server can apply virtual IPs, and enable them if transparent mode is still in use."""

@@ -12,7 +12,7 @@ from functools import partial
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
@@ -32,7 +32,6 @@ from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, G
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
-TICK_S = 1.0
 SEARCH_INTERVAL_S = 5.0
 """The interval between searches. A newly seen server is contacted at the next tick."""
 WAITING_REPORT_TTL_S = 45.0
@@ -87,7 +86,7 @@ class SurvivingNode:
         """Search for a restored cluster until cancelled. In a healthy cluster, there are no candidates to contact."""
         clock, due_at, search_count, candidates = self._env.clock.monotonic, 0.0, 0, set[str]()
         while True:
-            await sleep(TICK_S)
+            await next_tick()
             previous_candidates, candidates = candidates, self._restore_candidates()
             is_recovering = self._identity_store.identity.is_recovering
             if clock() >= due_at or is_recovering or candidates - previous_candidates:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 
+from pyconsul_agent.env.ticks import next_tick_at
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError, format_os_error
 from pyconsul_agent.hostport import endpoint
@@ -30,6 +31,8 @@ from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import ALIVE_STATUSES, datacenter_servers
 from pyconsul_agent.server.protocols import Endpoint, RemoteCaller
+from pyconsul_agent.server.state_changes import wait_for_change
+from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.enrollment import ADMIT, CLIENT, FORMAT_VERSION, SERVER, AdmitRequest, Trust
 from pyconsul_agent.structs.member import Member
@@ -39,7 +42,8 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.enrollment import NewerFormat
 
 POLL_INTERVAL_S = 0.2
-POLLS_PER_PRUNING = 25
+"""The pause between steps while the rows are changing, or a rotation is in progress."""
+PRUNING_INTERVAL_S = 5.0
 PEER_POLL_INTERVAL_S = 5.0
 CREDENTIALS_WARNING_S = 28 * 86400
 
@@ -229,10 +233,14 @@ class EnrollmentService:
 
     async def lead(self) -> None:
         """Run the leader's enrollment tasks until cancelled."""
+        now = self._core.env.clock.monotonic
+        seen_version = None
         while True:
             departure_count = self._rows.departures().count
-            for _ in range(POLLS_PER_PRUNING):
-                await sleep(POLL_INTERVAL_S)
+            prune_at = now() + PRUNING_INTERVAL_S
+            while now() < prune_at:
+                await self._wait_for_work(seen_version)
+                seen_version = self._rows.version
                 if not self._machines.is_complete:
                     await self.establish()
                 await self._rotation.advance()
@@ -245,6 +253,7 @@ class EnrollmentService:
         """Adopt each new trust record from the state, and renew this server's certificate, until cancelled."""
         identity_store, keys = self._identity_store, self._roster.fingerprints()
         while True:
+            seen_version = self._rows.version
             stored_trust = self._rows.trust()
             # An unsettled state may come from a restore that is later undone. A generation that was adopted from it
             # would stay in this server's file, although the cluster never committed it.
@@ -271,7 +280,15 @@ class EnrollmentService:
                 keys = self._roster.fingerprints()
                 self._on_keys_changed()
             self._presence.observe()
-            await sleep(POLL_INTERVAL_S)
+            await self._wait_for_work(seen_version)
+
+    async def _wait_for_work(self, seen_version: tuple[int, int] | None) -> None:
+        """Wait until the rows change, or for the next tick, because certificates expire by the wall clock."""
+        if seen_version == self._rows.version and self._core.raft.settled and not self._rows.trust().stage:
+            await wait_for_change(self._core.store, SYSTEM_METADATA, deadline=next_tick_at())
+            if seen_version == self._rows.version:
+                return
+        await sleep(POLL_INTERVAL_S)
 
     async def catch_up(self, poll_peers: Callable[[], Awaitable[object]]) -> None:
         """While there is no leader, ask the other servers for a newer CA or gossip key. Runs until cancelled.
