@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.ticks import next_tick_at
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
@@ -16,11 +17,9 @@ from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.meters import HTTPMeter, count_event
 from pyconsul_agent.telemetry.names import DECLARED_METRICS
-from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Labels, Registry
+from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Registry
 from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_renderer, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
-
-LAG_PROBE_S = 1.0
 
 Gauges = Callable[[], Iterable[tuple[str, float, Mapping[str, str]]]]
 
@@ -52,7 +51,6 @@ class Metrics:
         self._log = log
         self._loop_lag_s = 0.0
         self._was_full = False
-        self._previous_gauges: set[tuple[str, Labels]] = set()
 
     def count_event(self, name: str, fields: Mapping[str, object]) -> None:
         """Count a user-visible event that was logged."""
@@ -74,10 +72,11 @@ class Metrics:
         while True:
             self._read(gauges)
             due_at = now() + INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S
-            while (remaining_s := due_at - now()) > 0:
-                wake_at = now() + min(LAG_PROBE_S, remaining_s)
-                await sleep(min(LAG_PROBE_S, remaining_s))
-                lag_s, has_descriptors = now() - wake_at, self._env.host.can_accept_clients()
+            while now() < due_at:
+                wake_at = min(next_tick_at(), due_at)
+                await sleep(wake_at - now())
+                lag_s = now() - wake_at
+                has_descriptors = self._env.host.can_accept_clients()
                 self._loop_lag_s = max(self._loop_lag_s, lag_s)
                 self._was_full = self._was_full or not has_descriptors
                 self.overload.sample(now(), late_s=lag_s, has_descriptors=has_descriptors)
@@ -97,14 +96,9 @@ class Metrics:
         return self.instruments.recorder.history()
 
     def _read(self, gauges: Gauges) -> None:
-        registry, process_stats = self.registry, self._env.host.process()
-        read = set()
-        for name, value, labels in gauges():
-            registry.gauge(name, value, **labels)
-            read.add((name, tuple(labels.items())))
-        for name, pairs in self._previous_gauges - read:  # for example, leader-only gauges after losing leadership
-            registry.forget_gauge(name, **dict(pairs))
-        self._previous_gauges = read
+        registry = self.registry
+        registry.replace_gauges(list(gauges()))
+        process_stats = self._env.host.process()
         registry.gauge("runtime.alloc_bytes", process_stats.resident_bytes)
         registry.gauge("runtime.sys_bytes", process_stats.virtual_bytes)
         registry.gauge("runtime.num_goroutines", process_stats.tasks)

@@ -21,27 +21,38 @@ class ServiceGauges:
 
     def __init__(self, store: Callable[[], Store]) -> None:
         self._store = store
-        self._reads = 0
-        self._last_seen: dict[str, int] = {}
+        self._catalog_version: tuple[int, int] | None = None
+        self._current_names: list[str] = []
+        self._samples_left: dict[str, int] = {}
+        """How often each deregistered service is still reported, most recently deregistered first."""
+        self._gauges: list[tuple[str, float, Mapping[str, str]]] = []
 
-    def read(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Yield three gauges for each service. An instance with a warning is healthy, as it is for DNS."""
+    def read(self) -> list[tuple[str, float, Mapping[str, str]]]:
+        """Return three gauges for each service. The instances are counted again only if the catalog has changed."""
         store = self._store()
-        self._reads += 1
-        for key in islice(store.tables.services.index_keys("name"), SERVICES_MAX):
-            self._last_seen[key.decode("utf-8", "surrogateescape")] = self._reads
-        recent_services = [
-            name for name, read in self._last_seen.items() if self._reads - read < REMOVED_SERVICE_SAMPLES
-        ]
-        recent_services.sort(key=lambda name: -self._last_seen[name])
-        self._last_seen = {name: self._last_seen[name] for name in recent_services[:SERVICES_MAX]}
+        version = store.generation, store.changed_nodes.position
+        if version != self._catalog_version or self._samples_left:
+            self._catalog_version = version
+            self._update_names(store)
+            self._gauges = list(self._count_instances(store))
+        return self._gauges
+
+    def _update_names(self, store: Store) -> None:
+        countdowns = dict.fromkeys(self._current_names, REMOVED_SERVICE_SAMPLES) | self._samples_left
+        keys = islice(store.tables.services.index_keys("name"), SERVICES_MAX)
+        self._current_names = [key.decode("utf-8", "surrogateescape") for key in keys]
+        for name in self._current_names:
+            countdowns.pop(name, None)
+        removed = islice(countdowns.items(), SERVICES_MAX - len(self._current_names))
+        self._samples_left = {name: count - 1 for name, count in removed if count > 1}
+
+    def _count_instances(self, store: Store) -> Iterator[tuple[str, float, Mapping[str, str]]]:
+        """Yield the gauges. An instance with a warning is healthy, as it is for DNS."""
         state_counts = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
-        for name in self._last_seen:
-            failing_count, maintenance_count = state_counts[name, CRITICAL], state_counts[name, MAINTENANCE]
-            yield (
-                GAUGE_NAME,
-                instance_count(store, name) - failing_count - maintenance_count,
-                {"service": name, "status": "healthy"},
-            )
+        for name in (*self._current_names, *self._samples_left):
+            failing_count = state_counts[name, CRITICAL]
+            maintenance_count = state_counts[name, MAINTENANCE]
+            healthy_count = instance_count(store, name) - failing_count - maintenance_count
+            yield GAUGE_NAME, healthy_count, {"service": name, "status": "healthy"}
             yield GAUGE_NAME, failing_count, {"service": name, "status": "failing"}
             yield GAUGE_NAME, maintenance_count, {"service": name, "status": "maintenance"}

@@ -185,6 +185,8 @@ class Registry:
         self._intervals: deque[Interval] = deque(maxlen=INTERVALS_KEPT)
         self._series: dict[str, dict[Key, Series]] = {"c": {}, "ms": {}}
         self._gauges: dict[Key, tuple[float, int]] = {}
+        self._sampled_keys: set[Key] = set()
+        """The gauges that the last `replace_gauges` set."""
         self._ticks = SliceClock()
         self._null_series = Series("c", ("", ()), None)
         """A series that discards the values of filtered or excess series."""
@@ -198,6 +200,7 @@ class Registry:
         Existing references to a `Series` are not affected. Lookups by name use the new rules immediately.
         """
         self._rules = sorted(((rule[1:], rule[:1] != "-") for rule in prefix_filter), key=lambda r: -len(r[0]))
+        self._resolved_keys: dict[tuple[str, Labels], Key] = {}
 
     def counter(self, name: str, **labels: str) -> Series:
         """Return the counter with this name and labels. Hot paths should keep a reference to it."""
@@ -209,23 +212,38 @@ class Registry:
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
         """Set a gauge. Its name includes the host name after the prefix, unless the registry has no host name."""
-        if not self._passes_filter(name):
-            return
-        key = self._key(name, labels, host=True)
+        if self._passes_filter(name):
+            self._set_gauge(self._key(name, labels, host=True), value, self._current_interval())
+
+    def replace_gauges(self, samples: Sequence[tuple[str, float, Mapping[str, str]]]) -> None:
+        """Set the periodically sampled gauges, and remove those that have no sample, such as a former leader's."""
         interval = self._current_interval()
-        if key not in self._gauges and len(self._gauges) >= SERIES_MAX:
+        resolved_keys = {}
+        for name, value, labels in samples:
+            identity = name, tuple(labels.items())
+            key = self._resolved_keys.get(identity)
+            if key is None:
+                if not self._passes_filter(name):
+                    continue
+                key = self._key(name, labels, host=True)
+            resolved_keys[identity] = key
+            self._set_gauge(key, value, interval)
+        sampled_keys = set(resolved_keys.values())
+        for key in self._sampled_keys - sampled_keys:
+            self._gauges.pop(key, None)
+        self._sampled_keys = sampled_keys
+        self._resolved_keys = resolved_keys
+
+    def _set_gauge(self, key: Key, value: float, interval: Interval) -> None:
+        if len(self._gauges) >= SERIES_MAX and key not in self._gauges:
             self._forget_gauges(interval.start)
-        if key not in self._gauges and len(self._gauges) >= SERIES_MAX:
+        if len(self._gauges) >= SERIES_MAX and key not in self._gauges:
             self.dropped += 1
             return
         self._gauges[key] = (value, interval.start)
         interval.gauges[key] = value
         if self._emit is not None:
             self._emit("g", key, value)
-
-    def forget_gauge(self, name: str, **labels: str) -> None:
-        """Remove a gauge that no longer has a value. Otherwise, its last value would be shown until it expired."""
-        self._gauges.pop(self._key(name, labels, host=True), None)
 
     def count(self, name: str, value: float = 1.0, **labels: str) -> None:
         """Add to a counter."""

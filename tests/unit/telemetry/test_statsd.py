@@ -87,9 +87,9 @@ def test_prometheus_has_declared_metrics_and_monotonic_counters():
 def test_prometheus_omits_misleading_zero_gauges():
     _, metrics = registry(declared=DECLARED_METRICS, retention_s=60.0)
     assert "autopilot_healthy" not in metrics.prometheus()
-    metrics.gauge("autopilot.healthy", 1)
+    metrics.replace_gauges([("autopilot.healthy", 1, {})])
     assert "\nconsul_autopilot_healthy 1\n" in metrics.prometheus()
-    metrics.forget_gauge("autopilot.healthy")
+    metrics.replace_gauges([])
     assert "autopilot_healthy" not in metrics.prometheus()
 
 
