@@ -95,9 +95,9 @@ def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Serv
     return servers, agents.client(make, servers, [f"-config-file={folder}/client.json"])
 
 
-def enrolled(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Server]:
+def enrolled(agents: Fleet, folder: Path, make: Make, *server_flags: str) -> tuple[list[Server], Server]:
     """Start servers and a client that enroll using the files that `cluster prepare` wrote to `folder`."""
-    common_flags = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s"]
+    common_flags = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s", *server_flags]
     first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *common_flags])
     joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *common_flags]
     servers = [first, agents.start(make, joining), agents.start(make, joining)]
