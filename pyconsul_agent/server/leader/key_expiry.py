@@ -78,6 +78,8 @@ class KeyReaper:
         deadline = self._store.expiries.next_deadline()
         if deadline is not None:
             deadline += EXPIRY_MARGIN_S
+            if deadline <= self._now():
+                return
         await self._timers_changed.until(lambda: self._timers_changed.version != seen_version, deadline)
 
     async def record_time(self) -> None:
