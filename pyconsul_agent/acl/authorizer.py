@@ -113,11 +113,12 @@ class CaselessRules(NameRules[str]):
     def __init__(self, exact_levels: Mapping[str, int], prefixes: Mapping[str, int], default: int) -> None:
         super().__init__(exact_levels, prefixes, default)
         is_folded = all(name == name.casefold() for name in (*exact_levels, *prefixes))
-        self._casefolded_rules = (
-            None
-            if is_folded
-            else NameRules(_merge_casefolded_rules(exact_levels), _merge_casefolded_rules(prefixes), default)
-        )
+        if is_folded:
+            self._casefolded_rules = None
+        else:
+            self._casefolded_rules = NameRules(
+                _merge_casefolded_rules(exact_levels), _merge_casefolded_rules(prefixes), default
+            )
 
     def level(self, name: str) -> int:
         access_level = self._exact_levels.get(name)

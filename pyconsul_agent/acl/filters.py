@@ -141,9 +141,9 @@ def _filter_services(reply: IndexedServices, authorizer: Authorizer) -> tuple[In
         return reply, False
     services = reply.services or {}
     visible_services = {name: tags for name, tags in services.items() if authorizer.service_read(name)}
-    return (
-        (reply, False) if len(visible_services) == len(services) else (replace(reply, services=visible_services), True)
-    )
+    if len(visible_services) == len(services):
+        return (reply, False)
+    return (replace(reply, services=visible_services), True)
 
 
 def _filter_node_services(reply: IndexedNodeServices, authorizer: Authorizer) -> tuple[IndexedNodeServices, bool]:

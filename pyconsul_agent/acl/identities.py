@@ -89,9 +89,10 @@ def validate_template(name: str, variable: str) -> Template:
     if template is None:
         raise RPCError(f"no such ACL templated policy with Name {quote(name)}")
     if template.schema and not is_identity_name(variable):
-        problem = (
-            f"{quote(variable)} is an invalid name. {ALLOWED_CHARACTERS_MESSAGE}" if variable else "name is required"
-        )
+        if variable:
+            problem = f"{quote(variable)} is an invalid name. {ALLOWED_CHARACTERS_MESSAGE}"
+        else:
+            problem = "name is required"
         raise RPCError(f"validation error for templated policy {quote(name)}: {problem}")
     return template
 

@@ -78,11 +78,10 @@ def _has_any_permission(authorizer: Authorizer, permissions: Sequence[str], *, r
         return True  # it can give itself any permission
     for permission in permissions:
         resource, _, level = permission.partition(":")
-        highest_level = (
-            getattr(authorizer, _RULES_BY_RESOURCE[resource]).highest
-            if resource in _RULES_BY_RESOURCE
-            else getattr(authorizer, resource)
-        )
+        if resource in _RULES_BY_RESOURCE:
+            highest_level = getattr(authorizer, _RULES_BY_RESOURCE[resource]).highest
+        else:
+            highest_level = getattr(authorizer, resource)
         if highest_level >= WRITE if level == "write" else read_suffices and highest_level >= READ:
             return True
     return False

@@ -297,9 +297,8 @@ class AntiEntropy:
         node, services = await self._remote_services(request)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()
         self._state.compare(node, services, checks)
-        self.has_compared_catalog = (
-            self._restore_count == restore_count
-        )  # otherwise the replies may predate the restore
+        # Replies that were requested before a restore say nothing about the restored catalog.
+        self.has_compared_catalog = self._restore_count == restore_count
         self._prune_refusals(lambda entry: not entry.in_sync)
         if self._state.node_in_sync:
             self._mark_node_registered()
@@ -311,9 +310,9 @@ class AntiEntropy:
         except UnknownMethod:
             # compat: servers before 1.7 know only the map form
             service_map = (await self._caller.call(CATALOG_NODE_SERVICES, request)).node_services
-            return (
-                (None, []) if service_map is None else (service_map.node, list((service_map.services or {}).values()))
-            )
+            if service_map is None:
+                return (None, [])
+            return (service_map.node, list((service_map.services or {}).values()))
         return service_list.node, list(service_list.services or ())
 
     async def _write(self, *, is_full: bool = False) -> None:

@@ -40,9 +40,10 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
     if gateway_reply.entry is None:
         report(f"the gateway has no listeners, because the config entry {API_GATEWAY}/{name} does not exist")
     entry = gateway_reply.entry if isinstance(gateway_reply.entry, APIGatewayConfigEntry) else APIGatewayConfigEntry()
-    binding = (
-        bound_reply.entry if isinstance(bound_reply.entry, BoundAPIGatewayConfigEntry) else BoundAPIGatewayConfigEntry()
-    )
+    if isinstance(bound_reply.entry, BoundAPIGatewayConfigEntry):
+        binding = bound_reply.entry
+    else:
+        binding = BoundAPIGatewayConfigEntry()
     references = {listener.name: listener.routes or () for listener in binding.listeners or ()}
     routes: dict[str, list[Route]] = {}
     certificates: dict[ResourceReference, Certificate] = {}

@@ -26,9 +26,10 @@ class HealthView:
 
     def __init__(self, request: ServiceSpecificRequest) -> None:
         self._request = request
-        self._tags = (
-            [] if request.connect or not request.tag_filter else [tag.lower() for tag in request.service_tags or ()]
-        )
+        if request.connect or not request.tag_filter:
+            self._tags = []
+        else:
+            self._tags = [tag.lower() for tag in request.service_tags or ()]
         self._filter = None
         if request.filter:
             from pyconsul_agent.query.bexpr.expression import compile_filter

@@ -106,9 +106,8 @@ class LeafCertificates:
                 return CacheResult(leaf, hit, age_s=self._clock.monotonic() - entry.fetched_at)
             wait_s = max(ROOTS_WAIT_MIN_S, min(left_s, ROOTS_WAIT_S, entry.renew_at - self._now()))
             blocking_request = replace(roots_request, min_query_index=roots.index, max_query_time=duration(wait_s))
-            await run_until_first_done(
-                self._wait_for_roots(blocking_request), entry.renewals.after(seen_version)
-            )  # another caller may renew it first
+            # Another caller may renew it first.
+            await run_until_first_done(self._wait_for_roots(blocking_request), entry.renewals.after(seen_version))
 
     def _ensure_entry(self, key: _Key) -> _Entry:
         return self._entries.get_and_touch(key) or self._entries.put(key, _Entry(key[3]))

@@ -30,10 +30,9 @@ def with_new_health(resources: Resources, old_snapshot: ProxySnapshot, new_snaps
     ):
         return None
     full_cost = _build_cost(new_snapshot)
-    old_snapshot, new_snapshot = (
-        _with_changed_upstreams(old_snapshot, new_snapshot),
-        _with_changed_upstreams(new_snapshot, old_snapshot),
-    )
+    reduced_old_snapshot = _with_changed_upstreams(old_snapshot, new_snapshot)
+    new_snapshot = _with_changed_upstreams(new_snapshot, old_snapshot)
+    old_snapshot = reduced_old_snapshot
     if _build_cost(old_snapshot) + _build_cost(new_snapshot) >= full_cost or _without_checks(
         old_snapshot
     ) != _without_checks(new_snapshot):

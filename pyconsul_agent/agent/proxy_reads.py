@@ -112,9 +112,8 @@ class ProxyReads:
     def round(self) -> Iterator[None]:
         """Wrap one round of reads. On exit, stop the watches that the round did not request."""
         self._round_requests = {}
-        self._updated_requests.update(
-            [key for key, (_, task) in self._watches.items() if task.done()]
-        )  # `follow` raises these
+        ended_keys = [key for key, (_, task) in self._watches.items() if task.done()]
+        self._updated_requests.update(ended_keys)  # `follow` raises their errors
         self._previous_memoized = {
             name: part for name, part in self._memoized_results.items() if self._updated_requests.isdisjoint(part.asked)
         }

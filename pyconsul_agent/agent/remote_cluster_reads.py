@@ -166,19 +166,15 @@ class RemoteClusterReads:
 
         Its discovery chain is applied by the peer. Raises ValueError.
         """
-        instances, peer_trusts = (
-            self.imported_instances(upstream.destination_peer, upstream.destination_name),
-            self.trusts(),
-        )
+        instances = self.imported_instances(upstream.destination_peer, upstream.destination_name)
+        peer_trusts = self.trusts()
         trust = peer_trusts[0].get(upstream.destination_peer.lower()) if peer_trusts else None
         meta = peers.imported_meta(instances or (), trust)
         chain = peers.peer_chain(upstream, self._datacenter, meta.protocol if meta else "")
         resolved_upstream = self.resolve_upstream(upstream, chain, is_needed=True)
-        return (
-            resolved_upstream
-            if resolved_upstream is not None and clusters.is_ready(resolved_upstream, self._datacenter)
-            else None
-        )
+        if resolved_upstream is not None and clusters.is_ready(resolved_upstream, self._datacenter):
+            return resolved_upstream
+        return None
 
     def _with_cluster_name(
         self,

@@ -77,11 +77,9 @@ class Caller:
 
     def _with_remaining_timeout(self, call: Call[T], started_at: float) -> Call[T]:
         """Return the call with its timeout reduced by the time elapsed since `started_at`, for a follow-up request."""
-        return (
-            call
-            if call.timeout_s is None
-            else replace(call, timeout_s=max(started_at + call.timeout_s - self.now(), 0))
-        )
+        if call.timeout_s is None:
+            return call
+        return replace(call, timeout_s=max(started_at + call.timeout_s - self.now(), 0))
 
     async def result(self, call: Call[T], reply: Reply) -> T:
         """Parse the response to a call, sending a follow-up request if it is ambiguous. Raises APIError or NoAnswer."""

@@ -108,9 +108,8 @@ class Call(Generic[T]):
                 return self.read(b"")  # older Consul versions return 500 when deleting a missing object
             raise api_error
         if reply.status >= 400 and reply.status != NOT_FOUND and not reply.body.lstrip().startswith((b"{", b"[")):
-            raise error_for_response(
-                self.method, self.target(), reply.status, reply.body
-            )  # the status has its usual meaning
+            # The status has its usual meaning.
+            raise error_for_response(self.method, self.target(), reply.status, reply.body)
         if self._is_foreign_response(reply):
             raise error_for_response(self.method, self.target(), reply.status, reply.body)
         try:

@@ -271,11 +271,9 @@ def _parse_change(row: Any, history: str) -> Change:
     common_fields = {"actor": row.get("Actor", UNKNOWN), "action": row.get("Action", ""), "history": history}
     previous_row = row.get("Previous")
     if row["Kind"] == "kv":
-        previous = (
-            Version(previous_row["Index"], None, _decode_value(previous_row), previous_row["Flags"])
-            if previous_row
-            else None
-        )
+        previous = None
+        if previous_row:
+            previous = Version(previous_row["Index"], None, _decode_value(previous_row), previous_row["Flags"])
         common_fields["previous_session"] = row.get("PreviousSession", "")
         return Change(*head, row["Key"], _decode_value(row), row["Flags"], row["Session"], previous, **common_fields)
     if "Type" in row:
@@ -380,9 +378,8 @@ class Follower:
             failures = 0
             if not self._pending_changes and caller.now() >= end:
                 raise RequestTimeout(f"nothing changed within {timeout_s:g} s")
-            if (
-                not self._pending_changes and caller.now() - started_at < PAUSE_S
-            ):  # a server with too many blocked reads
+            if not self._pending_changes and caller.now() - started_at < PAUSE_S:
+                # A server with too many blocked reads.
                 await caller.pause(PAUSE_S)
         return self._pending_changes.popleft()
 

@@ -105,11 +105,10 @@ def with_fallbacks(
 
     Missing settings come from the environment. Raises ConfigError.
     """
-    urls = (
-        split_addresses(url or environ.get("CONSUL_HTTP_ADDR", ""))
-        if isinstance(url, str) or url is None
-        else list(url)
-    )
+    if isinstance(url, str) or url is None:
+        urls = split_addresses(url or environ.get("CONSUL_HTTP_ADDR", ""))
+    else:
+        urls = list(url)
     if not urls or (len(urls) > 1 and not all(urls)):
         raise ConfigError("the list of Consul addresses is empty or contains an empty item")
     primary, *fallbacks = (from_environment(environ, agent_url, token, tls) for agent_url in urls)

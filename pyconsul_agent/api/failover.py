@@ -133,9 +133,9 @@ class Route:
         self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
         self.timeout = None if left_s == math.inf else left_s
         attempt_timeout_s = (left_s - blocked_s(self.target)) / (len(self._untried_agents) + 1)
-        self.patience_s = (
-            min(max(attempt_timeout_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S) if self._untried_agents else None
-        )
+        self.patience_s = None
+        if self._untried_agents:
+            self.patience_s = min(max(attempt_timeout_s, FAILOVER_TIMEOUT_S_MIN), FAILOVER_TIMEOUT_S)
 
     def advance(self, error: NoAnswer) -> bool:
         """Set up the next attempt after one that got no response.

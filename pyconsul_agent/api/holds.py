@@ -307,9 +307,9 @@ class Hold(ABC):
     async def _confirm_held(self, caller: Caller) -> None:
         if caller.now() >= self._renew_at:
             left_s = self._renewed_at + self._valid_s - caller.now()
-            if not await self._renew(
-                caller, min(max(left_s / 2, RETRY_DELAY_S), REQUEST_TIMEOUT_S)
-            ):  # leave time for a retry
+            # Use half of the remaining time, to leave time for a retry.
+            attempt_s = min(max(left_s / 2, RETRY_DELAY_S), REQUEST_TIMEOUT_S)
+            if not await self._renew(caller, attempt_s):
                 self._mark_lost("its session expired or was destroyed")
                 return
         entries = await self._read_keys(caller, self._renew_at - caller.now(), WAIT_OVERRUN_MAX_S)
@@ -480,11 +480,9 @@ class LockHold(Hold):
         return entry.index if entry is not None and entry.session and entry.session == self.session else 0
 
     def _describe_loss(self, entries: list[Entry]) -> str:
-        return (
-            "another session holds the lock"
-            if any(entry.session for entry in entries)
-            else "its key was released or deleted"
-        )
+        if any(entry.session for entry in entries):
+            return "another session holds the lock"
+        return "its key was released or deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
         return not entry.session

@@ -139,9 +139,8 @@ class ThreadBlock:
             if _is_in_fragile_code(frames) and self._deferred_polls < DEFERRED_POLLS_MAX:
                 self._deferred_polls += 1
                 return QUICK_RETRY_S
-            if (
-                _thread_position(thread_id) != position or self._is_interrupt_delivered()
-            ):  # the thread ran while we were inspecting it
+            if _thread_position(thread_id) != position or self._is_interrupt_delivered():
+                # The thread ran while we were inspecting it.
                 return QUICK_RETRY_S
             send(thread_id, kind)
         return TICK_S
@@ -231,9 +230,8 @@ def _is_cleaning_up(thread_id: int, frames: list[FrameType]) -> bool:
     ):
         return True
     current_exception = _call_with_gc_paused(sys._current_exceptions).get(thread_id)
-    error = (
-        current_exception[1] if isinstance(current_exception, tuple) else current_exception
-    )  # a tuple before Python 3.12
+    # A tuple before Python 3.12.
+    error = current_exception[1] if isinstance(current_exception, tuple) else current_exception
     for _ in range(CAUSES_MAX):
         if error is None or isinstance(error, LockInterrupt | LockLost):
             break

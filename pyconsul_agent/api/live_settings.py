@@ -200,10 +200,8 @@ class _LiveSettingsBase(Generic[S]):
 
     def _report_change(self) -> None:
         """Call `on_change` in a separate job, so that a slow callback does not block reloading."""
-        description, report_queue = (
-            f"the on_change callback for the settings under {self._keys.folder}",
-            self._report_queue,
-        )
+        description = f"the on_change callback for the settings under {self._keys.folder}"
+        report_queue = self._report_queue
 
         async def report_all(caller: Caller) -> None:
             for value in report_queue:
@@ -278,10 +276,9 @@ class BlockingLiveSettings(_LiveSettingsBase[S]):
         return super().value
 
     def _resume_after_fork(self) -> None:
-        self._report_queue, self._save_queue = (
-            LatestValueQueue(),
-            LatestValueQueue(),
-        )  # their threads did not survive the fork
+        # The threads of the old queues did not survive the fork.
+        self._report_queue = LatestValueQueue()
+        self._save_queue = LatestValueQueue()
         has_changed = False
 
         async def follow(caller: Caller) -> None:

@@ -45,9 +45,10 @@ class Group(Generic[M]):
 
     def __init_subclass__(cls, *, blocking: bool = False) -> None:
         super().__init_subclass__()
-        for name in dir(cls) if blocking else ():
-            if (blocking_method := getattr(getattr(cls, name, None), "_blocking", None)) is not None:
-                setattr(cls, name, blocking_method)
+        if blocking:
+            for name in dir(cls):
+                if (blocking_method := getattr(getattr(cls, name, None), "_blocking", None)) is not None:
+                    setattr(cls, name, blocking_method)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a Consul>"

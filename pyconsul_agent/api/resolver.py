@@ -213,10 +213,8 @@ class ServiceResolver(AbstractResolver):
             raise socket.gaierror(error_code, f"{host}: {error}") from error
         candidates: list[_ResolvedInstance] = []
         reason = NONE_PASSING
-        for (
-            address,
-            instance_port,
-        ) in destinations:  # an address may be a host name; the port defaults to the URL's port
+        # An address may be a host name. The port defaults to the URL's port.
+        for address, instance_port in destinations:
             try:
                 results = await self._resolve_address(address, instance_port or port, family)
                 candidates += [

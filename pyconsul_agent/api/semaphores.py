@@ -65,11 +65,9 @@ class SemaphoreHold(Hold):
         return entry.index if is_held and entry is not None else 0
 
     def _describe_loss(self, entries: list[Entry]) -> str:
-        return (
-            "its session was removed from the list of holders"
-            if self._contender_entry(entries)
-            else "its key was deleted"
-        )
+        if self._contender_entry(entries):
+            return "its session was removed from the list of holders"
+        return "its key was deleted"
 
     def _is_unused(self, entry: Entry) -> bool:
         return not self._holders(entry)
@@ -114,9 +112,8 @@ class SemaphoreHold(Hold):
     async def _write(self, entry: Entry | None, holders: list[str], options: Options) -> bool:
         value = json.dumps({"Limit": self._limit, "Holders": dict.fromkeys(holders, True)})
         call = write_key(self.key, value, self.flags, options, cas=entry.index if entry else 0)
-        return await perform_idempotent(
-            self._caller, call
-        )  # a duplicate write causes a conflict, after which the list is read again
+        # A duplicate write causes a conflict, after which the list is read again.
+        return await perform_idempotent(self._caller, call)
 
     async def _release_if_held(self, limit_s: float) -> None:
         options: Options = {"timeout": limit_s}

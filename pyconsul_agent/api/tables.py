@@ -95,11 +95,9 @@ class Table(Generic[T]):
     def start_from(self, previous: Table[T]) -> None:
         """Use the parent process's cached result as a fallback in case Consul does not respond."""
         if self._value is None:
-            self._value, self._confirmed_at, self.is_filtered = (
-                previous._value,
-                previous._confirmed_at,
-                previous.is_filtered,
-            )
+            self._value = previous._value
+            self._confirmed_at = previous._confirmed_at
+            self.is_filtered = previous.is_filtered
 
     # --- requests --------------------------------------------------------------------------------------------------
 

@@ -40,9 +40,7 @@ def _unwrap_block(value: Any) -> Any:
     if isinstance(value, Mapping):
         return {key: _unwrap_block(nested_value) for key, nested_value in value.items()}
     if isinstance(value, list | tuple):
-        return (
-            _unwrap_block(value[0])
-            if len(value) == 1 and isinstance(value[0], Mapping)
-            else [_unwrap_block(item) for item in value]
-        )
+        if len(value) == 1 and isinstance(value[0], Mapping):
+            return _unwrap_block(value[0])
+        return [_unwrap_block(item) for item in value]
     return value

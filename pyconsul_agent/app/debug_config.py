@@ -122,9 +122,9 @@ def _grpc_port(options: Options) -> int:
     Nomad reads that key only for versions that have it, and places no sidecar without a port.
     """
     ports = options.ports
-    return (
-        ports.grpc_tls if ports.grpc <= 0 < ports.grpc_tls and not options.presented.separate_grpc_tls else ports.grpc
-    )
+    if ports.grpc <= 0 < ports.grpc_tls and not options.presented.separate_grpc_tls:
+        return ports.grpc_tls
+    return ports.grpc
 
 
 def _network_fields(options: Options) -> dict[str, Any]:

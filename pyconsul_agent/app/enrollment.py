@@ -158,10 +158,8 @@ class Enrollment:
         options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
         self._lan = lan = node.lan
         self._fatal = on_fatal_error = with_stop_recording(env.files, options.data_dir, log, on_fatal_error)
-        seeds, exchange = (
-            configured_seeds(options, env, resolve_addresses),
-            create_enrollment_client(options, env, identity_store.key),
-        )
+        seeds = configured_seeds(options, env, resolve_addresses)
+        exchange = create_enrollment_client(options, env, identity_store.key)
         prober, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, on_fatal_error)
         survivor = SurvivingNode(

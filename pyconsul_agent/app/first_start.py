@@ -230,10 +230,8 @@ async def _init_cluster_from_file(
 
 async def _join_cluster(options: Options, env: Env, log: Log, key: issuing.Key, token: JoinToken) -> Identity:
     """Enroll with a join token, retrying as `retry_join` does, until a server responds or all prove unusable."""
-    seeds, exchange = (
-        configured_seeds(options, env, cloud_resolver(options, env, log)),
-        create_enrollment_client(options, env, key),
-    )
+    seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
+    exchange = create_enrollment_client(options, env, key)
     for attempt in itertools.count(1):
         failures: dict[str, ConsulError] = {}
         if (identity := await _attempt(options.node_name, token, exchange, seeds, failures)) is not None:

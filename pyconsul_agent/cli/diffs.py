@@ -12,11 +12,9 @@ DIFF_LINES_MAX = 5000
 
 def printable(text: str) -> str:
     """Return the text with terminal control characters escaped."""
-    return (
-        text
-        if text.isprintable()
-        else "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
-    )
+    if text.isprintable():
+        return text
+    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
 
 
 def _text_or_none(value: bytes) -> str | None:

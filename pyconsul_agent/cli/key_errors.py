@@ -20,9 +20,9 @@ def key_error(api: API, status: int, text: str) -> str:
         version_info = replace(api.with_token(""), shared_query={}).json(call(LocalAgent.version))
     except APIError:  # the first error is the one to report
         return text
-    agent_release = (
-        PRESENTABLE_VERSIONS.get(version_info.get("HumanVersion", "")) if isinstance(version_info, dict) else None
-    )
+    agent_release = None
+    if isinstance(version_info, dict):
+        agent_release = PRESENTABLE_VERSIONS.get(version_info.get("HumanVersion", ""))
     if agent_release is None or agent_release.cli_shows_key_error_reason or version_info.get("PyconsulAdditions"):
         return text
     return f"Unexpected response code: {status}"

@@ -134,9 +134,9 @@ def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
     """List, install, use or remove a key. Errors are reported by pool and by node."""
     command = "list-keys" if action == "list" else f"{action}-key"
     relay_factor = context.number("relay-factor")
-    body: KeyOperation | None = (
-        KeyOperation(key=context.text(action), relay_factor=relay_factor) if action != "list" else None
-    )
+    body: KeyOperation | None = None
+    if action != "list":
+        body = KeyOperation(key=context.text(action), relay_factor=relay_factor)
     if action == "list" and relay_factor:
         # Only Consul 0.7 supports the relay factor, which it expects in a request body.
         body = KeyOperation(relay_factor=relay_factor)
@@ -153,11 +153,12 @@ def keyring(context: Context, client: IPCClient, action: str, text: str) -> int:
         return 1
     context.print_line("==> Done!")
     nodes = {(info.datacenter, info.pool): info.num_nodes for info in response.info or ()}
-    for pool in pools if action == "list" else ():
-        context.print_line(f"\n{_pool_name(*pool)}:")
-        for key in response.keys or ():
-            if (key.datacenter, key.pool) == pool:
-                context.print_line(f"  {key.key} [{key.count}/{nodes[pool]}]")
+    if action == "list":
+        for pool in pools:
+            context.print_line(f"\n{_pool_name(*pool)}:")
+            for key in response.keys or ():
+                if (key.datacenter, key.pool) == pool:
+                    context.print_line(f"  {key.key} [{key.count}/{nodes[pool]}]")
     return 0
 
 

@@ -43,9 +43,9 @@ def denial_advice(api: API, status: int, permission: str) -> str:
     if status != HTTPStatus.FORBIDDEN:
         return ""
     api.contact.reset()  # this advice replaces the general one
-    return (
-        f"\nThis command requires a valid token with {permission}." if api.connection.token else f"\n{ANONYMOUS_ADVICE}"
-    )
+    if api.connection.token:
+        return f"\nThis command requires a valid token with {permission}."
+    return f"\n{ANONYMOUS_ADVICE}"
 
 
 @contextmanager

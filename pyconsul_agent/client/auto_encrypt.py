@@ -153,9 +153,10 @@ class AutoEncrypt:
             yield address
         configured_servers = self._certificate_request.servers
         try:  # resolve these last, so that a renewal makes no cloud API calls while a live server responds
-            resolved_addresses = (
-                await self._resolve_addresses(configured_servers) if self._resolve_addresses else configured_servers
-            )
+            if self._resolve_addresses:
+                resolved_addresses = await self._resolve_addresses(configured_servers)
+            else:
+                resolved_addresses = configured_servers
         except NetError as error:
             self._log.error("AutoEncrypt.Sign RPC failed", error=str(error))
             return

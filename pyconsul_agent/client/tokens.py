@@ -46,23 +46,21 @@ class ClientTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without contacting a server, or return None if that is not possible."""
-        return (
-            self._recovery_token if self._own_tokens.is_recovery_secret(secret) else self._tokens.resolve_nowait(secret)
-        )
+        if self._own_tokens.is_recovery_secret(secret):
+            return self._recovery_token
+        return self._tokens.resolve_nowait(secret)
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its token, asking the servers if necessary."""
-        return (
-            self._recovery_token if self._own_tokens.is_recovery_secret(secret) else await self._tokens.resolve(secret)
-        )
+        if self._own_tokens.is_recovery_secret(secret):
+            return self._recovery_token
+        return await self._tokens.resolve(secret)
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret without waiting for unresponsive servers, unless `down_policy` would deny the request."""
-        return (
-            self._recovery_token
-            if self._own_tokens.is_recovery_secret(secret)
-            else await self._tokens.resolve_promptly(secret)
-        )
+        if self._own_tokens.is_recovery_secret(secret):
+            return self._recovery_token
+        return await self._tokens.resolve_promptly(secret)
 
     def run_while_authorized(
         self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]

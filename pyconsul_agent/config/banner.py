@@ -23,11 +23,9 @@ def banner(options: Options, *, node_id: str, encrypted: bool) -> str:
     """Return the startup banner, or "" for JSON logs. `encrypted` means that gossip has keys, possibly from a file."""
     if options.log_format == "json":
         return ""
-    return (
-        _classic_banner(options, encrypted)
-        if options.log_format == "classic"
-        else _modern_banner(options, node_id, encrypted)
-    )
+    if options.log_format == "classic":
+        return _classic_banner(options, encrypted)
+    return _modern_banner(options, node_id, encrypted)
 
 
 def ui_address(options: Options) -> str:

@@ -201,9 +201,8 @@ def _read_files(sources: Sources, files: Files, warnings: list[str]) -> Iterable
             for special_file in [
                 child_path for child_path in file_paths if files.exists(child_path) and not files.is_file(child_path)
             ]:
-                warnings.append(
-                    f"{SKIPPED_FILE_MESSAGE} {special_file}, it is not a regular file"
-                )  # reading a pipe would block
+                # Reading a pipe would block.
+                warnings.append(f"{SKIPPED_FILE_MESSAGE} {special_file}, it is not a regular file")
                 file_paths.remove(special_file)
         else:
             if not files.exists(path):  # a typo in the path must not start an agent without its configuration

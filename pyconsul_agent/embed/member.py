@@ -169,9 +169,10 @@ class Member:
     async def _clean_up_on_exit(self, instance: Instance) -> None:
         """Clean up when the agent stops on its own, for example after a leave request or a disk failure."""
         await instance.finished()
-        self._stop_reason = (
-            f"stopped unexpectedly: {instance.failure}" if instance.failure else "was asked to leave, and has stopped"
-        )
+        if instance.failure:
+            self._stop_reason = f"stopped unexpectedly: {instance.failure}"
+        else:
+            self._stop_reason = "was asked to leave, and has stopped"
         await instance.stop()
         self.instance = self._cleanup_task = None
 

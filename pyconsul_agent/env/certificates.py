@@ -84,10 +84,8 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
     while signer := next(
         (certificate for certificate in remaining_cas if certificate.subject == child_cert.issuer), None
     ):
-        remaining_cas, child_cert = (
-            [certificate for certificate in remaining_cas if certificate.subject != signer.subject],
-            signer,
-        )
+        remaining_cas = [certificate for certificate in remaining_cas if certificate.subject != signer.subject]
+        child_cert = signer
         if (rules := find_extension(signer, x509.NameConstraints)) is None:
             continue
         for name in (name for name in names if isinstance(name, x509.DNSName | x509.IPAddress)):

@@ -74,9 +74,8 @@ def tick(s: State, now: float) -> None:
         s.timer_at = max(last_contact_at + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
         return
     if last_contact_at is not None and (s.hard_dirty or s.hard_storing) and now - last_contact_at < STALL_TIMEOUT_S:
-        s.timer_at = _quick_retry_deadline(
-            s, now
-        )  # we cannot campaign yet, and our agent can still forward to the leader
+        # We cannot campaign yet, and our agent can still forward to the leader.
+        s.timer_at = _quick_retry_deadline(s, now)
         return
     last_leader = s.leader_address
     clear_leader(s)

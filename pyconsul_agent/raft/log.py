@@ -45,11 +45,9 @@ class Log:
         if initial_state.last_index and initial_state.last_index >= self.snapshot_index:
             if initial_state.first_index > self.snapshot_index + 1:
                 raise ValueError(f"log starts at {initial_state.first_index}, snapshot ends at {self.snapshot_index}")
-            self.first, self.last, self.last_term = (
-                initial_state.first_index,
-                initial_state.last_index,
-                initial_state.last_term,
-            )
+            self.first = initial_state.first_index
+            self.last = initial_state.last_index
+            self.last_term = initial_state.last_term
         else:
             if initial_state.last_index:
                 self.compact_to = initial_state.last_index

@@ -73,11 +73,9 @@ class TokenWatch:
             return None
 
     def _recheck_all(self) -> None:
-        self._timer = (
-            asyncio.get_running_loop().call_later(RECHECK_INTERVAL_S, self._recheck_all)
-            if self._waiters_by_secret
-            else None
-        )
+        self._timer = None
+        if self._waiters_by_secret:
+            self._timer = asyncio.get_running_loop().call_later(RECHECK_INTERVAL_S, self._recheck_all)
         for secret in [secret for secret in self._waiters_by_secret if secret not in self._resolving_secrets]:
             try:
                 caller = self._tokens.resolve_nowait(secret)

@@ -65,11 +65,10 @@ class RemoteTokens:
         """
         self._look_up = look_up
         self._down_policy = policy = settings.down_policy
-        rights = (
-            authorizers.authorizer_for([])
-            if policy in CACHE_EXTENDING_POLICIES
-            else authorizer([], default_allow=policy == "allow")
-        )
+        if policy in CACHE_EXTENDING_POLICIES:
+            rights = authorizers.authorizer_for([])
+        else:
+            rights = authorizer([], default_allow=policy == "allow")
         self._down_policy_token = ResolvedToken(rights, down_policy=policy, alias="primary-dc-down")
         self._clock = clock
         self._log = log

@@ -29,9 +29,10 @@ class Admission:
         `networks` lists the allowed CIDRs, or is None for any. Raises ValueError for an invalid one.
         """
         self._veto = veto
-        self._allowed_networks = (
-            None if networks is None else [ipaddress.ip_network(network, strict=False) for network in networks]
-        )
+        if networks is None:
+            self._allowed_networks = None
+        else:
+            self._allowed_networks = [ipaddress.ip_network(network, strict=False) for network in networks]
 
     def alive_veto(self, node: Node) -> str | None:
         """Return why this node must be rejected, or None to accept it."""

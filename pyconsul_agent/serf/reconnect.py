@@ -41,8 +41,6 @@ class Reconnector:
             return []
         table = self._table
         alive_count = len(table.records) - len(table.failed) - len(table.left)
-        return (
-            [Reconnect(*self._rng.choice(missing_members))]
-            if self._rng.random() <= attempts / max(alive_count, 1)
-            else []
-        )
+        if self._rng.random() <= attempts / max(alive_count, 1):
+            return [Reconnect(*self._rng.choice(missing_members))]
+        return []

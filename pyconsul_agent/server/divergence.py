@@ -50,9 +50,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
             f"{subject} and treats expiring keys as permanent, as the leader and in its snapshots: remove that server"
         )
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
-        coverage = (
-            "services depending on write order" if release.later_commands else "every service, in the mesh or not"
-        )
+        if release.later_commands:
+            coverage = "services depending on write order"
+        else:
+            coverage = "every service, in the mesh or not"
         risks.append(
             f"{subject}, where the wildcard of gateway {wildcard.gateway.name} covers {coverage}: "
             "list the services explicitly in the gateway's config entry"

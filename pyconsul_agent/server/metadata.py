@@ -122,9 +122,10 @@ class MetadataTable(Generic[ValueT]):
             value = self.get(previous, row_id)
             if value is not None and value != self.get(restored_tables, row_id):
                 await self.put(proposer, value, row_id)
-        for row_id in self.ids(restored_tables) if prune else ():
-            if self.entry(previous, row_id) is None:
-                await self.delete(proposer, row_id)
+        if prune:
+            for row_id in self.ids(restored_tables):
+                if self.entry(previous, row_id) is None:
+                    await self.delete(proposer, row_id)
 
 
 class CachedReader(Generic[ValueT]):

@@ -183,8 +183,9 @@ class Node:
         machine.apply = watched  # type: ignore[method-assign]
 
         def leadership(is_leader: bool, term: int) -> None:
-            for callback in probes.elected if is_leader else ():
-                callback(self, term)
+            if is_leader:
+                for callback in probes.elected:
+                    callback(self, term)
 
         self.raft.on_leadership(leadership)
 

@@ -77,9 +77,8 @@ class SimTask(asyncio.Task[T]):
         name: str | None = None,
         context: contextvars.Context | None = None,
     ) -> None:
-        self._serial_number = (
-            loop.next_serial_number()
-        )  # set this first, because asyncio hashes the task during construction
+        # Set this first, because asyncio hashes the task during construction.
+        self._serial_number = loop.next_serial_number()
         super().__init__(coro, loop=loop, name=name, context=context)
 
     def __hash__(self) -> int:

@@ -154,11 +154,12 @@ class SimNetwork:
         """
         source, target = self.find(a), self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
-        for transport in list(self._transports) if include_established else ():
-            peer_transport = transport.pipe.receiver
-            if transport.host is source and peer_transport.host is target and transport.peer[1] == port:
-                for end in (transport, peer_transport):
-                    self.call_later(0.0, end.receive, RST)
+        if include_established:
+            for transport in list(self._transports):
+                peer_transport = transport.pipe.receiver
+                if transport.host is source and peer_transport.host is target and transport.peer[1] == port:
+                    for end in (transport, peer_transport):
+                        self.call_later(0.0, end.receive, RST)
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
         """Partition the network so that hosts can reach only their own group. Unlisted hosts form one more group."""
@@ -234,9 +235,9 @@ class SimNetwork:
     def segment_bytes(self, a: SimHost, b: SimHost) -> int:
         """Return the size of the next TCP segment from `a` to `b`."""
         segment_bytes_max = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
-        return (
-            segment_bytes_max if segment_bytes_max >= SEGMENT_BYTES_MAX else self.random.randint(1, segment_bytes_max)
-        )
+        if segment_bytes_max >= SEGMENT_BYTES_MAX:
+            return segment_bytes_max
+        return self.random.randint(1, segment_bytes_max)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a network event that does not belong to any process."""

@@ -211,9 +211,9 @@ class SeedRun:
             raft_snapshot_interval="5s",
             raft_trailing_logs=run_plan.trailing_logs,
         )
-        self._election_checker = (
-            ElectionDeadlineChecker(self.cluster, within_s=LEADER_TIMEOUT_S) if uses_containers else None
-        )
+        self._election_checker = None
+        if uses_containers:
+            self._election_checker = ElectionDeadlineChecker(self.cluster, within_s=LEADER_TIMEOUT_S)
         if run_plan.tls:
             enable_tls(self.cluster)
         self.applied_log = AppliedLog()

@@ -431,11 +431,10 @@ class _Compiler:
                 for split in node.splits:
                     next_node = self._nodes[split.next_node]
                     has_changed |= next_node.type == "splitter"
-                    flat_splits += (
-                        [_merge_split(split, inner_split) for inner_split in next_node.splits]
-                        if next_node.type == "splitter"
-                        else [split]
-                    )
+                    if next_node.type == "splitter":
+                        flat_splits += [_merge_split(split, inner_split) for inner_split in next_node.splits]
+                    else:
+                        flat_splits += [split]
                 if len(flat_splits) > FLATTENED_SPLITS_MAX:
                     raise RPCError(f"discovery chain {quote(self._request.service)} has too many splits")
                 node.splits = flat_splits

@@ -38,7 +38,8 @@ class EntryRules(Record):
 def rules_of(kind: str) -> list[EntryRules]:
     """Load the rules of a kind. An unknown kind has none."""
     rules = []
-    for dotted_name in KINDS[kind].rules if kind in KINDS else ():
-        module, _, name = dotted_name.partition(".")
-        rules.append(getattr(import_module(f"{__package__}.{module}"), name))
+    if kind in KINDS:
+        for dotted_name in KINDS[kind].rules:
+            module, _, name = dotted_name.partition(".")
+            rules.append(getattr(import_module(f"{__package__}.{module}"), name))
     return rules

@@ -162,14 +162,15 @@ def _service_kind(tables: Tables, name: str) -> str:
 def update_wildcard_links(txn: Txn, name: str, kind: str = "") -> None:
     """Update a service's wildcard links after its instances or defaults changed, setting `kind` if it is given."""
     links = txn.tables.gateway_services
-    for wildcard in links.lookup("service", fold(WILDCARD)) if name != WILDCARD else ():
-        existing = links.get(_key(replace(wildcard, service=ServiceName(name=name))))
-        if existing is not None and not existing.from_wildcard:
-            continue
-        if (row := _wildcard_link(txn.tables, wildcard, fold(name))) is not None:
-            _put_link(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
-        elif existing is not None:
-            _drop_mapping(txn, existing)
+    if name != WILDCARD:
+        for wildcard in links.lookup("service", fold(WILDCARD)):
+            existing = links.get(_key(replace(wildcard, service=ServiceName(name=name))))
+            if existing is not None and not existing.from_wildcard:
+                continue
+            if (row := _wildcard_link(txn.tables, wildcard, fold(name))) is not None:
+                _put_link(txn, replace(row, service_kind=row.service_kind or kind or (existing or row).service_kind))
+            elif existing is not None:
+                _drop_mapping(txn, existing)
 
 
 def _set_service_kind(txn: Txn, name: str, kind: str) -> None:
@@ -192,9 +193,8 @@ def on_destination_changed(txn: Txn, name: str) -> None:
 def _put_link(txn: Txn, row: GatewayService) -> None:
     existing = txn.tables.gateway_services.get(_key(row))
     create_index = existing.create_index if existing is not None else txn.index
-    if not feature_enabled_index(
-        txn.tables, VIRTUAL_IPS
-    ):  # there may be 1.10 servers, which do not update a link for its kind
+    if not feature_enabled_index(txn.tables, VIRTUAL_IPS):
+        # There may be 1.10 servers, which do not update a link for its kind.
         row = replace(row, service_kind="")
     if existing is not None and _is_same_link(existing, row):
         return
@@ -231,8 +231,9 @@ def service_registered(txn: Txn, node: str, service: NodeService, existing: Node
             update_wildcard_links(txn, name, SERVICE)
         if not service.kind and service.service != CONSUL_SERVICE:
             _set_service_kind(txn, service.service, SERVICE)
-        for name in _affected_service_names(existing) if existing is not None else ():
-            update_wildcard_links(txn, name)
+        if existing is not None:
+            for name in _affected_service_names(existing):
+                update_wildcard_links(txn, name)
     if service.kind == CONNECT_PROXY:
         _link_proxy(txn, service_key(node, service.id), service, existing)
 

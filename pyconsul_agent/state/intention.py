@@ -93,9 +93,10 @@ def get(store: Store, watch: WatchSet, intention_id: str) -> tuple[int, Intentio
     try:
         uuid_key(intention_id)
     except ValueError as error:
-        error_prefix = (
-            "failed config entry lookup: index error" if is_migrated else "failed intention lookup: index error"
-        )
+        if is_migrated:
+            error_prefix = "failed config entry lookup: index error"
+        else:
+            error_prefix = "failed intention lookup: index error"
         raise RPCError(f"{error_prefix}: {error}") from None
     index, rows = _all_intentions(store, watch)
     target_id = row_id(intention_id)

@@ -195,9 +195,8 @@ def _header_problem(http: IntentionHTTPPermission) -> str | None:
         if not header.name:
             return f"HTTP.Header[{position}] missing required Name field"
         if header.comparisons != 1:
-            last_choices = (
-                "Contains, or Regex" if header.contains else "or Regex"
-            )  # compat: Consul 1.16 has no `Contains`
+            # compat: Consul 1.16 has no `Contains`.
+            last_choices = "Contains, or Regex" if header.contains else "or Regex"
             return f"HTTP.Header[{position}] should only contain one of Present, Exact, Prefix, Suffix, {last_choices}"
         if header.ignore_case and (header.present or header.regex):
             return f"HTTP.Header[{position}] can have IgnoreCase only with Exact, Prefix, Suffix, or Contains"

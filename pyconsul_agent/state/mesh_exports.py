@@ -28,20 +28,21 @@ def exports(store: Store, watch: WatchSet, *, with_chains: bool = False) -> tupl
     """
     index, entry = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
     by_peer: dict[str, set[str]] = {}
-    for service in (entry.services or ()) if isinstance(entry, ExportedServicesConfigEntry) else ():
-        names = {service.name}
-        if service.name == WILDCARD:
-            watch.table(SERVICES)
-            index = max(index, store.index(SERVICES))
-            names = {
-                row.service.service
-                for row in store.tables.services.iter_lookup("kind", b"")
-                if is_exportable(row.service)
-            }
-            names |= chain_names(store, watch) if with_chains else set()
-        for consumer in service.consumers or ():
-            if consumer.peer:
-                by_peer.setdefault(consumer.peer.lower(), set()).update(names - {"consul"})
+    if isinstance(entry, ExportedServicesConfigEntry):
+        for service in entry.services or ():
+            names = {service.name}
+            if service.name == WILDCARD:
+                watch.table(SERVICES)
+                index = max(index, store.index(SERVICES))
+                names = {
+                    row.service.service
+                    for row in store.tables.services.iter_lookup("kind", b"")
+                    if is_exportable(row.service)
+                }
+                names |= chain_names(store, watch) if with_chains else set()
+            for consumer in service.consumers or ():
+                if consumer.peer:
+                    by_peer.setdefault(consumer.peer.lower(), set()).update(names - {"consul"})
     return index, by_peer
 
 
@@ -63,9 +64,10 @@ def calling_peers(store: Store, watch: WatchSet, service: str, datacenter: str) 
     """Return the index, and the peers that import this service or another one whose chain routes to it."""
     index, entry = config_entry.get(store, watch, EXPORTED_SERVICES, "default")
     peers = consumers(entry, service)
-    for name in chain_names(store, watch) if entry is not None else ():
-        if (new_peers := consumers(entry, name) - peers) and (chain := local_chain(store, watch, name, datacenter)):
-            targets = (chain.targets or {}).values()
-            if any(target.service == service and target.datacenter == datacenter for target in targets):
-                peers |= new_peers
+    if entry is not None:
+        for name in chain_names(store, watch):
+            if (new_peers := consumers(entry, name) - peers) and (chain := local_chain(store, watch, name, datacenter)):
+                targets = (chain.targets or {}).values()
+                if any(target.service == service and target.datacenter == datacenter for target in targets):
+                    peers |= new_peers
     return index, {peer.lower() for peer in peers}

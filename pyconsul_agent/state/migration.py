@@ -100,11 +100,9 @@ def _ambiguous_calls(store: Store) -> Iterator[str]:
     ]
     wildcard_source_rows = [row for row in rows if row.source_name == WILDCARD and row.destination_name != WILDCARD]
     for source_intention, destination_intention in product(wildcard_destination_rows, wildcard_source_rows):
-        peer, source, destination = (
-            source_intention.source_peer,
-            source_intention.source_name,
-            destination_intention.destination_name,
-        )
+        peer = source_intention.source_peer
+        source = source_intention.source_name
+        destination = destination_intention.destination_name
         is_decided = (peer, source, destination) in intentions_by_names
         is_restricted = source_intention.action == "allow" and destination_intention.action != "allow"
         if peer == destination_intention.source_peer and is_restricted and not is_decided:
@@ -184,9 +182,8 @@ def _unsupported_in_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, s
         keys = folded_keys(config.config)
         yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.UNSUPPORTED_VAULT_KEYS if key in keys)
         auth_method = keys.get("authmethod")
-        for block in (
-            auth_method if isinstance(auth_method, list | tuple) else [auth_method]
-        ):  # HCL wraps each block in a list
+        # HCL wraps each block in a list.
+        for block in auth_method if isinstance(auth_method, list | tuple) else [auth_method]:
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.SUPPORTED_VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)

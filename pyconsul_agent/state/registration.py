@@ -254,10 +254,8 @@ def _set_session_checks(txn: Txn, session: Session) -> list[bytes]:
         status = "passing" if has_session else CRITICAL
         if check.status == status:
             continue
-        key, output = (
-            check_key(check.node, check.check_id),
-            f"Session '{session.id}' {'exists' if has_session else 'has ended'}",
-        )
+        key = check_key(check.node, check.check_id)
+        output = f"Session '{session.id}' {'exists' if has_session else 'has ended'}"
         touch_check_services(txn, check, txn.tables.services.get(service_key(check.node, check.service_id)))
         txn.put(txn.tables.checks, key, replace(check, status=status, output=output, modify_index=txn.index))
         txn.set_index(CHECKS)

@@ -65,9 +65,8 @@ def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> Ser
             if check := config.get("passive_health_check"):
                 config["passive_health_check"] = convert_struct(check, WholePassiveHealthCheck)
         return replace(reply, named_upstream_configs=_named_upstream_configs(configs, request, reply))
-    wildcard_key = (
-        WILDCARD_UPSTREAM if request.upstream_service_names is not None else None
-    )  # pyconsul agents send both request formats
+    # pyconsul agents send both request formats.
+    wildcard_key = WILDCARD_UPSTREAM if request.upstream_service_names is not None else None
     local = {key[1]: config for key, config in configs.items() if not key[0] and (config or key == wildcard_key)}
     if not local:
         return reply
@@ -177,9 +176,10 @@ def _upstream_configs(
     configs = {} if defaults is None else {WILDCARD_UPSTREAM: _settings(defaults)}
     for peer, name in sorted({*requested_upstreams, *overrides}):
         upstream_entry = None if peer else reader.service(name)
-        upstream_protocol = (
-            upstream_entry.protocol if upstream_entry is not None and upstream_entry.protocol else protocol
-        )
+        if upstream_entry is not None and upstream_entry.protocol:
+            upstream_protocol = upstream_entry.protocol
+        else:
+            upstream_protocol = protocol
         config: dict[str, Any] = {"protocol": upstream_protocol} if upstream_protocol else {}
         config |= _settings(defaults)
         if gateway.mode:

@@ -278,9 +278,9 @@ class Txn:
             return Changes(self.index, self._touched_keys)
         if self.store.watchers:
             self._touch_indexes()
-        cleared_keys = (
-            [(table.name, keys) for table, keys, _, _ in self._bulk_deletions] if self._bulk_deletions else ()
-        )
+        cleared_keys: Sequence[tuple[str, Sequence[bytes]]] = ()
+        if self._bulk_deletions:
+            cleared_keys = [(table.name, keys) for table, keys, _, _ in self._bulk_deletions]
         changes = Changes(self.index, self._touched_keys, cleared_keys)
         self.store.watchers.notify(changes)
         return changes

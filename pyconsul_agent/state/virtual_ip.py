@@ -132,17 +132,15 @@ def with_addresses(txn: Txn, service: NodeService, peer: str = "") -> NodeServic
         and feature_enabled_index(txn.tables, GATEWAY_VIRTUAL_IPS)
     ):
         new_addresses |= _linked_addresses(txn, txn.tables.config_entries.get(join(fold(service.kind), fold(name))))
-    return (
-        replace(service, tagged_addresses={**(service.tagged_addresses or {}), **new_addresses})
-        if new_addresses
-        else service
-    )
+    if new_addresses:
+        return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **new_addresses})
+    return service
 
 
 def _linked_services(entry: kinds.ConfigEntry | None) -> list[str]:
-    return (
-        [service.name for service in entry.services or ()] if isinstance(entry, TerminatingGatewayConfigEntry) else []
-    )
+    if isinstance(entry, TerminatingGatewayConfigEntry):
+        return [service.name for service in entry.services or ()]
+    return []
 
 
 def _linked_addresses(txn: Txn, entry: kinds.ConfigEntry | None) -> dict[str, ServiceAddress]:

@@ -185,9 +185,10 @@ def _overlay(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str,
     result = dict(base)
     for key, item in overrides.items():
         base_item = _as_map(base[key]) if is_record(base.get(key)) else base.get(key)
-        result[key] = (
-            _overlay(base_item, item) if isinstance(item, Mapping) and isinstance(base_item, Mapping) else item
-        )
+        if isinstance(item, Mapping) and isinstance(base_item, Mapping):
+            result[key] = _overlay(base_item, item)
+        else:
+            result[key] = item
     return result
 
 
@@ -195,8 +196,6 @@ def _as_map(item: Any) -> Any:
     """Convert structs to maps. A server's local response has structs where one received over the network has maps."""
     if is_record(item):
         item = {field.metadata["wire"]: getattr(item, field.name) for field in fields(item) if field.metadata["wire"]}
-    return (
-        {key: _as_map(nested_value) for key, nested_value in item.items() if nested_value is not None}
-        if isinstance(item, Mapping)
-        else item
-    )
+    if isinstance(item, Mapping):
+        return {key: _as_map(nested_value) for key, nested_value in item.items() if nested_value is not None}
+    return item

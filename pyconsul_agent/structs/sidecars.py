@@ -92,9 +92,10 @@ def with_default_type(upstream: Upstream) -> Upstream:
 
 def free_port(parent: NodeService, used_ports: Collection[int], ports: tuple[int, int]) -> int:
     """Return the lowest free port in the range for the sidecar of `parent`. Raises NoSidecarPort."""
-    for port in range(ports[0], ports[1] + 1) if ports[0] > 0 else ():
-        if port not in used_ports:
-            return port
+    if ports[0] > 0:
+        for port in range(ports[0], ports[1] + 1):
+            if port not in used_ports:
+                return port
     raise NoSidecarPort(
         f"no port provided for sidecar_service and none left in the configured range [{ports[0]}, {ports[1]}]"
         if ports[0] > 0

@@ -500,9 +500,8 @@ class Swim:
         for ticket in finished_tickets:
             if self._broadcast_deadlines.pop(ticket, None) is not None:
                 self._effects.append(BroadcastFinished(ticket, timed_out=False))
-        if (
-            self._broadcast_deadlines and not self._members.has_alive_peers()
-        ):  # no member is left to receive the broadcast
+        if self._broadcast_deadlines and not self._members.has_alive_peers():
+            # No member is left to receive the broadcast.
             self._effects += [BroadcastFinished(ticket, timed_out=False) for ticket in self._broadcast_deadlines]
             self._broadcast_deadlines.clear()
         for ticket in [ticket for ticket, deadline in self._broadcast_deadlines.items() if deadline <= now]:

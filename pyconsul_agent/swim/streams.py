@@ -163,14 +163,10 @@ def verify_protocol(local: Sequence[PushNodeState], remote: Sequence[PushNodeSta
         if state.state == NodeState.ALIVE and (state.versions or not skip_empty)
         for versions in (_pad_versions(state.versions),)
     ]
-    min_version, max_version = (
-        max((v[0] for v in version_ranges), default=0),
-        min((v[1] for v in version_ranges), default=255),
-    )
-    delegate_min, delegate_max = (
-        max((v[3] for v in version_ranges), default=0),
-        min((v[4] for v in version_ranges), default=255),
-    )
+    min_version = max((v[0] for v in version_ranges), default=0)
+    max_version = min((v[1] for v in version_ranges), default=255)
+    delegate_min = max((v[3] for v in version_ranges), default=0)
+    delegate_max = min((v[4] for v in version_ranges), default=255)
     for state in (*local, *remote):
         versions = _pad_versions(state.versions)
         if not min_version <= versions[2] <= max_version:

@@ -86,11 +86,11 @@ def _simple_template(
         )
         name = module.format_map(values)
         lines = (Line(level, name, message.format_map(values), rendered_pairs),)
-        classic_lines = (
-            ()
-            if classic_template is None
-            else (Line(level, subsystem or subsystem_of(name), classic_template.format_map(values)),)
-        )
+        classic_lines: tuple[Line, ...]
+        if classic_template is None:
+            classic_lines = ()
+        else:
+            classic_lines = (Line(level, subsystem or subsystem_of(name), classic_template.format_map(values)),)
         console_lines = tuple(ConsoleLine(c.text.format_map(values), c.held_only, c.is_warning) for c in console)
         return EventTexts(lines, classic_lines, console_lines)
 

@@ -249,10 +249,8 @@ class LogStream:
                 self.on_event(message, fields)
             texts = render_event(message, self.role, fields)
         else:
-            level, pairs = (
-                _LEVEL_BY_METHOD[method],
-                tuple([(key.removesuffix("_"), value) for key, value in fields.items()]),
-            )
+            level = _LEVEL_BY_METHOD[method]
+            pairs = tuple([(key.removesuffix("_"), value) for key, value in fields.items()])
             texts = EventTexts(
                 (Line(level, module, message, pairs),), (Line(level, subsystem_of(module), message, pairs),)
             )

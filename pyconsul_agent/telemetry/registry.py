@@ -262,11 +262,9 @@ class Registry:
     def display(self) -> dict[str, Any]:
         """Return the last complete interval, or the current one if none is complete yet."""
         current_interval = self._current_interval()
-        return (
-            interval_json(self._intervals[-2])
-            if len(self._intervals) > 1
-            else interval_json(self._partial_interval(current_interval))
-        )
+        if len(self._intervals) > 1:
+            return interval_json(self._intervals[-2])
+        return interval_json(self._partial_interval(current_interval))
 
     def completed(self, after_s: int) -> list[Interval]:
         """Return the retained complete intervals that started after second `after_s`, oldest first."""

@@ -102,11 +102,9 @@ class Plan(MutableRecord):
         if self.kind == "event":
             # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
             # failure.
-            value, self._last_event_index, self._index = (
-                list(_events_after(value, self._last_event_index)),
-                index,
-                index,
-            )
+            value = list(_events_after(value, self._last_event_index))
+            self._last_event_index = index
+            self._index = index
             if not is_first and not value:
                 return None
         else:

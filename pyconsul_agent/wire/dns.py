@@ -210,11 +210,9 @@ def _rejection(data: bytes, id_: int, flags: int) -> bytes:
     try:
         for _ in range(question_count if additional_count else 0):
             *_, offset = _read_question(data, offset)
-        edns = (
-            _parse_edns(_read_records(data, offset, answer_count + authority + additional_count)[0])
-            if additional_count
-            else None
-        )
+        edns = None
+        if additional_count:
+            edns = _parse_edns(_read_records(data, offset, answer_count + authority + additional_count)[0])
     except DecodeError:
         edns = None
     return pack(Message(id_, flags, additional=[] if edns is None else [opt_record(edns)]))

@@ -375,12 +375,10 @@ def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[FieldGetter], S
 
 
 def _decode_alive(get_field: FieldGetter) -> Alive | None:
-    incarnation, node, address, port = (
-        get_field(b"Incarnation"),
-        get_field(b"Node"),
-        get_field(b"Addr"),
-        get_field(b"Port"),
-    )
+    incarnation = get_field(b"Incarnation")
+    node = get_field(b"Node")
+    address = get_field(b"Addr")
+    port = get_field(b"Port")
     meta, versions = get_field(b"Meta"), get_field(b"Vsn")
     if (
         type(incarnation) is type(port) is int

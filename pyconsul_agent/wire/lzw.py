@@ -92,13 +92,13 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
             continue
         if code == END:
             return b"".join(chunks)
-        text = (
-            _LITERALS[code]
-            if code < CLEAR
-            else table.get(code)
-            if code != high or previous_entry is None
-            else previous_entry + previous_entry[:1]
-        )
+        text: bytes | None
+        if code < CLEAR:
+            text = _LITERALS[code]
+        elif code != high or previous_entry is None:
+            text = table.get(code)
+        else:
+            text = previous_entry + previous_entry[:1]
         if text is None:
             raise DecodeError(f"lzw: invalid code {code}")
         if previous_entry is not None:

@@ -104,9 +104,8 @@ class ValueScanner:
                         break
                     position += size
                     items_left -= 1
-                if (
-                    items_left < run and position > stop_offset
-                ):  # the last value is truncated, which the code below handles
+                if items_left < run and position > stop_offset:
+                    # The last value is truncated, which the code below handles.
                     position -= size
                     items_left += 1
                 items += run - items_left

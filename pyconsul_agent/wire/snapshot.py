@@ -105,10 +105,8 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
         raise DecodeError(f"unsupported snapshot version {version}")
     index = _number_field(document, "Index")
     if version == 1:
-        configuration, configuration_index = (
-            _decode_configuration(document),
-            _number_field(document, "ConfigurationIndex"),
-        )
+        configuration = _decode_configuration(document)
+        configuration_index = _number_field(document, "ConfigurationIndex")
     else:
         configuration, configuration_index = decode_peers(_base64_field(document, "Peers")), index
     meta = SnapshotMeta(

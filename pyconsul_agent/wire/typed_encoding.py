@@ -108,11 +108,9 @@ def has_template(kind: Any) -> bool:
 
 
 def _prepare_text(value: str) -> str | Raw:
-    return (
-        value
-        if len(value) < SHORT_TEXT_BYTES and value.isascii()
-        else _prepare_raw(value.encode("utf-8", "surrogateescape"))
-    )
+    if len(value) < SHORT_TEXT_BYTES and value.isascii():
+        return value
+    return _prepare_raw(value.encode("utf-8", "surrogateescape"))
 
 
 def _prepare_raw(value: bytes) -> Raw:

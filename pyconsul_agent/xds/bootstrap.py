@@ -121,11 +121,9 @@ def _without_empty(**fields: Any) -> Document:
 
 def _file_access_log(path: str) -> list[Document]:
     message = "envoy.extensions.access_loggers.file.v3.FileAccessLog"
-    return (
-        []
-        if path in ("", NULL_LOG_PATH)
-        else [elements.extension("envoy.access_loggers.file", message, {"path": path})]
-    )
+    if path in ("", NULL_LOG_PATH):
+        return []
+    return [elements.extension("envoy.access_loggers.file", message, {"path": path})]
 
 
 def _parse_json_objects(settings: Settings, key: str) -> list[Any]:
@@ -177,11 +175,10 @@ def _expose_admin_paths(inputs: BootstrapInputs, settings: Settings) -> tuple[li
     ):
         if not (bind_address := settings.text(key) or (inputs.ready if name == "envoy_ready" else "")):
             continue
-        address = (
-            inputs.admin
-            if cluster == ADMIN_CLUSTER
-            else _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{inputs.backend_port}")
-        )
+        if cluster == ADMIN_CLUSTER:
+            address = inputs.admin
+        else:
+            address = _parse_address_setting("-prometheus-backend-port", f"{LOOPBACK}:{inputs.backend_port}")
         clusters[cluster] = _cluster(cluster, address)
         routes = elements.route_table(name, [{"match": match, "route": {"cluster": cluster, "prefix_rewrite": path}}])
         chain: Document = {"filters": [elements.http_proxy(name, {"route_config": routes, "normalize_path": True})]}

@@ -88,11 +88,9 @@ def resolver_resources(
     roots, while gateways route by server name and each peer has its own roots. In those cases, each target gets its own
     cluster, and an aggregate cluster orders them. Consul 1.16 always does so, which shows in the names of metrics.
     """
-    name, targets, local_datacenter = (
-        cluster_name(upstream.chain, node),
-        _resolver_targets(upstream.chain, node),
-        snapshot.datacenter,
-    )
+    name = cluster_name(upstream.chain, node)
+    targets = _resolver_targets(upstream.chain, node)
+    local_datacenter = snapshot.datacenter
     groups = {name: targets}
     is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, local_datacenter) for target in targets)
     if len(targets) > 1 and is_separate:
@@ -205,9 +203,8 @@ def is_ready(upstream: ResolvedUpstream, local_datacenter: str) -> bool:
         return target.id in upstream.instances and has_gateways
 
     def is_served(primary_target: DiscoveryTarget, *failovers: DiscoveryTarget) -> bool:
-        rows = _target_endpoints(
-            upstream, primary_target, local_datacenter, lambda _: None
-        )  # `resolver_resources` reports what is left out
+        # `resolver_resources` reports what is left out.
+        rows = _target_endpoints(upstream, primary_target, local_datacenter, lambda _: None)
         return _is_any_healthy(rows) or all(map(is_known, (primary_target, *failovers)))
 
     chain = upstream.chain

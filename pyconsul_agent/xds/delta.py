@@ -152,9 +152,9 @@ class Delta:
         desired_resources = self._wanted_resources.get(kind, {})
         subscription.suspects &= desired_resources.keys()
         updates = _resources_to_send(subscription, desired_resources)
-        removed_names = (
-            sorted(subscription.versions.keys() - desired_resources.keys()) if removing and self._is_complete else []
-        )
+        removed_names = []
+        if removing and self._is_complete:
+            removed_names = sorted(subscription.versions.keys() - desired_resources.keys())
         if not updates:  # send the removal alone, so that no other resource can get it rejected
             removed_names += _with_outdated_intentions(subscription, desired_resources)
         if not updates and not removed_names and (subscription.is_answered or subscription.names is not None):

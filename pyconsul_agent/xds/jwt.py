@@ -91,11 +91,11 @@ def http_filter(name: str, verifiers: Verifiers) -> Document:
         {"requires_any": {"requirements": [{"provider_name": provider}, {"allow_missing_or_failed": {}}]}}
         for provider in verifiers
     ]
-    requirement = (
-        optional_requirements[0]
-        if len(optional_requirements) == 1
-        else {"requires_all": {"requirements": optional_requirements}}
-    )
+    requirement: Document
+    if len(optional_requirements) == 1:
+        requirement = optional_requirements[0]
+    else:
+        requirement = {"requires_all": {"requirements": optional_requirements}}
     config = {
         "providers": {provider: verifier.config for provider, verifier in verifiers.items()},
         "rules": [{"match": {"prefix": "/"}, "requires": requirement}],

@@ -127,9 +127,9 @@ class MeshGateway:
                 rows = clusters.lb_endpoints(
                     service.instances[subset_name], self._report_problem, only_passing=only_passing
                 )
-                extra_fields: Document = (
-                    {"connect_timeout": resolver.connect_timeout} if resolver.connect_timeout else {}
-                )
+                extra_fields: Document = {}
+                if resolver.connect_timeout:
+                    extra_fields = {"connect_timeout": resolver.connect_timeout}
                 extra_fields |= clusters.load_balancing_fields(_tcp_policy(resolver.load_balancer))
                 yield from self._cluster(name, list(rows), is_remote=False, overrides=extra_fields)
 

@@ -55,20 +55,21 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
         all_policies = _restrict_policies(all_policies, [IS_SERVICE])
     elif callers is not None:
         all_policies = _restrict_policies(all_policies, _origin_conditions(callers.own, callers))
-    for trust in callers.trusts if callers is not None else ():
-        assert callers is not None
-        # Peers that share a trust domain are indistinguishable, so a denial for any of them takes precedence.
-        peer_intentions = [
-            intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers
-        ]
-        peer_intentions.sort(key=lambda intention: intention.action != "deny")
-        if is_http:
-            peer_policies = _restrict_policies(
-                policies(peer_intentions, _match_forwarded), _gateway_conditions(trust, callers)
-            )
-        else:
-            peer_policies = _restrict_policies(policies(peer_intentions), _origin_conditions(trust, callers))
-        all_policies |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in peer_policies.items()}
+    if callers is not None:
+        for trust in callers.trusts:
+            assert callers is not None
+            # Peers that share a trust domain are indistinguishable, so a denial for any of them takes precedence.
+            peer_intentions = [
+                intention for intention in callers.intentions if intention.source_peer.lower() in trust.peers
+            ]
+            peer_intentions.sort(key=lambda intention: intention.action != "deny")
+            if is_http:
+                peer_policies = _restrict_policies(
+                    policies(peer_intentions, _match_forwarded), _gateway_conditions(trust, callers)
+                )
+            else:
+                peer_policies = _restrict_policies(policies(peer_intentions), _origin_conditions(trust, callers))
+            all_policies |= {f"{name}-peer-{trust.peers[0]}": policy for name, policy in peer_policies.items()}
     return {"action": "ALLOW", "policies": all_policies}
 
 

@@ -60,9 +60,10 @@ def rules(
         if source != WILDCARD:
             principal = decided_sources[source] = principal_of(source)
         else:
-            principal = (
-                {"not_id": {"or_ids": {"ids": list(decided_sources.values())}}} if decided_sources else MATCH_ANY
-            )
+            if decided_sources:
+                principal = {"not_id": {"or_ids": {"ids": list(decided_sources.values())}}}
+            else:
+                principal = MATCH_ANY
         if not intention.permissions and not needs_jwt(intention):
             allowed_principals += [principal] if intention.action == "allow" else []
         elif is_http and (permissions := _granted_permissions(intention, default_allow, verifiers or {})):

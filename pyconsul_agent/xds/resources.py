@@ -300,9 +300,9 @@ def _deny_all(destination: Destination) -> Destination:
 
 def _build_resource(kind: str, document: Document, fallback: Resource | None = None) -> Resource:
     body = encode_any(kind, document)
-    access_rules = (
-        inbound.intention_filters(document) + transparent.plaintext_chains(document) if kind == LISTENERS else []
-    )
+    access_rules = []
+    if kind == LISTENERS:
+        access_rules = inbound.intention_filters(document) + transparent.plaintext_chains(document)
     rules = hashlib.sha256(repr(access_rules).encode()).hexdigest() if access_rules else ""
     reads_files = kind == SECRETS and "filename" in document.get("tls_certificate", {}).get("certificate_chain", {})
     return Resource(hashlib.sha256(body).hexdigest(), body, fallback, rules, is_sent_alone=reads_files)

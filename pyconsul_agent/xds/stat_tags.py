@@ -24,8 +24,9 @@ def name_tags(*, include_deprecated: bool, of_1_16: bool) -> Iterator[Document]:
         yield {"regex": pattern, "tag_name": "consul.destination.peer"}
     for part, pattern in (_upstream_patterns_1_16() if of_1_16 else _upstream_patterns()).items():
         yield {"regex": rf"^(?:tcp|http)\.{pattern}", "tag_name": f"consul.upstream.{part}"}
-    for part in (*CLUSTER_PARTS, *TARGET_PARTS) if include_deprecated else ():
-        yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
+    if include_deprecated:
+        for part in (*CLUSTER_PARTS, *TARGET_PARTS):
+            yield {"regex": rf"^cluster\.{_cluster_pattern(part, of_1_16=of_1_16)}", "tag_name": f"consul.{part}"}
 
 
 def _upstream_patterns() -> dict[str, str]:

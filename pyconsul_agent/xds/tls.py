@@ -57,9 +57,9 @@ def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:
             yield _leaf_secret(_leaf_secret_name(destination), destination.leaf)
         if destination.peers is not None:
             yield _trust_domains_secret([local_trust, *destination.peers.trusts])
-    inferred_upstreams = (
-        [upstream.resolved for upstream in snapshot.transparent.upstreams] if snapshot.transparent else []
-    )
+    inferred_upstreams = []
+    if snapshot.transparent:
+        inferred_upstreams = [upstream.resolved for upstream in snapshot.transparent.upstreams]
     for trust in {
         trust
         for resolved_upstream in (*snapshot.upstreams, *inferred_upstreams)

@@ -108,9 +108,11 @@ class OutboundListener:
                 self._http_hosts.setdefault(port, []).append((address, name))
                 self._http_protocols.setdefault(port, egress_target.protocol)
                 continue
-            match = (
-                {"prefix_ranges": _prefix_ranges([address])} if elements.is_ip(address) else {"server_names": [address]}
-            )
+            match: Document
+            if elements.is_ip(address):
+                match = {"prefix_ranges": _prefix_ranges([address])}
+            else:
+                match = {"server_names": [address]}
             forward = listeners.tcp_filter(self._service, f"upstream.{name}", name)
             self._port_chains.append({"filter_chain_match": {**match, "destination_port": port}, "filters": [forward]})
 

@@ -85,9 +85,9 @@ def check_rule(rule: ACLBindingRule, empty_identity: Identity) -> None:
 def _build_templated_policy(rule: ACLBindingRule, name: str, variables: Mapping[str, str]) -> ACLTemplatedPolicy:
     """Build the templated policy for a binding rule, interpolating its variables. Raises ValueError or RPCError."""
     variable = "" if rule.bind_vars is None else expand_variables(rule.bind_vars.name, variables)
-    template_variables = (
-        ACLTemplatedPolicyVariables(name=variable) if validate_template(name, variable).schema else None
-    )
+    template_variables = None
+    if validate_template(name, variable).schema:
+        template_variables = ACLTemplatedPolicyVariables(name=variable)
     return ACLTemplatedPolicy(template_name=name, template_variables=template_variables)
 
 

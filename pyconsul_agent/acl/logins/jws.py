@@ -111,11 +111,9 @@ def parse(text: str) -> SignedToken:
     algorithm, key_id = header.get("alg", ""), header.get("kid", "")
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
         raise ValueError("square/go-jose: unsupported header")
-    signing_input = (
-        _encode_base64url(head)
-        + b"."
-        + (payload if protected_header.get("b64") is False else _encode_base64url(payload))
-    )  # RFC 7797
+    is_unencoded = protected_header.get("b64") is False  # RFC 7797
+    signed_payload = payload if is_unencoded else _encode_base64url(payload)
+    signing_input = _encode_base64url(head) + b"." + signed_payload
     return SignedToken(algorithm, key_id, payload, signing_input, signature)
 
 

@@ -52,11 +52,12 @@ class OutputDecoder:
         """Decode the next part of the response body. See `BodySink`."""
         while data:
             if self._is_unframed or self._frame_bytes_left:
-                chunk, data = (
-                    (data, b"")
-                    if self._is_unframed
-                    else (data[: self._frame_bytes_left], data[self._frame_bytes_left :])
-                )
+                if self._is_unframed:
+                    chunk = data
+                    data = b""
+                else:
+                    chunk = data[: self._frame_bytes_left]
+                    data = data[self._frame_bytes_left :]
                 self._frame_bytes_left = max(self._frame_bytes_left - len(chunk), 0)
                 self._body.feed(chunk)
                 continue

@@ -58,10 +58,8 @@ class ExposedChecks:
                 else identity in self._listener_addresses
             )
         }
-        old_addresses, used_ports = (
-            self._listener_addresses,
-            {port for identity, (_, port) in self._listener_addresses.items() if identity in host_by_check},
-        )
+        old_addresses = self._listener_addresses
+        used_ports = {port for identity, (_, port) in self._listener_addresses.items() if identity in host_by_check}
         free_ports = (port for port in self._port_range if port not in used_ports)
         self._listener_addresses = {
             identity: (host, old_addresses.get(identity, ("", 0))[1] or next(free_ports, 0))

@@ -84,11 +84,11 @@ class SavedStatuses:
         if pending_status is None and not self._loaded_statuses:
             return row
         key = digest(check, row)
-        status = (
-            pending_status[1]
-            if pending_status is not None and pending_status[0] == key
-            else self._loaded_statuses.get(key)
-        )
+        status: str | None
+        if pending_status is not None and pending_status[0] == key:
+            status = pending_status[1]
+        else:
+            status = self._loaded_statuses.get(key)
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return row
         self._unconfirmed_statuses[row.check_id] = key, status

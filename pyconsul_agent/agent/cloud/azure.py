@@ -100,10 +100,8 @@ class AzureProvider:
 
     async def _fetch_token(self, settings: Settings, cloud: Cloud) -> str:
         """Return a new access token, using the client secret if there is one, or else the managed identity."""
-        client, secret = (
-            self._setting_or_env(settings, "client_id"),
-            self._setting_or_env(settings, "secret_access_key"),
-        )
+        client = self._setting_or_env(settings, "client_id")
+        secret = self._setting_or_env(settings, "secret_access_key")
         if not secret:
             return await self._managed_identity_token(client, cloud)
         tenant = self._setting_or_env(settings, "tenant_id")

@@ -117,9 +117,9 @@ class Credentials:
             except ValueError:
                 raise ValueError(f"{name} is not valid base64") from None
 
-        ca_certificates = (
-            read_ca_certificates(source("certificate-authority"), read) if source("certificate-authority") else []
-        )
+        ca_certificates = []
+        if source("certificate-authority"):
+            ca_certificates = read_ca_certificates(source("certificate-authority"), read)
         client_cert = source("client-certificate")
         chain, key = read_key_pair(client_cert, source("client-key") or client_cert, read) if client_cert else ([], "")
         server = entry["server"].rstrip("/")

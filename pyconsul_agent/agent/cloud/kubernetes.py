@@ -40,10 +40,8 @@ class KubernetesProvider:
         self._make_client = client
 
     async def __call__(self, settings: Settings) -> list[str]:
-        kubeconfig_path, use_host_network = (
-            settings.get("kubeconfig", ""),
-            parse_bool(settings.get("host_network") or "false"),
-        )
+        kubeconfig_path = settings.get("kubeconfig", "")
+        use_host_network = parse_bool(settings.get("host_network") or "false")
         access, is_fresh = await self._load_credentials(kubeconfig_path), True
         all_addresses: list[str] = []
         continue_token, retries = "", 0
@@ -59,9 +57,8 @@ class KubernetesProvider:
             may_retry, retry_after = retries < RETRIES_MAX, response.headers.get("retry-after", "")
             if may_retry and response.status == 401 and not is_fresh:  # the token has expired between two pages
                 access, is_fresh = await self._load_credentials(kubeconfig_path), True
-            elif (
-                may_retry and response.status == 410 and continue_token
-            ):  # the snapshot being paged through has expired
+            elif may_retry and response.status == 410 and continue_token:
+                # The snapshot being paged through has expired.
                 all_addresses, continue_token = [], ""
             elif may_retry and (response.status == 429 or (response.status >= 500 and retry_after)):
                 await sleep(

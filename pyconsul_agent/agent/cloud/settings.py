@@ -142,9 +142,10 @@ def ignored_settings(settings: Settings) -> Iterator[str]:
             yield f'the single quotes in {key} are part of its value: use double quotes, as in key="value"'
     if provider == "aws" and "tag_value" not in settings:
         yield "provider=aws has no tag_value, so it finds only tags whose value is empty"
-    for key in AWS_CHOICES if provider == "aws" else ():
-        if settings.get(key) and settings[key] != (fallback := effective_choice(settings, key)):
-            yield f"{key}={settings[key]} is not one of {', '.join(AWS_CHOICES[key])}, so {fallback} is used"
+    if provider == "aws":
+        for key in AWS_CHOICES:
+            if settings.get(key) and settings[key] != (fallback := effective_choice(settings, key)):
+                yield f"{key}={settings[key]} is not one of {', '.join(AWS_CHOICES[key])}, so {fallback} is used"
     if (
         provider == "aws"
         and settings.get("service") == "ecs"

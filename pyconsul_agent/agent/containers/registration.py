@@ -172,11 +172,10 @@ class ContainerRegistrar:
         try:
             full_sync_at = loop.time() + RESYNC_INTERVAL_S
             while True:
-                pause_s = (
-                    backoff_s(self._denied_scan_count - 1, RETRY_MIN_S, RETRY_MAX_S)
-                    if self._denied_scan_count
-                    else RESYNC_INTERVAL_S
-                )
+                if self._denied_scan_count:
+                    pause_s = backoff_s(self._denied_scan_count - 1, RETRY_MIN_S, RETRY_MAX_S)
+                else:
+                    pause_s = RESYNC_INTERVAL_S
                 with suppress(TimeoutError):
                     async with timeout_at(min(loop.time() + pause_s, full_sync_at)):
                         await changes.changed.wait()
@@ -274,10 +273,8 @@ class ContainerRegistrar:
                 refusals[name] = f"{name}: {error}"
                 lacks_permission |= isinstance(error, PermissionDenied)
         self._log_refusals(refusals)
-        self._known_services, self._tokens_used = (
-            known_services,
-            {name: self._tokens_used[name] for name in known_services},
-        )
+        self._known_services = known_services
+        self._tokens_used = {name: self._tokens_used[name] for name in known_services}
         self._denied_scan_count = self._denied_scan_count + 1 if lacks_permission else 0
         return removed_count
 

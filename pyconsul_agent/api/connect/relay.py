@@ -177,9 +177,10 @@ class _Direction:
         if sent_bytes == len(data):
             self._next_read = self._relay.loop.call_soon(self._on_readable)
         elif sent_bytes is not None:
-            self._unsent = (
-                memoryview(data)[sent_bytes:] if isinstance(data, bytes) else memoryview(bytes(data[sent_bytes:]))
-            )
+            if isinstance(data, bytes):
+                self._unsent = memoryview(data)[sent_bytes:]
+            else:
+                self._unsent = memoryview(bytes(data[sent_bytes:]))
             self._relay.loop.remove_reader(self._source.fileno())
             self._relay.loop.add_writer(self._sink.fileno(), self._on_writable)
 

@@ -146,10 +146,8 @@ class Outbound:
         rows = reply.json()
         try:
             if is_query:
-                rows, expected_identity = (
-                    rows["Nodes"],
-                    expected_identity._replace(datacenter=rows["Datacenter"], name=rows["Service"]),
-                )
+                expected_identity = expected_identity._replace(datacenter=rows["Datacenter"], name=rows["Service"])
+                rows = rows["Nodes"]
             return [
                 ((instance.address, instance.port), expected_identity)
                 for instance in parse_instances(rows)

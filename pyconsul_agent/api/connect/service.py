@@ -65,9 +65,9 @@ class ServiceTLS:
         if datacenter and not service:
             raise ValueError("the datacenter argument requires a service argument")
         own_identity = self.identity
-        expected_identity = (
-            Identity(own_identity.trust_domain, datacenter or own_identity.datacenter, service) if service else None
-        )
+        expected_identity = None
+        if service:
+            expected_identity = Identity(own_identity.trust_domain, datacenter or own_identity.datacenter, service)
         return ServiceContext(self._credentials, server_side=False, expected=expected_identity)
 
     def connector(self) -> aiohttp.TCPConnector:

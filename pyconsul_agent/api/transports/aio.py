@@ -96,9 +96,9 @@ def _duplicate_socket(link: Link) -> socket.socket | None:
     """
     link_socket = link.transport.get_extra_info("socket") if link.transport else None
     try:
-        return (
-            None if link_socket is None else socket.fromfd(link_socket.fileno(), link_socket.family, link_socket.type)
-        )
+        if link_socket is None:
+            return None
+        return socket.fromfd(link_socket.fileno(), link_socket.family, link_socket.type)
     except OSError:
         return None
 

@@ -30,11 +30,9 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
     with fail_on_os_error(f"Error reading {path}: "), fail_on_error(f"Error: {path} cannot be restored", DecodeError):
         saved_cluster = SavedCluster(env.files, path, keys)
     servers = sum(machine.role == SERVER for machine in saved_cluster.machines.values())
-    saved_time = (
-        f"{datetime.fromtimestamp(saved_cluster.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-        if saved_cluster.saved_ms
-        else "unknown"
-    )
+    saved_time = "unknown"
+    if saved_cluster.saved_ms:
+        saved_time = f"{datetime.fromtimestamp(saved_cluster.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
     rows = [
         ["Saved", saved_time],
         ["Index", str(saved_cluster.meta.index)],

@@ -94,11 +94,10 @@ def _certificate_request(context: Context, directory: Path) -> str:
     key_path, renew_dir = directory / KEY, context.text("renew")
     source = Path(renew_dir, KEY) if renew_dir else key_path
     with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
-        key = (
-            issuing.load_key(normalize_text(source.read_bytes()))
-            if renew_dir or key_path.exists()
-            else issuing.make_key()
-        )
+        if renew_dir or key_path.exists():
+            key = issuing.load_key(normalize_text(source.read_bytes()))
+        else:
+            key = issuing.make_key()
         pem = issuing.key_pem(key).encode()
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         if any(path != key_path or path.read_bytes() != pem for path in directory.iterdir()):

@@ -57,11 +57,10 @@ def _table(machines: Sequence[Mapping[str, Any]]) -> str:
     rows = [["Name", "Role", "Status", "Release", "Last contact", "Join token"]]
     for machine in machines:
         last_contact = "now" if machine["Status"] == "alive" else machine["LastContact"]
-        token = (
-            f"{machine['JoinToken']} (ephemeral, {machine['RetireAfter']})"
-            if machine["Ephemeral"]
-            else machine["JoinToken"]
-        )
+        if machine["Ephemeral"]:
+            token = f"{machine['JoinToken']} (ephemeral, {machine['RetireAfter']})"
+        else:
+            token = machine["JoinToken"]
         cells = (machine["Name"], machine["Role"], machine["Status"], machine["Release"], last_contact, token)
         rows.append([cell or "-" for cell in cells])
     return columnize(rows)

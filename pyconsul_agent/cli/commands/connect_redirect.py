@@ -32,10 +32,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _build_redirection(context: Context) -> Redirection:
     proxy_id = context.text("proxy-id")
-    inbound_port, outbound_port = (
-        context.number("proxy-inbound-port"),
-        context.number("proxy-outbound-port") or OUTBOUND_PORT,
-    )
+    inbound_port = context.number("proxy-inbound-port")
+    outbound_port = context.number("proxy-outbound-port") or OUTBOUND_PORT
     if not context.text("proxy-uid"):
         raise Failure("-proxy-uid is required")
     if not proxy_id and not inbound_port:

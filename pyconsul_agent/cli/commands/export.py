@@ -97,9 +97,10 @@ def _export(context: Context, root: Path) -> int:
         hidden_parts = _unreadable_parts(api, scope)
         permission_warnings = [f"The token may not read all {part}" for part in hidden_parts]
         if hidden_parts and not context.on("partial"):
-            scope_advice = (
-                f"narrow the scope in the flags or in {MANIFEST}" if manifest else "state a scope with -prefix"
-            )
+            if manifest:
+                scope_advice = f"narrow the scope in the flags or in {MANIFEST}"
+            else:
+                scope_advice = "state a scope with -prefix"
             advice = f"Use another token, {scope_advice}, or pass -partial to export what this token can read"
             return report_errors(context, [*permission_warnings, advice if api.connection.token else NO_TOKEN_ADVICE])
         _add_keys(api, directory, manifest, export)
@@ -238,9 +239,10 @@ def _outdated_files(context: Context, contents: Contents, export: Export, *, is_
     matching_sections = {
         name.partition("/")[0] for name in existing_paths if name in export.files or name in export.superseded
     }
-    trusted_sections = (
-        set(SECTIONS) if contents.directory.manifest and matching_sections else matching_sections & {KV, CONFIG}
-    )
+    if contents.directory.manifest and matching_sections:
+        trusted_sections = set(SECTIONS)
+    else:
+        trusted_sections = matching_sections & {KV, CONFIG}
     for name in outdated_paths:
         if name.partition("/")[0] in trusted_sections or name in export.superseded:
             continue

@@ -150,9 +150,9 @@ def _selectors(context: Context) -> ChangeOptions:
     time_bounds = {name: _parse_time(name, context.text(name)) for name in ("since", "until") if context.text(name)}
     if context.on("follow") and "until" in time_bounds:
         raise ValueError("-follow and -until are mutually exclusive")
-    default_kinds: Sequence[str] = (
-        ALL_KINDS if time_bounds or texts["actor"] or texts["type"] or texts["name"] else CATALOG_KINDS
-    )
+    default_kinds: Sequence[str] = CATALOG_KINDS
+    if time_bounds or texts["actor"] or texts["type"] or texts["name"]:
+        default_kinds = ALL_KINDS
     kinds = context.flag_values("kind") or (() if texts["prefix"] else default_kinds)
     options = {
         **texts,

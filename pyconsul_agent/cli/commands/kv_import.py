@@ -72,9 +72,9 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
                 # compat: if a key cannot be expressed as a URL path, Consul writes a different key or none.
                 api.body(_write(key, entry))
             except APIError as error:
-                partial_import_note = (
-                    f"\n{_describe_partial_import(written_count, len(keyed_entries), error)}" if written_count else ""
-                )
+                partial_import_note = ""
+                if written_count:
+                    partial_import_note = f"\n{_describe_partial_import(written_count, len(keyed_entries), error)}"
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{partial_import_note}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
@@ -133,9 +133,12 @@ def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int
     for key, entry in entries.items():
         with fail_on_error(f"Error! Cannot compare key {printable(key)}", ValueError, APIError):
             value, current_entry = from_base64(entry.value), _current_entry(api, key)
-        old_value, flags = (
-            (base64.b64decode(current_entry["Value"] or ""), current_entry["Flags"]) if current_entry else (b"", 0)
-        )
+        if current_entry:
+            old_value = base64.b64decode(current_entry["Value"] or "")
+            flags = current_entry["Flags"]
+        else:
+            old_value = b""
+            flags = 0
         loses_expiry = key in keys_with_expiry
         if current_entry and (old_value, flags) == (value, entry.flags) and not loses_expiry:
             continue
@@ -206,9 +209,10 @@ def _parse_entry(item: object, number: int) -> Entry:
         names = {name.lower() for name in item} if isinstance(item, dict) else set()
         if "value" not in names and (unknown_fields := names - EXPORTED_FIELDS):  # compat: Consul writes an empty value
             raise ValueError(f'an entry has no "value" field, but has the unknown field "{min(unknown_fields)}"')
-        for name, field_value in item.items() if isinstance(item, dict) else ():
-            if name.lower() in ("namespace", "partition") and field_value not in (None, "", "default"):
-                raise ValueError(f"the {name.lower()} {json.dumps(field_value)} is a feature of Consul Enterprise")
+        if isinstance(item, dict):
+            for name, field_value in item.items():
+                if name.lower() in ("namespace", "partition") and field_value not in (None, "", "default"):
+                    raise ValueError(f"the {name.lower()} {json.dumps(field_value)} is a feature of Consul Enterprise")
         if entry.flags < 0:
             raise ValueError(f"json: cannot unmarshal number {entry.flags} into Go struct field .flags of type uint64")
     except ValueError as error:

@@ -50,11 +50,10 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     if directory.exists() and not renew:
         return context.print_error(f"{directory} already exists; use -renew to create new certificates in it")
     try:
-        authority = (
-            _load_existing_ca(directory)
-            if renew
-            else make_authority(days=CA_VALIDITY_DAYS, domain=context.text("domain"))
-        )
+        if renew:
+            authority = _load_existing_ca(directory)
+        else:
+            authority = make_authority(days=CA_VALIDITY_DAYS, domain=context.text("domain"))
         names = _certificate_names(context, directory / "server" / CERTIFICATE)
         pairs_by_kind = {kind: sign(kind, *authority, days=context.number("days"), **names) for kind in MACHINE_KINDS}
         expires_at, ca_expires_at = _expiry_of(pairs_by_kind["server"][0]), _expiry_of(authority[0])

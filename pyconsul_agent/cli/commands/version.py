@@ -27,10 +27,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             f"{PRESENT_VERSION_VARIABLE} cannot be {requested_version!r}. "
             f"Must be one of {', '.join(PRESENTABLE_VERSIONS)}"
         )
-    consul_version, show_pyconsul_version = (
-        PRESENTABLE_VERSIONS[requested_version].version,
-        context.program == "pyconsul",
-    )
+    consul_version = PRESENTABLE_VERSIONS[requested_version].version
+    show_pyconsul_version = context.program == "pyconsul"
     output_format = context.text("format")
     if output_format == "json":
         rpc_versions = {"Default": PROTOCOL_VERSION, "Min": PROTOCOL_VERSION_MIN, "Max": PROTOCOL_VERSION_MAX}

@@ -252,9 +252,8 @@ def _check_permissions(
 
 
 def _is_readable(authorizer: Authorizer, kind: str, name: str) -> bool:
-    if (
-        permissions_for_kind(kind) is Rights.MESH_OR_ANY_WRITER
-    ):  # the agent cannot say whether a token writes any service
+    if permissions_for_kind(kind) is Rights.MESH_OR_ANY_WRITER:
+        # The agent cannot say whether a token writes any service.
         return authorizer.mesh_read()
     return can_read_config_entry(authorizer, kind, name)
 

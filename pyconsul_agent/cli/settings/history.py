@@ -47,13 +47,13 @@ def undo_commands(
     covered_changes: set[Change] = set()
     keys = {change.name: change for change in changes if change.kind == KEY}
     prefix_groups = list(_group_by_prefix(scope, sorted(keys), 0))
-    for prefix, names in prefix_groups if len(prefix_groups) <= ROLLBACKS_MAX else ():
-        if command := _find_exact_rollback_command(api, prefix, names, index):
-            commands.append(command)
-            covered_changes.update(keys[name] for name in names)
-    for change in reversed(
-        changes
-    ):  # each intermediate state was valid on the way here, so it is valid on the way back
+    if len(prefix_groups) <= ROLLBACKS_MAX:
+        for prefix, names in prefix_groups:
+            if command := _find_exact_rollback_command(api, prefix, names, index):
+                commands.append(command)
+                covered_changes.update(keys[name] for name in names)
+    # Each intermediate state was valid on the way here, so it is valid on the way back.
+    for change in reversed(changes):
         if change.kind == ENTRY:
             kind, _, name = change.name.partition("/")
             flags = (f"-kind={kind}", f"-name={name}")

@@ -109,10 +109,8 @@ class DirectAnswers:
     def negative(self, query: Query, rcode: int) -> Answer:
         """Build a reply that contains only the SOA record."""
         soa = resolve.soa(self._zone_of(query), self._config, self._clock.wall_ns() // NANOSECONDS_PER_SECOND)
-        reply, numeric_fields = (
-            pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config),
-            soa.data[-1],
-        )
+        reply = pack_udp_outcome(query, rcode, AnswerRecords([], []), (soa,), self._config)
+        numeric_fields = soa.data[-1]
         assert isinstance(numeric_fields, bytes), "an SOA record must end with its numeric fields"
         return reply, FixedReply(reply[2:], numeric_fields)
 

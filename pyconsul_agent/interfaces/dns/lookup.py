@@ -367,9 +367,10 @@ class Lookups:
         """Build the instances' records: NXDOMAIN if there are no instances, or the SOA if none has the queried type."""
         if not rows:
             raise Failed(NXDOMAIN, by_catalog=True)
-        config = (
-            plans.config_for_zone(self._queried_zone(query), self.config) if self.config.alt_domain else self.config
-        )
+        if self.config.alt_domain:
+            config = plans.config_for_zone(self._queried_zone(query), self.config)
+        else:
+            config = self.config
         context = RecordContext(
             query.name or ".", query.type, datacenter, ttl, query.edns is not None, config, is_ranked
         )
@@ -404,9 +405,8 @@ class Lookups:
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = True
-        elif not hosts and (
-            needed_count <= SLICE_ROWS + 1 or context.is_ranked
-        ):  # building a cached reply cannot pause
+        elif not hosts and (needed_count <= SLICE_ROWS + 1 or context.is_ranked):
+            # Building a cached reply cannot pause.
             outcome.made_of = Instances(rows, context, needed_count)
         return outcome
 
@@ -485,9 +485,9 @@ class Lookups:
         except RPCError as error:
             raise self._failure_for(CATALOG_VIRTUAL_IP.name, error) from error
         packed_ip = resolve.packed_address(address)
-        records = (
-            resolve.address_records(query.name or ".", packed_ip, query.type, config.node_ttl_s) if packed_ip else []
-        )
+        records = []
+        if packed_ip:
+            records = resolve.address_records(query.name or ".", packed_ip, query.type, config.node_ttl_s)
         outcome = Outcome(NOERROR, AnswerRecords(records, []))
         if not records:
             self._add_soa(outcome, query)

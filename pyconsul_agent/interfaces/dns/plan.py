@@ -244,9 +244,10 @@ def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     """Parse `<name>.<peer>.peer` or one of its parent names into a plan. Return None for any other name."""
     *labels, last_label = _split_labels(body)
     leading_labels = labels[:-1]
+    # web.service.peer.
     names_datacenter = (
         bool(leading_labels) and labels[-1] in KINDS_WITH_VIRTUAL and leading_labels[-1] not in KINDS_WITH_VIRTUAL
-    )  # web.service.peer
+    )
     if last_label != "peer" or names_datacenter or leading_labels[1:] == ["addr"]:
         return None
     if leading_labels in ([], ["service"], ["_tcp", "service"], ["_tcp"], ["node"], ["virtual"]):
@@ -254,11 +255,9 @@ def _plan_at_peer(body: str, type_: int, config: DNSConfig) -> Plan | None:
     if leading_labels[-1] not in KINDS_WITH_VIRTUAL and not leading_labels[-1].startswith("_"):
         return _NO_SUCH_NAME
     lookup = _plan_by_kind(".".join(leading_labels), type_, config)
-    return (
-        PeerLookup(labels[-1], lookup)
-        if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup)
-        else _NO_SUCH_NAME
-    )
+    if isinstance(lookup, NodeLookup | ServiceLookup | VirtualLookup):
+        return PeerLookup(labels[-1], lookup)
+    return _NO_SUCH_NAME
 
 
 def _plan_by_place(labels: list[str], config: DNSConfig) -> Plan:

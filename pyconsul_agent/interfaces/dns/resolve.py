@@ -81,11 +81,9 @@ def packed_address(address: str) -> bytes | None:
 def address_records(owner: str, packed_address: bytes, type_: int, ttl: int) -> list[Record]:
     """Return the address as an A or AAAA record, if the query type accepts it."""
     record_type = TYPE_BY_SIZE[len(packed_address)]
-    return (
-        [Record(owner, record_type, ttl, (packed_address,))]
-        if type_ == record_type or type_ in ANY_FAMILY_TYPES
-        else []
-    )
+    if type_ == record_type or type_ in ANY_FAMILY_TYPES:
+        return [Record(owner, record_type, ttl, (packed_address,))]
+    return []
 
 
 _IP_VERSION_BY_TYPE = {A: 4, AAAA: 6}

@@ -67,9 +67,10 @@ def require_registration(
         for existing_service in _rows_with_id(state.live_services(), identity):
             if not authorizer.service_write(existing_service.service):
                 text = f"Permission denied: Missing service:write on {service.service}"
-                display_name = (
-                    existing_service.service if authorizer.service_read(existing_service.service) else identity
-                )
+                if authorizer.service_read(existing_service.service):
+                    display_name = existing_service.service
+                else:
+                    display_name = identity
                 raise PermissionDenied(text, lacks="service:write", on=display_name)
     if service.kind == CONNECT_PROXY:
         require_service_write(authorizer, service.proxy.destination_service_name)

@@ -73,9 +73,10 @@ class CAEndpoints(CachingHandlers):
 
     async def agent_roots(self, request: Request) -> Response:
         """List the CA roots, from the agent's cache."""
+        # The roots are the same for every token.
         cache_result = await self._cache.get(
             CA_ROOTS, replace(datacenter_read_request(request, self._defaults), token="")
-        )  # the roots are the same for every token
+        )
         return self._json(
             _roots_json(cache_result.value), request, meta_headers(cache_result.value) | cache_result.headers
         )

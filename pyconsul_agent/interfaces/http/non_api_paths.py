@@ -77,11 +77,10 @@ class NonAPIPaths:
 
     async def _serve_debug(self, request: Request) -> Response:
         if self._profiles is None:
-            response = (
-                Response(404)
-                if self._presented_version.disabled_profiles_404
-                else text_response(ACLS_DISABLED_ERROR, status=401)
-            )
+            if self._presented_version.disabled_profiles_404:
+                response = Response(404)
+            else:
+                response = text_response(ACLS_DISABLED_ERROR, status=401)
         elif self._acl_gate is not None and not await self._acl_gate.admits(PROFILES_ACCESS, request):
             response = Response(403)
         else:

@@ -118,9 +118,9 @@ class Operator(ServerHandlers):
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
         is_cas, error_prefix = "cas" in request.query, "Error parsing cas value: "
-        index = (
-            parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True) if is_cas else 0
-        )
+        index = 0
+        if is_cas:
+            index = parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True)
         try:
             config = decode(AutopilotConfig, parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):

@@ -105,11 +105,9 @@ class Sessions(ServerHandlers):
 
     def _lookup_id(self, identity: str) -> str:
         """Return the session ID to look up. Later versions treat a malformed ID as an unknown session, not an error."""
-        return (
-            NO_SESSION
-            if self._defaults.presented.malformed_session_id_is_unknown and not UUID.fullmatch(identity)
-            else identity
-        )
+        if self._defaults.presented.malformed_session_id_is_unknown and not UUID.fullmatch(identity):
+            return NO_SESSION
+        return identity
 
     def _list_response(self, request: Request, reply: Any) -> Response:
         headers = meta_headers(reply)

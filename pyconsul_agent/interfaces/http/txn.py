@@ -72,11 +72,10 @@ class Transactions:
         self._defaults = defaults
         self._value_bytes_max = value_bytes_max
         # The body limit must fit the largest allowed value, base64-encoded and wrapped in its operation.
-        needed_bytes = (
-            value_bytes_max
-            if defaults.presented.strict_txn_size
-            else value_bytes_max * 4 // 3 + OPERATION_OVERHEAD_BYTES
-        )
+        if defaults.presented.strict_txn_size:
+            needed_bytes = value_bytes_max
+        else:
+            needed_bytes = value_bytes_max * 4 // 3 + OPERATION_OVERHEAD_BYTES
         self._body_bytes_max = max(body_bytes_max, needed_bytes)
 
     def routes(self) -> list[Route]:

@@ -116,9 +116,8 @@ class UIFiles:
 
     def _response(self, body: bytes, content_type: str, cache_control: str) -> Response:
         headers = {"Accept-Ranges": "bytes", **self.date_headers}
-        if (
-            self.date_headers or cache_control == CACHE_FOREVER
-        ):  # browsers only cache heuristically if there is a Last-Modified date
+        if self.date_headers or cache_control == CACHE_FOREVER:
+            # Browsers only cache heuristically if there is a Last-Modified date.
             headers["Cache-Control"] = cache_control
         return Response(200, body, content_type, headers)
 

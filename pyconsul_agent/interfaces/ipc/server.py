@@ -276,9 +276,9 @@ class Session:
     async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
         gate, header = self._server_state.gate, self._header
-        return (
-            Peer(header.token, MANAGE_ALL) if gate is None else await gate.admit(header.command, access, header.token)
-        )
+        if gate is None:
+            return Peer(header.token, MANAGE_ALL)
+        return await gate.admit(header.command, access, header.token)
 
     def _handshake(self, body: Handshake) -> CommandResult:
         if body.version != VERSION:

@@ -126,11 +126,10 @@ def _compile_comparison(match: Match, fields: Mapping[str, Field], regex_budget:
     result_if_absent = match.operator not in ("Equal", "Is Not Empty", "In")
     for index in range(len(path) - 1, -1, -1):
         attribute = path[index].attribute
-        predicate = (
-            _field_predicate(attribute, predicate, result_if_absent)
-            if attribute
-            else _map_predicate(match.selector[index], predicate, result_if_absent)
-        )
+        if attribute:
+            predicate = _field_predicate(attribute, predicate, result_if_absent)
+        else:
+            predicate = _map_predicate(match.selector[index], predicate, result_if_absent)
         if index and path[index - 1].kind == "list":
             predicate = _any_item_predicate(predicate)
     return predicate
@@ -170,9 +169,11 @@ def _parse_integer(text: str) -> int:
 
 def _coerce(field: Field, text: str, selector_text: str) -> object:
     try:
-        return (
-            _parse_integer(text) if field.value == "integer" else parse_bool(text) if field.value == "boolean" else text
-        )
+        if field.value == "integer":
+            return _parse_integer(text)
+        if field.value == "boolean":
+            return parse_bool(text)
+        return text
     except ValueError as error:
         raise FilterError(f"Failed to coerce value {quote(text)} for selector {selector_text}: {error}") from None
 

@@ -115,9 +115,8 @@ class GossipStreams:
         """Abort the remaining incoming streams, since a task that is cancelled before it starts closes nothing."""
         self._is_closed = True
         while self._incoming_writers:
-            writer = (
-                self._incoming_writers.pop()
-            )  # keep a reference: asyncio warns if an open writer is garbage collected
+            # Keep a reference: asyncio warns if an open writer is garbage collected.
+            writer = self._incoming_writers.pop()
             writer.transport.abort()
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:

@@ -154,9 +154,12 @@ class Persister:
         if ready.hard_state is not None:
             await self.storage.commit(hard_state=ready.hard_state)
         reverted_state = await self.storage.revert()
-        index, term = (
-            (reverted_state.snapshot.index, reverted_state.snapshot.term) if reverted_state.snapshot else (0, 0)
-        )
+        if reverted_state.snapshot:
+            index = reverted_state.snapshot.index
+            term = reverted_state.snapshot.term
+        else:
+            index = 0
+            term = 0
         if reverted_state.snapshot is not None:
             await self._restore_stored(reverted_state.snapshot)
         elif (swap_state := self._fsm.blank()) is not None:

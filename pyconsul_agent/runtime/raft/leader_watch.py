@@ -28,10 +28,12 @@ class LeadershipWatch:
         leading_term = raft.term if is_leader and can_lead else None
         if leading_term != self._leading_term:
             previous_term, self._leading_term = self._leading_term, leading_term
-            for callback in self.leadership if previous_term is not None else ():
-                callback(False, previous_term or 0)
-            for callback in self.leadership if leading_term is not None else ():
-                callback(True, leading_term or 0)
+            if previous_term is not None:
+                for callback in self.leadership:
+                    callback(False, previous_term or 0)
+            if leading_term is not None:
+                for callback in self.leadership:
+                    callback(True, leading_term or 0)
         leader = ("", "") if is_leader and not can_lead else (raft.leader_address, raft.leader_id)
         if leader != self._leader:
             self._leader = leader
@@ -41,5 +43,6 @@ class LeadershipWatch:
     def end(self) -> None:
         """Report the loss of leadership on shutdown, if this server was the leader."""
         previous_term, self._leading_term = self._leading_term, None
-        for callback in self.leadership if previous_term is not None else ():
-            callback(False, previous_term or 0)
+        if previous_term is not None:
+            for callback in self.leadership:
+                callback(False, previous_term or 0)

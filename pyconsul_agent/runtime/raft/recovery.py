@@ -108,9 +108,8 @@ async def recover(
         return
     if snapshot is None and not state.last_index and (not hard_state.term or hard_state.log_state == LogState.LOST):
         raise RaftError("refused to recover cluster with no initial state, this is probably an operator error")
-    if (
-        hard_state.yielded or hard_state.log_state != LogState.COMPLETE
-    ):  # the operator has declared this log authoritative
+    if hard_state.yielded or hard_state.log_state != LogState.COMPLETE:
+        # The operator has declared this log authoritative.
         await storage.commit(hard_state=replace(hard_state, log_state=LogState.COMPLETE, yielded=False))
     if snapshot is not None and state.last_index <= snapshot.index:
         # Amend the existing snapshot. An unproven one must stay unproven, and keep the log that a revert needs.

@@ -218,9 +218,10 @@ class SnapshotFiles:
                     digest.update(chunk)
                     if not checksums.sha256:
                         crc = crc64(chunk, crc)
-        is_intact = (
-            checksums.sha256 == digest.digest() if checksums.sha256 else checksums.crc64 == crc.to_bytes(8, "big")
-        )
+        if checksums.sha256:
+            is_intact = checksums.sha256 == digest.digest()
+        else:
+            is_intact = checksums.crc64 == crc.to_bytes(8, "big")
         if size != meta.size or not is_intact:
             raise StorageError(f"raft snapshots: {name} is damaged")
         return replace(meta, id=name)

@@ -120,9 +120,8 @@ class MuxStream:
         self._connection.discard(self)
 
     async def _wait(self) -> None:
-        self._change_waiter = self._change_waiter or PendingResult(
-            asyncio.get_running_loop()
-        )  # `PendingResult` allows only one waiter
+        # `PendingResult` allows only one waiter.
+        self._change_waiter = self._change_waiter or PendingResult(asyncio.get_running_loop())
         await self._change_waiter
 
     # called by the connection

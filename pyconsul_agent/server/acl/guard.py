@@ -115,11 +115,10 @@ class Guard:
             is_peer_query = method.reads_peers and request.peer_name  # peer queries have already been filtered
             if filter_reply is not None and not is_peer_query:
                 is_large = authorizer is not MANAGE_ALL and count_rows(reply) > LARGE_ROW_COUNT
-                reply, was_filtered = (
-                    await run_paced(_filter_in_slices(filter_reply, reply, authorizer))
-                    if is_large
-                    else filter_reply(reply, authorizer)
-                )
+                if is_large:
+                    reply, was_filtered = await run_paced(_filter_in_slices(filter_reply, reply, authorizer))
+                else:
+                    reply, was_filtered = filter_reply(reply, authorizer)
             if isinstance(reply, QueryMeta) and (was_filtered or reply.results_filtered_by_acls):
                 set_frozen_fields(
                     reply, results_filtered_by_acls=self._reports_filtered and _may_know_of_filtering(caller, request)

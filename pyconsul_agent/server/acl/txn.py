@@ -115,9 +115,8 @@ class TxnAuthorizer:
             key = service_key(check.node, check.service_id)
             service = self._registered_services.get(key)
             if check.service_id and service is None and self._store.tables.services.get(key) is None:
-                authorize_stored_service(
-                    self._authorizer, check.service_name, check.service_name
-                )  # report a missing permission first
+                # Report a missing permission first.
+                authorize_stored_service(self._authorizer, check.service_name, check.service_name)
                 # The caller may write any service, so let the state machine check whether this one exists.
                 if self._authorizer.service_write_all():
                     service = NodeService(id=check.service_id, service=check.service_name)

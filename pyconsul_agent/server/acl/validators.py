@@ -162,11 +162,9 @@ class PublishedKeys:
         config = self._config
         issuer = config.oidc_discovery_url
         if issuer:
-            url, ca_cert, name = (
-                await self._discover_jwks_url(issuer),
-                config.oidc_discovery_ca_cert,
-                "OIDCDiscoveryURL",
-            )
+            url = await self._discover_jwks_url(issuer)
+            ca_cert = config.oidc_discovery_ca_cert
+            name = "OIDCDiscoveryURL"
         else:
             url, ca_cert, name = config.jwks_url, config.jwks_ca_cert, "JWKSURL"
         try:

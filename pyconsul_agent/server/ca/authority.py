@@ -106,9 +106,11 @@ class Authority:
                 self._log.warn("A snapshot was restored without its CA key file; generating a new CA key")
             try:
                 stored_config = self._tables.config()
-                config: CAConfiguration = (
-                    await self._worker_thread(self._initial_config) if stored_config is None else stored_config
-                )
+                config: CAConfiguration
+                if stored_config is None:
+                    config = await self._worker_thread(self._initial_config)
+                else:
+                    config = stored_config
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
                 self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_CACHE_S
@@ -191,11 +193,9 @@ class Authority:
             await self._tables.apply(CARequest(op="set-roots", index=index, roots=retained_roots))
 
     async def _keeps_key(self, new_config: CAConfiguration) -> bool:
-        provider, stored_config, root = (
-            self._provider_for(new_config),
-            self._tables.config(),
-            self._tables.active_root(),
-        )
+        provider = self._provider_for(new_config)
+        stored_config = self._tables.config()
+        root = self._tables.active_root()
         if stored_config is None or root is None or stored_config.provider != new_config.provider:
             return False
         old_settings, new_settings = decode_settings(stored_config), provider.settings
@@ -296,8 +296,6 @@ def _reported_state(config: CAConfiguration) -> dict[str, str] | None:
     compat: the built-in provider has no state, but echoes the strings in its `test_state` setting.
     """
     test_state = (config.config or {}).get("test_state") if config.provider == "consul" else None
-    return (
-        {key: text for key, text in test_state.items() if isinstance(text, str)}
-        if isinstance(test_state, dict)
-        else None
-    )
+    if isinstance(test_state, dict):
+        return {key: text for key, text in test_state.items() if isinstance(text, str)}
+    return None

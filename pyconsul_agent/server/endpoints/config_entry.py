@@ -197,13 +197,10 @@ class ConfigEntries(StoreService):
         _, existing_entry = config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))
         if existing_entry is None:
             return False
-        stored_form, new_form = (
-            config_entry.without_local_fields(existing_entry),
-            config_entry.without_local_fields(entry),
-        )
-        return stored_form == new_form and gojson.encode(stored_form) == gojson.encode(
-            new_form
-        )  # Python finds 1 and True equal
+        stored_form = config_entry.without_local_fields(existing_entry)
+        new_form = config_entry.without_local_fields(entry)
+        # Python finds 1 and True equal.
+        return stored_form == new_form and gojson.encode(stored_form) == gojson.encode(new_form)
 
     async def _verify_still_stored(self, entry: ConfigEntry) -> bool:
         """Prove leadership, then return whether the entry is still stored. This server may have been deposed."""

@@ -117,11 +117,9 @@ class History(RPCService):
         # Servers running an older release ignore some filters.
         pages = [page for page in responses.pages if page.knows_actors]
         if reply.gone:
-            return (
-                merge_pages(request, pages)
-                if pages
-                else replace(reply, gone=explain_missing_changes(reply.gone, responses.unresponsive))
-            )
+            if pages:
+                return merge_pages(request, pages)
+            return replace(reply, gone=explain_missing_changes(reply.gone, responses.unresponsive))
         reply = merge_pages(request, [reply, *pages])
         # The server that returned the first part of a commit may have failed since. An empty reply would make that part
         # look like the whole commit.
@@ -149,11 +147,9 @@ class History(RPCService):
         return request.values and any(map(lacks_value, recent_changes))
 
     def _explain_missing(self, reason: str, unresponsive_servers: list[str]) -> str:
-        return (
-            explain_missing_changes(reason, unresponsive_servers)
-            if self._peers.others() and reason != OTHER_HISTORY_ERROR
-            else reason
-        )
+        if self._peers.others() and reason != OTHER_HISTORY_ERROR:
+            return explain_missing_changes(reason, unresponsive_servers)
+        return reason
 
     async def _local_changes(self, request: ChangesRequest, caller: ResolvedToken) -> IndexedChanges:
         """Return the selected changes from this server's journal. A blocking request waits for the first one."""

@@ -78,9 +78,10 @@ def query_handler(
 
             def run(request: Any, *, caller: Any = None) -> Awaitable[Any]:
                 """Start the query. This is not a coroutine, to save a frame in every blocked read."""
-                query = (
-                    partial(bound_method, request, caller=caller) if takes_caller else partial(bound_method, request)
-                )
+                if takes_caller:
+                    query = partial(bound_method, request, caller=caller)
+                else:
+                    query = partial(bound_method, request)
                 if view is None:
                     read: Any = partial(query, store)
                 elif use_cache:

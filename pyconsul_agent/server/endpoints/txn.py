@@ -155,11 +155,9 @@ class Txn(RPCService):
         if batch.errors:
             refusal = TxnReadResponse(results=None, errors=batch.errors)
             # compat: later versions omit the index and leader metadata if the state was not read.
-            return (
-                refusal
-                if self._version_gate.presented.rejected_txn_read_has_no_meta
-                else self._blocking.finish(refusal)
-            )
+            if self._version_gate.presented.rejected_txn_read_has_no_meta:
+                return refusal
+            return self._blocking.finish(refusal)
         return self._blocking.finish(await batch.reply(TxnReadResponse, self._dry_run(batch)))
 
     def _dry_run(self, validated_ops: _ValidatedOps) -> transactions.Outcome:
@@ -172,9 +170,10 @@ class Txn(RPCService):
 
     def _validate_ops(self, ops: Sequence[TxnOp], caller: ResolvedToken, *, read: bool = False) -> _ValidatedOps:
         is_reworded = self._version_gate.presented.reworded_registration_errors
-        txn_authorizer = (
-            None if caller is UNRESTRICTED else TxnAuthorizer(self._store, caller.authorizer, newer_wording=is_reworded)
-        )
+        if caller is UNRESTRICTED:
+            txn_authorizer = None
+        else:
+            txn_authorizer = TxnAuthorizer(self._store, caller.authorizer, newer_wording=is_reworded)
         valid_ops, positions, errors = [], [], []
         for position, op in enumerate(ops):
             try:

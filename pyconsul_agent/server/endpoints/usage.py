@@ -44,12 +44,13 @@ class UsageOperator(StoreService):
         """
         reply = await self._blocking.run(request, self._count)
         usage = dict(reply.usage or {})
-        for name in self._other_datacenters() if request.all_datacenters else ():
-            rpc_request = replace(request, datacenter=name, all_datacenters=False, min_query_index=0)
-            try:
-                usage.update((await self._remote(OPERATOR_USAGE, rpc_request)).usage or {})
-            except RPCError as error:
-                raise RPCError(f"usage of datacenter {name}: {error}") from error
+        if request.all_datacenters:
+            for name in self._other_datacenters():
+                rpc_request = replace(request, datacenter=name, all_datacenters=False, min_query_index=0)
+                try:
+                    usage.update((await self._remote(OPERATOR_USAGE, rpc_request)).usage or {})
+                except RPCError as error:
+                    raise RPCError(f"usage of datacenter {name}: {error}") from error
         return replace(reply, usage=usage)
 
     def _count(self, watch: WatchSet) -> Usage:

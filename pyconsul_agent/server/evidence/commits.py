@@ -78,9 +78,8 @@ class CommitProbe:
             if raft.applied_index < self._awaited_index:
                 self._last_seen_pending_at = now
                 return
-            stopwatch.stop(
-                self._last_seen_pending_at
-            )  # a lower bound, so that the sampling interval never counts as slowness
+            # A lower bound, so that the sampling interval never counts as slowness.
+            stopwatch.stop(self._last_seen_pending_at)
         if raft.applied_index < raft.last_index:
             self._await_entry(raft.last_index, now)
         elif self._has_disk and (stopwatch.was_slow or now - self._committed_at >= IDLE_S):

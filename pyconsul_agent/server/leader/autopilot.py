@@ -237,9 +237,9 @@ class Autopilot:
 
     def _removable_servers(self, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
         dead_servers = removable_servers(configuration, known_servers, self._config())
-        return (
-            quorum_reducing_removals(dead_servers, configuration, known_servers) if self._keeps_voters else dead_servers
-        )
+        if self._keeps_voters:
+            return quorum_reducing_removals(dead_servers, configuration, known_servers)
+        return dead_servers
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
         """Mark a server as `left`, removing it from raft and the catalog, or only from raft if it has lasting sessions.

@@ -92,9 +92,8 @@ class UnattendedChecks:
             output = NOT_RUN_PREFIX + check.reason
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue
-            if not unsupported_field_error(
-                row, self._version_gate, ignored_fields=()
-            ):  # else the write would strip the definition
+            # With an unsupported field, the write would strip the definition.
+            if not unsupported_field_error(row, self._version_gate, ignored_fields=()):
                 self._log.warn(
                     "an external check has no agent to run it", node=row.node, check=row.check_id, reason=check.reason
                 )

@@ -92,7 +92,6 @@ class FeatureEnabler:
         ]
 
     def _supported_features(self, version: Presented) -> list[str]:
-        mesh_features = (
-            [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if version.virtual_ips and self._config.connect_enabled else []
-        )
+        has_virtual_ips = version.virtual_ips and self._config.connect_enabled
+        mesh_features = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if has_virtual_ips else []
         return mesh_features + ([NODE_INDEXES] if version.node_indexes else [])

@@ -56,9 +56,8 @@ class Moment(Record):
     def go_time(self) -> GoTime:
         """The wall-clock time in the form that structs use."""
         whole_seconds, nanoseconds = divmod(self.wall_ns, NANOSECONDS_PER_SECOND)
-        return GoTime(
-            whole_seconds, nanoseconds, 0
-        )  # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC
+        # compat: a server in UTC writes offset 0, not the -1 of Go's time.UTC.
+        return GoTime(whole_seconds, nanoseconds, 0)
 
 
 class AwaitedEntry(Record):
@@ -193,11 +192,9 @@ def _evaluate_server(
     if stats is not None:
         last_contact, last_term, last_index = parse_last_contact(stats.last_contact), stats.last_term, stats.last_index
     elif previous_state is not None:
-        last_contact, last_term, last_index = (
-            previous_state.last_contact,
-            previous_state.last_term,
-            previous_state.last_index,
-        )
+        last_contact = previous_state.last_contact
+        last_term = previous_state.last_term
+        last_index = previous_state.last_index
     node_status = _node_status(info)
     lag_reason, awaited_entry, evidence = "", None, None
     if stats is not None:

@@ -165,8 +165,7 @@ class Session:
     async def _tick_loop(self) -> None:
         while True:
             if self._stream.tick(self._clock.monotonic()):
-                self._stream.mark(
-                    (ADDRESSES_TYPE_URL, "")
-                )  # addresses come from gossip, so the store cannot report changes
+                # Addresses come from gossip, so the store cannot report changes.
+                self._stream.mark((ADDRESSES_TYPE_URL, ""))
                 self._has_work.set()
             await sleep(max(self._stream.next_deadline() - self._clock.monotonic(), 0.001))

@@ -185,12 +185,13 @@ class PeerStream:
 
     def next_changed(self) -> ResourceKey | None:
         """Remove and return a changed resource to which the peer has subscribed."""
-        for type_url in () if self._is_ending else RESOURCE_TYPES:
-            names = self._changed_resources[type_url]
-            if names and type_url in self._subscribed_types:
-                name = next(iter(names))
-                del names[name]
-                return type_url, name
+        if not self._is_ending:
+            for type_url in RESOURCE_TYPES:
+                names = self._changed_resources[type_url]
+                if names and type_url in self._subscribed_types:
+                    name = next(iter(names))
+                    del names[name]
+                    return type_url, name
         return None
 
     def publish(self, key: ResourceKey, payload: bytes) -> None:

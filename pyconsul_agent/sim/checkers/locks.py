@@ -24,12 +24,10 @@ def _check_holders(applied_log: AppliedLog) -> None:
     for index, _, change in applied_log.session_writes():
         if change.op == "destroy":
             session_end_indexes.setdefault(change.session.id, index)
-    deregister_indexes = {
-        entry.index for entry in applied_log.entries.values() if entry.kind == 1
-    }  # a node was deregistered
-    register_indexes = {
-        entry.index for entry in applied_log.entries.values() if entry.kind == 0
-    }  # a check may have become critical
+    # A node was deregistered.
+    deregister_indexes = {entry.index for entry in applied_log.entries.values() if entry.kind == 1}
+    # A check may have become critical.
+    register_indexes = {entry.index for entry in applied_log.entries.values() if entry.kind == 0}
     locks: dict[str, _Lock] = {}
     lock_indexes: dict[str, int] = {}
     for index, applied_entry, request in applied_log.key_writes():

@@ -222,12 +222,13 @@ def normalize_request(data: bytes) -> bytes | None:
     request_line, _, header_block = head.partition(b"\r\n")
     lines = [_NON_ASCII.sub(lambda match: b"%%%02X" % match[0][0], request_line)]
     lengths: set[bytes] = set()
-    for line in _HEADER_FOLD.sub(b" ", header_block).split(b"\r\n") if header_block else ():
-        name, _, value = line.partition(b":")
-        if name.lower() == b"content-length":
-            if (length := value.strip(WHITESPACE)) in lengths:
-                continue
-            lengths.add(length)
-        lines.append(line.rstrip(WHITESPACE))
+    if header_block:
+        for line in _HEADER_FOLD.sub(b" ", header_block).split(b"\r\n"):
+            name, _, value = line.partition(b":")
+            if name.lower() == b"content-length":
+                if (length := value.strip(WHITESPACE)) in lengths:
+                    continue
+                lengths.add(length)
+            lines.append(line.rstrip(WHITESPACE))
     normalized_data = b"\r\n".join([*lines, b"", body])
     return normalized_data if end and normalized_data != data else None

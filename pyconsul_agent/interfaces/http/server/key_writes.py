@@ -98,10 +98,8 @@ class KeyWrites:
             self._reload_count = self._pipeline.reloads
             self._request_shapes.clear()
         key, head_after_key = head.groups()
-        shape, value = (
-            self._request_shapes.get(head_after_key) or self._cache_shape(data, head_after_key),
-            data[head.end() :],
-        )
+        shape = self._request_shapes.get(head_after_key) or self._cache_shape(data, head_after_key)
+        value = data[head.end() :]
         if shape is None or len(value) != shape.length:
             return DECLINED
         on_reply = partial(self._on_rpc_reply, data, shape, self._pipeline.now(), on_done)

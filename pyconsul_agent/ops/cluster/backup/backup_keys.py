@@ -137,9 +137,9 @@ class BackupKeys:
     def _read_record(self) -> BackupKey:
         path = self._path(RECORD_FILE)
         try:
-            record = (
-                decode(BackupKey, parse(self._files.read(path)), lenient=True) if self._files.exists(path) else None
-            )
+            record = None
+            if self._files.exists(path):
+                record = decode(BackupKey, parse(self._files.read(path)), lenient=True)
             return self._own_cluster_key_or_empty(record)
         except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)

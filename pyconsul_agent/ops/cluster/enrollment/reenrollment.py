@@ -60,11 +60,10 @@ async def reenroll(
     try:
         identity, token = stored_identity(files, data_dir) or Identity(), _join_token(options, files)
         next_key_path = f"{data_dir}/{NEXT_KEY_FILE}"
-        key = (
-            _read_key(files, next_key_path)
-            if files.exists(next_key_path)
-            else load_machine_key(files, data_dir, make=False)
-        )
+        if files.exists(next_key_path):
+            key = _read_key(files, next_key_path)
+        else:
+            key = load_machine_key(files, data_dir, make=False)
         request = GrantRequest(
             name=identity.name,
             secret=parse_join_token(token).secret,

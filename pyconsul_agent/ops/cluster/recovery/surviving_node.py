@@ -125,16 +125,14 @@ class SurvivingNode:
         On a server it matters even if there is a leader, because several removed servers that return together can elect
         one.
         """
-        known_servers, live_generations = (
-            set(self._identity_store.identity.servers) - {self._own_address()},
-            self._live_generations(),
-        )
+        known_servers = set(self._identity_store.identity.servers) - {self._own_address()}
+        live_generations = self._live_generations()
         if self._identity_store.identity.is_recovering:
             return known_servers
         is_missing_peers = self._options.server and len(live_generations) + 1 < len(self._identity_store.trust.servers)
-        return (
-            known_servers - live_generations.keys() if is_missing_peers or not self._leader_record.has_leader else set()
-        )
+        if is_missing_peers or not self._leader_record.has_leader:
+            return known_servers - live_generations.keys()
+        return set()
 
     def _trusted_cas(self) -> list[str]:
         """Return the CAs used to verify servers.

@@ -78,10 +78,8 @@ class Roles(ACLService):
         if name_holder is not None and name_holder.id != role.id:
             description = "role with name" if role.id else "Role with Name"
             raise RPCError(f"Invalid Role: A {description} {quote(role.name)} already exists")
-        is_narrowed, is_reworded = (
-            self._datacenter_role.presented.narrowed_identities,
-            self._datacenter_role.presented.reworded_acl_errors,
-        )
+        is_narrowed = self._datacenter_role.presented.narrowed_identities
+        is_reworded = self._datacenter_role.presented.reworded_acl_errors
         return replace(
             role,
             id=role.id or self._new_uuid(),

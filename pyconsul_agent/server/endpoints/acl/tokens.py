@@ -186,9 +186,8 @@ class Tokens(ACLService):
         """Validate a new token, and return it completed for the log. Raises RPCError."""
         if token.accessor_id:
             if not self._datacenter_role.presented.reworded_acl_errors:
-                self._find_by_accessor(
-                    token.accessor_id
-                )  # compat: report a malformed UUID with the lookup's error message
+                # compat: report a malformed UUID with the lookup's error message.
+                self._find_by_accessor(token.accessor_id)
             self._check_id("AccessorID", token.accessor_id)
         if token.secret_id:
             self._check_id("SecretID", token.secret_id)
@@ -232,10 +231,8 @@ class Tokens(ACLService):
 
     def _with_resolved_links(self, token: ACLToken) -> ACLToken:
         tables = self._store.tables
-        is_narrowed, is_reworded = (
-            self._datacenter_role.presented.narrowed_identities,
-            self._datacenter_role.presented.reworded_acl_errors,
-        )
+        is_narrowed = self._datacenter_role.presented.narrowed_identities
+        is_reworded = self._datacenter_role.presented.reworded_acl_errors
         return replace(
             token,
             policies=resolve_links(tables.acl_policies, token.policies, "policy"),

@@ -155,8 +155,9 @@ class MachineList:
             self._log.warn("stored rows are unreadable, using this server's copies", rows=", ".join(unreadable_keys))
         if not rows.trust().generation:  # any existing rows came from another cluster's snapshot
             await self._delete([*rows.machines(), *rows.join_tokens()])
-            for join_token in identity_store.identity.join_tokens if identity_store.identity.founding else ():
-                await rows.put(join_token)
+            if identity_store.identity.founding:
+                for join_token in identity_store.identity.join_tokens:
+                    await rows.put(join_token)
         # The identity file is updated shortly after a generation is published. If a snapshot is restored in between,
         # neither the file nor the state has that generation, and only `_published_trust` preserves its removals.
         newest_trust = max(identity_store.trust, self._published_trust, key=lambda candidate: candidate.generation)

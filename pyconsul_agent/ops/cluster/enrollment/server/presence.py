@@ -64,11 +64,9 @@ class PresenceTracker:
                 old_observations.get(machine.fingerprint) or MachineObservation()
             )
             if (member := self._alive_member(machine.name)) is not None:
-                observation.absent_s, observation.last_contact, observation.release = (
-                    0.0,
-                    now,
-                    announced_release(member.tags),
-                )
+                observation.absent_s = 0.0
+                observation.last_contact = now
+                observation.release = announced_release(member.tags)
             elif machine.fingerprint in old_observations:
                 observation.absent_s += counted_s
 
