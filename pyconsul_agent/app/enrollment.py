@@ -53,7 +53,8 @@ STORED_POLL_S = 0.5
 class Enrollment:
     """Manages an agent's enrollment.
 
-    `show` is called with the current certificate immediately, and then with each new one. Raises ConfigError.
+    `install_certificate` is called with the current certificate immediately, and then with each new one.
+    Raises ConfigError.
     """
 
     def __init__(

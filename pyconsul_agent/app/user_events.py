@@ -12,7 +12,10 @@ from pyconsul_agent.structs.member import UserEvent
 
 
 class UserEventHandler:
-    """Stores each user event in `events`. `execute` starts a remote execution, and is None if that is disabled."""
+    """Stores each user event in `events`.
+
+    `start_remote_exec` starts a remote execution, and is None if that is disabled.
+    """
 
     def __init__(self, events: Events, start_remote_exec: Callable[[Event], object] | None, log: Log) -> None:
         self._events = events

@@ -28,8 +28,8 @@ leadership must not keep rotating.
 class StateWatch:
     """Detects when this server's state has stopped following the cluster, or belongs to another cluster.
 
-    `abort_callers` closes the connections of other agents, whose blocked reads and subscriptions would never be woken
-    here. Those agents then switch to another server.
+    `disconnect_callers` closes the connections of other agents, whose blocked reads and subscriptions would never be
+    woken here. Those agents then switch to another server.
     """
 
     def __init__(self, raft: RaftNode, log: Log, disconnect_callers: Callable[[], None]) -> None:

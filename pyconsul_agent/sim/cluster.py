@@ -339,7 +339,7 @@ class Cluster:
         return max(leaders, key=lambda node: node.raft.term, default=None)
 
     async def until(self, description: str, predicate: Callable[[], object], within_s: float) -> None:
-        """Wait until `predicate()` is true. Raises Unmet after `within_s` seconds."""
+        """Wait until `predicate()` is true. Raises ConditionNotMet after `within_s` seconds."""
         loop = self.world.loop
         deadline = loop.time() + within_s
         while not predicate():
@@ -348,7 +348,7 @@ class Cluster:
             await asyncio.sleep(POLL_S)
 
     async def ready(self, within_s: float = 60.0) -> Node:
-        """Wait until a leader is ready to serve consistent reads, and return it. Raises Unmet."""
+        """Wait until a leader is ready to serve consistent reads, and return it. Raises ConditionNotMet."""
 
         def ready() -> bool:
             leader = self.leader

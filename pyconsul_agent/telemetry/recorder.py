@@ -11,7 +11,7 @@ RETENTION_S = 3600
 
 
 class Recorder:
-    """Keeps one point for each complete interval. `commit_time` is the key of the samples of `raft.commitTime`."""
+    """Keeps one point for each complete interval. `commit_time_key` is the key of the samples of `raft.commitTime`."""
 
     def __init__(self, node: str, commit_time_key: Key) -> None:
         self._node = node

@@ -56,7 +56,7 @@ def headers(handler: HTTP, update: WatchUpdate) -> list[tuple[str, str]]:
 
 
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
-    """Parse the handler of a watch definition. Raises BadWatch with Consul's error message."""
+    """Parse the handler of a watch definition. Raises InvalidWatchError with Consul's error message."""
     fields = {str(key).lower(): value for key, value in definition.items()}
     kind, text, arguments = fields.get("handler_type", "script"), fields.get("handler", ""), fields.get("args", [])
     if kind == "http":

@@ -167,7 +167,10 @@ class _ParameterReader:
 
 
 def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
-    """Parse a definition into a plan, leaving the keys in `exempt` to the handler's parser. Raises BadWatch."""
+    """Parse a definition into a plan, leaving the keys in `exempt` to the handler's parser.
+
+    Raises InvalidWatchError.
+    """
     params = _ParameterReader({key: value for key, value in definition.items() if key.lower() not in exempt})
     datacenter, token, kind = params.text("datacenter"), params.text("token"), params.text("type")
     params.left.pop("handler_type", None)

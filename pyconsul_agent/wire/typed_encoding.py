@@ -29,7 +29,7 @@ _write = msgspec.msgpack.encode
 
 
 class TypedEncoder:
-    """Encodes structs, containers and strings. All other values are passed to `general`."""
+    """Encodes structs, containers and strings. All other values are passed to `fallback_encode`."""
 
     def __init__(self, fallback_encode: Callable[[Any], bytes]) -> None:
         self._fallback_encode = fallback_encode

@@ -36,7 +36,7 @@ ORIGINAL_DESTINATION = elements.extension(
 class OutboundListener:
     """Collects the filter chains of a transparent sidecar's outbound listener.
 
-    `add` receives the clusters, endpoints and routes that they need, by type.
+    `add_resource` receives the clusters, endpoints and routes that they need, by type.
 
     The methods raise ValueError for invalid configuration.
     """

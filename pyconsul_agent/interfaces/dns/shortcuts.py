@@ -96,7 +96,8 @@ def _question_key(query: Query) -> Hashable:
 class DNSShortcuts:
     """The fast path for UDP queries.
 
-    `general` answers a datagram in a task, and `prepared_replies` caches replies built from this server's own catalog.
+    `general_path` answers a datagram in a task, and `prepared_replies` caches replies built from this server's own
+    catalog.
     """
 
     def __init__(

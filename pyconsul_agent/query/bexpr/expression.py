@@ -40,7 +40,7 @@ class FilterSyntaxError(FilterError):
 
 @lru_cache(maxsize=FILTER_CACHE_MAX)
 def parse_filter(text: str) -> Expression:
-    """Parse an expression into a tree. Raises SyntaxProblem."""
+    """Parse an expression into a tree. Raises FilterSyntaxError."""
     if len(text) > EXPRESSION_CHARACTERS_MAX:
         raise FilterSyntaxError(f"the expression is longer than {EXPRESSION_CHARACTERS_MAX} characters")
     try:

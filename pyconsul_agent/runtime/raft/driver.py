@@ -85,7 +85,7 @@ class RaftNode(RaftStatus):
         """Create the node without starting it.
 
         `blocking` runs restores, which take seconds, so it must not be the log's worker. `local_server` holds the ID
-        and advertised address. `resolve` returns the address at which to dial a server. `is_at_address` identifies a
+        and advertised address. `resolve` returns the address at which to dial a server. `lives_at` identifies a
         peer whose responses have no ID. `fatal` is called with the error that stopped Raft.
         """
         self._config = config

@@ -262,7 +262,7 @@ class Peers:
         return streams
 
     def is_proven(self, server: Server, response: RaftResponse | None) -> bool:
-        """Return whether this response proves that we reached the right server. Raises AnotherServer for a wrong one.
+        """Return whether this response proves that we reached the right server. Raises WrongServer for a wrong one.
 
         An address can be reassigned while its server is down, and counting a vote or an entry for the wrong server
         could turn a minority into a quorum. Raft before 1.7 sends no ID, so gossip must have seen the server at that

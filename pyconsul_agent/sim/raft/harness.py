@@ -522,7 +522,7 @@ def fault_rates_for(seed: int) -> FaultRates:
 def run_seed(
     seed: int, seconds: float = 2.0, *, weather: FaultRates | None = None, config: RaftConfig | None = None
 ) -> Simulation:
-    """Run one seed by injecting faults for `seconds` and then healing. Raises InvariantBroken."""
+    """Run one seed by injecting faults for `seconds` and then healing. Raises InvariantViolation."""
     simulation = Simulation(seed, weather=weather or fault_rates_for(seed), config=config)
     simulation.chaos(seconds)
     simulation.settle(2.5)

@@ -10,7 +10,10 @@ from typing import Any, get_type_hints
 
 
 class FunctionsByType(dict[type, Callable[[Any], Any]]):
-    """A codec's function for each type, which `choose` provides at first use. A lookup makes no Python call."""
+    """A codec's function for each type, which `choose_function` provides at first use.
+
+    A lookup makes no Python call.
+    """
 
     def __init__(self, choose_function: Callable[[Any], Callable[[Any], Any]]) -> None:
         self._choose_function = choose_function

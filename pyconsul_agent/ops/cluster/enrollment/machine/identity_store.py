@@ -48,7 +48,7 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
 
 
 class IdentityStore:
-    """Holds and persists this machine's identity. `use` is called with each new set of credentials.
+    """Holds and persists this machine's identity. `apply_grant` is called with each new set of credentials.
 
     `identity` is ahead of `stored` until it has been written, which may take long if the disk is full.
     """

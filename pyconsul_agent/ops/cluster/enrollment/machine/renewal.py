@@ -105,7 +105,10 @@ class Seeds:
 
 
 class Renewal:
-    """Renews the credentials. `take` receives each grant, and `on_removed` the error if this machine was removed."""
+    """Renews the credentials.
+
+    `on_grant` receives each grant, and `on_removed` the error if this machine was removed.
+    """
 
     def __init__(
         self,
