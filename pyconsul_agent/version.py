@@ -341,8 +341,12 @@ PRESENTABLE_VERSIONS = {
     CONSUL_VERSION: REFERENCE,
     "1.16.4": _presented_for_version("1.16.4"),
     "1.22": replace(_presented_for_version("1.22.0"), **_OFF_IN_1_22),
+    "latest": _presented_for_version("1.22.0"),
 }
-"""The versions that an agent can present, keyed by `present_version` value."""
+"""The versions that an agent can present, keyed by `present_version` value.
+
+The responses of a numbered value never change. `latest` has every row of the table, including future ones.
+"""
 DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Presented) if row.metadata.get("added")})
 """The version that is presented when `present_version` is not set."""
 STORED_FEATURES = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))

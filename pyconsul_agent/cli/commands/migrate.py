@@ -52,7 +52,7 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
     blockers = [_format_finding(feature, names) for feature, names in features.items()] + refusals
     if feature_enabled_index(store.tables, VIRTUAL_IPS):
         notes.append(
-            'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "1.22" after 1.21).'
+            'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "latest" after 1.21).'
         )
     if context.wants_json():
         context.print_json({"WouldStop": blockers, "Unknown": list(uncertain_features(store)), "Notes": notes})

@@ -1,6 +1,7 @@
 """`present_version` on whole agents in virtual time: what each version shows."""
 
 import asyncio
+import dataclasses
 import json
 from ipaddress import ip_address
 from urllib.parse import quote
@@ -160,3 +161,20 @@ def test_http_edge_cases_match_presented_version(version, later):
         )
 
     with_agents(scenario, version)
+
+
+def test_latest_has_every_row_and_1_22_keeps_its_exceptions():
+    def missing_rows(name):
+        presented = make_options(present_version=name).presented
+        return [row.name for row in dataclasses.fields(presented) if row.metadata and not getattr(presented, row.name)]
+
+    assert missing_rows("latest") == []
+    assert len(missing_rows("1.22")) == 20
+
+
+def test_latest_names_its_version_in_node_metadata():
+    async def scenario(run):
+        node = (await run.json("client1", "/v1/catalog/node/client1"))["Node"]
+        assert node["Meta"]["consul-version"] == "1.22.0"
+
+    with_agents(scenario, "latest")
