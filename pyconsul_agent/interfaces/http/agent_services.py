@@ -38,7 +38,6 @@ from pyconsul_agent.interfaces.http.params import (
     Defaults,
     filtered_headers,
     read_fields,
-    refuse_namespaces,
     reject_unsupported_fields,
 )
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, request_secret
@@ -128,7 +127,6 @@ class AgentServices(Handlers):
 
     async def services(self, request: Request) -> Response:
         """List the local services by ID."""
-        refuse_namespaces(request)
         authorizer, state = request.rights, self._registry.state
         if authorizer.services.highest < READ:
             return self._empty_list_response(state.services.values(), request, filtered_services)
@@ -146,7 +144,6 @@ class AgentServices(Handlers):
 
     async def service(self, request: Request) -> Response:
         """Read a local service; with `hash`, block until its hash changes."""
-        refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/service/")
         fields = read_fields(request, self._defaults)
         if known_hash := request.query.get("hash"):
@@ -178,7 +175,6 @@ class AgentServices(Handlers):
 
     async def register(self, request: Request) -> Response:
         """Register a service with its checks."""
-        refuse_namespaces(request)
         body = decode_body(request, ServiceDefinition)
         reject_unsupported_fields(body, self._defaults)
         has_new_wording = self._defaults.presented.reworded_registration_errors
@@ -221,7 +217,6 @@ class AgentServices(Handlers):
 
     async def deregister(self, request: Request) -> Response:
         """Remove a service; as in Consul 1.10, an unknown ID also succeeds."""
-        refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/service/deregister/")
         if not identity and not self._defaults.presented.unknown_id_is_404:
             raise HTTPError(500, "ServiceID missing")
@@ -256,7 +251,6 @@ class AgentServices(Handlers):
 
     async def checks(self, request: Request) -> Response:
         """List the local checks by ID."""
-        refuse_namespaces(request)
         authorizer, state = request.rights, self._registry.state
         if max(authorizer.services.highest, authorizer.nodes.highest) < READ:
             return self._empty_list_response(state.checks.values(), request, filtered_checks)
@@ -269,7 +263,6 @@ class AgentServices(Handlers):
 
     async def register_check(self, request: Request) -> Response:
         """Register a node check or a service check."""
-        refuse_namespaces(request)
         body = decode_body(request, CheckDefinition)
         if not body.name:
             raise HTTPError(400, "Missing check name")
@@ -288,7 +281,6 @@ class AgentServices(Handlers):
 
     async def deregister_check(self, request: Request) -> Response:
         """Remove a check; as in Consul 1.10, an unknown ID also succeeds."""
-        refuse_namespaces(request)
         identity = request.path.removeprefix("/v1/agent/check/deregister/")
         if not identity and not self._defaults.presented.unknown_id_is_404:
             raise HTTPError(500, "CheckID missing")
@@ -309,12 +301,10 @@ class AgentServices(Handlers):
         return await self._update_ttl(request, "/v1/agent/check/fail/", "critical")
 
     async def _update_ttl(self, request: Request, prefix: str, status: str) -> Response:
-        refuse_namespaces(request)
         return await self._update_check(request, request.path.removeprefix(prefix), status, request.query.get("note"))
 
     async def check_update(self, request: Request) -> Response:
         """Set a TTL check's status and output from the request body."""
-        refuse_namespaces(request)
         try:
             body = parse(request.body)
             if not isinstance(body, dict):

@@ -18,7 +18,6 @@ from pyconsul_agent.interfaces.http.params import (
     parse_source,
     read_fields,
     refuse_bad_expectations,
-    refuse_namespaces,
     reject_unsupported_fields,
     request_peer,
     request_token,
@@ -72,7 +71,6 @@ def service_request(
 ) -> ServiceSpecificRequest:
     """Build a read request for the service named in the path after `prefix`. Raises HTTPError."""
     fields = read_fields(request, defaults, discovery=True)
-    refuse_namespaces(request)
     tags = request.query.all("tag") if with_tags else []
     return ServiceSpecificRequest(
         node_meta_filters=parse_node_meta(request),
@@ -140,7 +138,6 @@ class Catalog(CachingHandlers):
         return self._json(True, request)
 
     def _decode_write_request(self, body_type: type[BodyT], request: Request, *, ignored_field: str = "") -> BodyT:
-        refuse_namespaces(request)
         try:
             value = parse(request.body)
             if isinstance(value, dict):

@@ -14,7 +14,7 @@ from pyconsul_agent.error_codes import ErrorCode
 from pyconsul_agent.errors import ConsulError, RPCError, UnknownMethod
 from pyconsul_agent.interfaces.http.change_json import RenderOptions, change_json, rollback_plan_json
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, parse_limit, read_fields, refuse_namespaces
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, parse_limit, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import JSON, HTTPError, Request, Response, bad_request, json_response
 from pyconsul_agent.interfaces.http.server.pipeline import status_for_error
@@ -222,7 +222,6 @@ class Changes(ServerHandlers):
 
     def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
         """Parse and validate the query parameters. Raises HTTPError."""
-        refuse_namespaces(request)
         query, fields = request.query, read_fields(request, self._defaults)
         _reject_repeated_params(request, SELECTOR_PARAMETERS)
         if fields["filter"]:
@@ -389,7 +388,6 @@ def _reject_repeated_params(request: Request, names: tuple[str, ...]) -> None:
 
 def _reject_unknown_params(request: Request, *names: str) -> None:
     """Reject unknown parameters, so that a write with a misspelled `dry-run` or `cas` is not carried out."""
-    refuse_namespaces(request)
     _reject_repeated_params(request, names)
     for name, _ in request.query.pairs:
         if name not in (*names, "dc", "token", "pretty", "ns", "partition"):

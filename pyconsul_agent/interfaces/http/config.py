@@ -6,7 +6,7 @@ from typing import Any
 
 from pyconsul_agent.errors import multi_error
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
-from pyconsul_agent.interfaces.http.params import meta_headers, refuse_namespaces, require_server_support
+from pyconsul_agent.interfaces.http.params import meta_headers, require_server_support
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request, text_response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -170,7 +170,6 @@ class ConfigEntries(ServerHandlers):
 
     async def apply(self, request: Request) -> Response:
         """Store an entry; with `cas`, only if it is unchanged."""
-        refuse_namespaces(request)
         try:
             entry = decode_entry(parse(request.body), self._defaults.presented)
         except ValueError as error:
@@ -225,7 +224,6 @@ class ConfigEntries(ServerHandlers):
 
     async def delete(self, request: Request) -> Response:
         """Delete an entry; it need not exist."""
-        refuse_namespaces(request)
         kind, slash, name = request.path[len(PREFIX) :].partition("/")
         if not slash:
             raise HTTPError(404, "Must provide both a kind and name to delete")

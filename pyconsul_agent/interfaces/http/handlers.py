@@ -12,7 +12,6 @@ from pyconsul_agent.interfaces.http.params import (
     ReadFields,
     WriteFields,
     read_fields,
-    refuse_namespaces,
     request_datacenter,
     request_token,
 )
@@ -44,10 +43,8 @@ class ServerHandlers(Handlers):
         self._caller = caller
 
     def _read_fields(self, request: Request, *, discovery: bool = False) -> ReadFields:
-        """Return `read_fields` for the request, and reject namespaces. Raises HTTPError."""
-        fields = read_fields(request, self._defaults, discovery=discovery)
-        refuse_namespaces(request)
-        return fields
+        """Return `read_fields` for the request. Raises HTTPError."""
+        return read_fields(request, self._defaults, discovery=discovery)
 
     def _write_fields(self, request: Request) -> WriteFields:
         return {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import ConsulError, PermissionDenied
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, refuse_namespaces, require_server_support
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, require_server_support
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -191,7 +191,6 @@ class Intentions(ServerHandlers):
             raise bad_request(f"Request decode failed: {error}") from None
 
     async def _apply(self, request: Request, op: str, row: Intention) -> str:
-        refuse_namespaces(request)
         if field := newer_header_field(row.permissions or ()):
             require_server_support("later_mesh_fields", field, self._defaults)
         rpc_request = IntentionRequest(op=op, intention=row, **self._write_fields(request))

@@ -17,7 +17,6 @@ from pyconsul_agent.interfaces.http.params import (
     meta_headers,
     parse_limit,
     read_fields,
-    refuse_namespaces,
     request_datacenter,
     request_token,
 )
@@ -97,7 +96,6 @@ class KV:
     async def expiries(self, request: Request) -> Response:
         """Return the expiry time of a key, or of the keys under a prefix (`recurse`). Permanent keys are not listed."""
         fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
         rpc_request = KeyExpiryRequest(key=_key(request, self._defaults), recurse="recurse" in request.query, **fields)
         try:
             reply = await read(self._caller, KVS_EXPIRIES, rpc_request, error_headers=False)
@@ -116,7 +114,6 @@ class KV:
     async def get(self, request: Request) -> Response:
         """Read one key, all keys under a prefix (`recurse`), or names only (`keys`)."""
         fields = read_fields(request, self._defaults)
-        refuse_namespaces(request)
         key = _key(request, self._defaults)
         query = request.query
         if query.pairs and ("limit" in query or "after" in query) and ("keys" in query or "recurse" in query):
@@ -162,7 +159,6 @@ class KV:
 
     async def put(self, request: Request) -> Response:
         """Write a key, optionally with check-and-set, or acquire or release its lock."""
-        refuse_namespaces(request)
         key = _key(request, self._defaults)
         if not key:
             raise HTTPError(400, "Missing key name")
@@ -210,7 +206,6 @@ class KV:
 
     async def delete(self, request: Request) -> Response:
         """Delete a key, a whole prefix (`recurse`), or a key at an index (`cas`)."""
-        refuse_namespaces(request)
         key = _key(request, self._defaults)
         _reject_conflicting_params(request, "recurse", "cas")
         operation, index = "delete", 0

@@ -124,14 +124,6 @@ def require_server_support(row: str, feature: str, defaults: Defaults) -> None:
         raise bad_request(problem)
 
 
-def refuse_namespaces(request: Request) -> None:
-    """Raise HTTPError if the request names a namespace, which is an Enterprise feature."""
-    if request.query.get("ns"):
-        raise bad_request('Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature')
-    if request.headers.get("x-consul-namespace"):
-        raise bad_request('Invalid header: "X-Consul-Namespace" - Namespaces are a Consul Enterprise feature')
-
-
 def read_fields(request: Request, defaults: Defaults, *, discovery: bool = False) -> ReadFields:
     """Parse the options of a read. `discovery` endpoints honor `discovery_max_stale`. Raises HTTPError."""
     fields = ReadFields(

@@ -18,7 +18,6 @@ from pyconsul_agent.interfaces.http.params import (
     ReadFields,
     meta_headers,
     read_fields,
-    refuse_namespaces,
     request_datacenter,
 )
 from pyconsul_agent.interfaces.http.reads import read
@@ -228,7 +227,6 @@ class InternalUI(ServerHandlers):
         return full_node_info_json(node_json(row)) if self._empty_peer_fields else node_json(row)
 
     def _fields(self, request: Request) -> ReadFields:
-        refuse_namespaces(request)
         return read_fields(request, self._defaults)
 
     async def _read_with_fallback(self, method: Method[RequestT, ReplyT], rpc_request: RequestT) -> ReplyT:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
-from pyconsul_agent.interfaces.http.params import refuse_namespaces, request_datacenter, request_token
+from pyconsul_agent.interfaces.http.params import request_datacenter, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.structs.methods import INTERNAL_ASSIGN_MANUAL_IPS
@@ -18,7 +18,6 @@ class VirtualIPs(ServerHandlers):
 
     async def assign(self, request: Request) -> Response:
         """Replace the manual virtual IPs of a service."""
-        refuse_namespaces(request)
         body = decode_body(request, ManualIPsRequest)
         rpc_request = ManualIPsRequest(
             datacenter=body.datacenter or request_datacenter(request, self._defaults),

@@ -258,3 +258,26 @@ def test_windows_encoded_policy_and_token_files_are_read(agent, encoding):
         assert run("kv put größe 1", token="")[0] == 0
     finally:
         run("acl set-agent-token default ''")
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [
+        ("PUT acl/policy?ns=team", 400),
+        ("GET acl/policy/name/global-management?ns=team", 400),
+        ("GET acl/roles?ns=default", 400),
+        ("GET acl/tokens?authmethod-ns=team", 400),
+        ("DELETE acl/auth-method/absent?ns=team", 400),
+        ("PUT agent/check/pass/absent?ns=team", 400),
+        ("GET discovery-chain/web?ns=team", 400),
+        ("GET acl/roles?ns=", 200),
+        ("GET acl/token/self?ns=team", 200),
+        ("GET catalog/nodes?ns=team", 200),
+        ("GET query?ns=team", 200),
+    ],
+)
+def test_namespace_is_refused_only_for_namespaced_objects(agent, request_line, status):
+    method, path = request_line.split()
+    response = agent.call(method, f"/v1/{path}&token={MANAGEMENT}")
+    assert response.status == status
+    assert (b"Enterprise feature" in response.body) == (status == 400)

@@ -45,7 +45,7 @@ from pyconsul_agent.interfaces.http.server.message import (
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
-from pyconsul_agent.interfaces.http.server.unsupported_parameters import unsupported_parameter_error
+from pyconsul_agent.interfaces.http.server.unsupported_parameters import refuse_namespaces, unsupported_parameter_error
 from pyconsul_agent.record import Record, field, set_frozen_fields
 from pyconsul_agent.version import REFERENCE, Presented
 
@@ -274,6 +274,7 @@ class Pipeline:
         if request.query.pairs and request.query.is_blocking:
             set_frozen_fields(request, shared=self.shared)
         try:
+            refuse_namespaces(target.route.pattern, request, has_acls=self._acl_gate is not None)
             if target.route.access.uses_token:
                 if self._acl_gate is None:
                     set_frozen_fields(request, caller=UNRESTRICTED)
