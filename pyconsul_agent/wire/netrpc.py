@@ -28,6 +28,8 @@ from pyconsul_agent.wire.msgpack import decode, encode
 HeaderT = TypeVar("HeaderT")
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
+REPLY_BYTES_MAX = 2000 * 1024 * 1024
+"""The maximum size of a server's reply, which may hold all keys. With its header, it fits a signed 32-bit size."""
 METHOD_CACHE_SIZE, CACHED_METHOD_LENGTH_MAX = 512, 64
 """The cache size and maximum length for encoded method names. Every call writes the name in both headers."""
 HEADER_BYTES_MAX = 256 * 1024

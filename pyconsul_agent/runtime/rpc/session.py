@@ -238,7 +238,7 @@ class Call:
             ):
                 session.complete_call(self, stream, "", body)
                 return
-            self._reply_reader = MessageReader(ResponseHeader)
+            self._reply_reader = MessageReader(ResponseHeader, body_bytes_max=netrpc.REPLY_BYTES_MAX)
         try:
             if not data:
                 raise ConnectionLost("EOF")
