@@ -31,7 +31,7 @@ class Round(Record):
     addresses: tuple[str, ...]
     pause_s: float
     is_stranded: bool = False
-    """Whether this agent is isolated: it has no leader, and its joins reached no other server that is still alive."""
+    """Whether this agent has no leader, so a configured address may lead to a server that it has never seen."""
 
 
 class SearchPlanner:
@@ -96,7 +96,7 @@ class SearchPlanner:
             for member in members:
                 if member.tags.get("id") == self._own_id:
                     self._record_server(member)
-        is_stranded = not is_settled and not any(self._is_alive_peer(member) for member in members)
+        is_stranded = not is_settled
         if not missing or self._has_left or (is_settled and (now > self._deadline or not self._is_server)):
             if is_stranded:
                 return Round((), (), self._next_pause(), is_stranded)
@@ -113,10 +113,6 @@ class SearchPlanner:
     def _next_pause(self) -> float:
         pause_s, self._pause_s = self._pause_s, min(self._pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
         return pause_s
-
-    def _is_alive_peer(self, member: Member) -> bool:
-        info = parse_server(member) if member.status is MemberStatus.ALIVE else None
-        return info is not None and info.id != self._own_id
 
     def _missing_servers(self, members: Sequence[Member]) -> tuple[KnownServer, ...]:
         """Return the known servers that are absent or failed. A server that was seen leaving is not missing."""
