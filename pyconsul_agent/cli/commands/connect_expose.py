@@ -10,6 +10,7 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.removals import report_removed
 
 INGRESS_GATEWAY_KIND = "ingress-gateway"
 
@@ -51,12 +52,15 @@ def _expose(context: Context, api: API, gateway: str, service: str) -> int:
     ):
         context.print_line(f'Service "{service}" already exposed through listener with port {port}')
         return 0
-    _find_or_add(listener, "Services", "Name", service)["Hosts"] = hosts or None
+    exposed_service = _find_or_add(listener, "Services", "Name", service)
+    old_hosts = exposed_service.get("Hosts")
+    exposed_service["Hosts"] = hosts or None
     if not api.read(
         "Error writing ingress config entry", call(ConfigEntries.put, entry, cas=entry.get("ModifyIndex", 0))
     ):
         return context.print_error("Error writing ingress config entry: it was modified concurrently, try again")
     context.print_line(f'Successfully updated config entry for ingress service "{gateway}"')
+    report_removed(context, "hosts", old_hosts, hosts)
     return 0
 
 

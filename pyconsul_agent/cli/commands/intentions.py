@@ -17,6 +17,7 @@ from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body
 from pyconsul_agent.cli.listings import read_listing
+from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -51,7 +52,7 @@ def run_create(context: Context, arguments: Sequence[str]) -> int:
         rows = [_from_file(path) for path in arguments] if context.on("file") else [_from_arguments(context, arguments)]
     api = context.api()
     for row in rows:
-        if not (context.on("replace") and _replace_existing(api, row)):
+        if not (context.on("replace") and _replace_existing(context, api, row)):
             api.perform(
                 f"Error creating intention {quote(_describe_intention(row))}",
                 command_calls.new_intention().with_body(row),
@@ -96,7 +97,7 @@ def _from_file(path: str) -> Row:
     return row
 
 
-def _replace_existing(api: API, row: Row) -> bool:
+def _replace_existing(context: Context, api: API, row: Row) -> bool:
     """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
     source, destination = _qualified_name(row, "Source"), _qualified_name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
@@ -111,6 +112,10 @@ def _replace_existing(api: API, row: Row) -> bool:
             call(command_calls.intention_by_id, "PUT", existing_intention["ID"]),
         )
     api.perform(f"Error replacing intention with {names}", write.with_body(row))
+    if existing_intention.get("ID"):  # otherwise the metadata belongs to the config entry, which keeps it
+        report_removed(context, "metadata", existing_intention.get("Meta"), row.get("Meta"))
+    if not row.get("Permissions"):
+        report_removed(context, "permissions", map(json.dumps, existing_intention.get("Permissions") or ()), None)
     return True
 
 

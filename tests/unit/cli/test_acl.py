@@ -281,3 +281,32 @@ def test_namespace_is_refused_only_for_namespaced_objects(agent, request_line, s
     response = agent.call(method, f"/v1/{path}&token={MANAGEMENT}")
     assert response.status == status
     assert (b"Enterprise feature" in response.body) == (status == 400)
+
+
+def test_renaming_a_token_keeps_its_lists_and_says_so(agent):
+    accessor = acl("token create -service-identity web")["AccessorID"]
+    code, out, err = run(f"acl token update -id {accessor} -description renamed")
+    assert code == 0
+    assert "web (Datacenters: all)" in out
+    assert err.startswith("Kept the token's policies")
+
+
+@pytest.mark.parametrize(
+    ("kind", "created", "updated", "removed"),
+    [
+        ("token", "-node-identity n:dc1", "-service-identity b", "node identities: n (Datacenter: dc1)"),
+        ("token", "-service-identity a", "-merge-policies", "service identities: a (Datacenters: all)"),
+        (
+            "role",
+            "-name moved -service-identity a:x",
+            "-service-identity a:y",
+            "service identities: a (Datacenters: x)",
+        ),
+        ("policy", "-name moved -valid-datacenter x", "-valid-datacenter y", "datacenters: x"),
+    ],
+)
+def test_update_names_what_it_removed(agent, kind, created, updated, removed):
+    row = json.loads(run(f"acl {kind} create {created} -format json")[1])
+    code, _, err = run(f"acl {kind} update -id {row.get('ID') or row['AccessorID']} {updated}")
+    assert code == 0
+    assert err.endswith(f"Removed {removed}\n")

@@ -25,6 +25,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.wire.go.gotypes import format_duration, parse_duration, quote
 
 FLAG_BY_FIELD = {
@@ -120,6 +121,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         context,
         request_json(context, f"Error updating auth method {quote(name)}", write_request("auth-method", name, method)),
     )
+    report_removed(context, "configuration keys", stored_method.get("Config"), method.get("Config"))
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -24,6 +24,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
 )
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.wire.go.gotypes import quote
 
 FLAG_BY_FIELD = {"Description": "description", "BindType": "bind-type", "BindName": "bind-name"}
@@ -94,6 +95,12 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     )
     error_prefix = f"Error updating binding rule {quote(rule_id)}"
     DETAIL_LAYOUT.show(context, request_json(context, error_prefix, write_request("binding-rule", rule_id, rule)))
+    if "bind-type" not in context.given:
+        report_removed(
+            context, "the bind type (-bind-type defaults to service)", [stored_rule["BindType"]], [rule["BindType"]]
+        )
+    if stored_rule.get("Selector") and "Selector" not in rule:
+        report_removed(context, "the selector", [stored_rule["Selector"]], None)
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -9,6 +9,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import POLICY, ROLE, ACLObjectKind, Row, file_text
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import detect_language, read
 from pyconsul_agent.wire.go.gotypes import quote
@@ -185,3 +186,16 @@ def format_grants(row: Row, indent: str = "") -> str:
         if entries := row.get(title.replace(" ", "")):
             lines += [f"{title}:", *(f"   {line}" for entry in entries for line in format_lines(entry))]
     return "".join(f"{indent}{line}\n" for line in lines)
+
+
+def report_removed_grants(context: Context, before: Row, after: Row) -> None:
+    """Name on stderr the grants that an update took from a token or role."""
+    for title, format_lines in _SECTION_FORMATTERS:
+        field = title.replace(" ", "")
+        old_grants = [_one_line(format_lines(grant)) for grant in before.get(field) or ()]
+        new_grants = [_one_line(format_lines(grant)) for grant in after.get(field) or ()]
+        report_removed(context, title.lower(), old_grants, new_grants)
+
+
+def _one_line(lines: list[str]) -> str:
+    return " ".join(line.strip() for line in lines)

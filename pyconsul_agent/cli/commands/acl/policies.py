@@ -27,6 +27,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -91,14 +92,29 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     policy_id = POLICY.chosen_id(context, MISSING_SELECTOR_ERROR)
-    policy = {} if context.on("no-merge") else _read_stored(context, policy_id)
+    if context.on("no-merge"):
+        stored_policy = _read_replaced(context, policy_id)
+        policy = {}
+    else:
+        stored_policy = _read_stored(context, policy_id)
+        policy = dict(stored_policy)
     policy |= {field: context.given[flag] for field, flag in FLAG_BY_FIELD.items() if flag in context.given}
     if "rules" in context.given:
         policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
-    _show(
-        context,
-        request_json(context, f"Error updating policy {quote(policy_id)}", write_request("policy", policy_id, policy)),
-    )
+    error_prefix = f"Error updating policy {quote(policy_id)}"
+    policy = request_json(context, error_prefix, write_request("policy", policy_id, policy))
+    _show(context, policy)
+    report_removed(context, "datacenters", stored_policy.get("Datacenters"), policy["Datacenters"])
+    if stored_policy.get("Rules") and not policy["Rules"]:
+        context.print_error("Removed all rules of the policy.")
+
+
+def _read_replaced(context: Context, policy_id: str) -> Row:
+    """Return the policy that -no-merge replaces. If it is unreadable, the write fails too and reports the reason."""
+    try:
+        return _read_stored(context, policy_id)
+    except Failure:
+        return {}
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

@@ -89,9 +89,9 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     if "TemplatedPolicies" in new_grants:
         role.pop("TemplatedPolicies", None)
     role = grants.merge_grants(grants.merge_grants(role, new_grants), grants.from_flags(context, "append-"))
-    DETAIL_LAYOUT.show(
-        context, request_json(context, f"Error updating role {quote(role_id)}", write_request("role", role_id, role))
-    )
+    role = request_json(context, f"Error updating role {quote(role_id)}", write_request("role", role_id, role))
+    DETAIL_LAYOUT.show(context, role)
+    grants.report_removed_grants(context, stored_role, role)
 
 
 def _delete(context: Context, arguments: Sequence[str]) -> None:

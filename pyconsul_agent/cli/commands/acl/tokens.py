@@ -150,36 +150,43 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     accessor = _resolve_accessor_id(context, "Cannot update a token without specifying the -id parameter")
-    token = request_json(context, "Error when retrieving current token", read_request("token", accessor))
+    stored_token = request_json(context, "Error when retrieving current token", read_request("token", accessor))
+    token = dict(stored_token)
     if context.on("upgrade-legacy"):
         if not token.get("Rules"):
             raise Failure("Can't use -upgrade-legacy on a non-legacy token")
         token["Rules"] = ""
-    new_grants, extra_grants = grants.from_flags(context), grants.from_flags(context, "append-")
-    # Consul 1.10 clears the lists that are not given, while current Consul keeps them. The flags or the agent's version
-    # decide which applies.
-    can_keep_grants = (
-        extra_grants or context.text("accessor-id") or "TemplatedPolicies" in new_grants or _is_newer_than_1_10(context)
-    )
+    new_grants = grants.from_flags(context)
+    extra_grants = grants.from_flags(context, "append-")
+    merged_fields = [field for field, flag in MERGE_FLAGS.items() if context.on(flag)]
+    has_list_flag = bool(new_grants or extra_grants or merged_fields)
+    has_newer_flag = bool(extra_grants or context.text("accessor-id") or "TemplatedPolicies" in new_grants)
+    keeps_other_lists = has_newer_flag or _agent_keeps_other_lists(context, has_list_flag=has_list_flag)
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
-        should_merge = field in MERGE_FLAGS and context.on(MERGE_FLAGS[field])
-        if not should_merge and (field in new_grants or not can_keep_grants):
+        if field not in merged_fields and (field in new_grants or not keeps_other_lists):
             token.pop(field, None)
-    token = grants.merge_grants(grants.merge_grants(token, new_grants), extra_grants) | fields_from_flags(
-        context, {"Description": "description"}
-    )
-    DETAIL_LAYOUT.show(
-        context, request_json(context, f"Failed to update token {accessor}", write_request("token", accessor, token))
-    )
+    token = grants.merge_grants(token, new_grants)
+    token = grants.merge_grants(token, extra_grants)
+    token |= fields_from_flags(context, {"Description": "description"})
+    token = request_json(context, f"Failed to update token {accessor}", write_request("token", accessor, token))
+    DETAIL_LAYOUT.show(context, token)
+    grants.report_removed_grants(context, stored_token, token)
+    if not (has_list_flag or has_newer_flag) and grants.format_grants(token):
+        context.print_error("Kept the token's policies, roles and identities, because no flag named any.")
 
 
-def _is_newer_than_1_10(context: Context) -> bool:
-    """Return whether the agent reports a Consul version later than 1.10. Consul 1.10 has no version endpoint."""
+def _agent_keeps_other_lists(context: Context, *, has_list_flag: bool) -> bool:
+    """Return whether the agent's version keeps the lists that an update does not name.
+
+    Consul 1.10, which has no version endpoint, clears them, and later versions keep them.
+    compat: the default version keeps them if the update names no list at all.
+    """
     with fail_on_error("Error querying Consul agent", APIError):
         response = context.api().reply(call(LocalAgent.version))
-        return response.status == 200 and not decode_body(response.body).get("HumanVersion", "1.10.").startswith(
-            "1.10."
-        )
+        version = decode_body(response.body) if response.status == 200 else {}
+    if version.get("PyconsulAdditions"):
+        return not has_list_flag
+    return not version.get("HumanVersion", "1.10.").startswith("1.10.")
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
@@ -231,9 +238,10 @@ READ = command(
 LIST = command("acl token list [options]", "Lists all tokens.", _list, *OUTPUT_FLAGS)
 UPDATE = command(
     "acl token update [options]",
-    "Updates a token. With -id, its policies, roles and identities are replaced by those specified, even if there are "
-    "none, unless a -merge flag keeps them. With -accessor-id, an -append flag or an agent that emulates a later "
-    "Consul version, lists that you do not specify are kept.",
+    "Updates a token. With -id and a flag for any list, all its policies, roles and identities are replaced by those "
+    "specified, unless a -merge flag keeps them. Without such a flag they are kept, unless the agent has "
+    "present_version 1.10.11. With -accessor-id, an -append flag or an agent that emulates a later Consul version, "
+    "lists that you do not specify are always kept. The command names what it removed.",
     _update,
     *OUTPUT_FLAGS,
     *_ID_FLAGS,
