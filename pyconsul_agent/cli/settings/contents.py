@@ -66,9 +66,16 @@ class Contents:
         return [files[path] for path in sorted(self.paths_outside(scope) - excluded_paths)]
 
     def exclusion_notes(self, scope: Scope) -> list[str]:
-        """Return a note about the files of excluded keys, if there are any."""
+        """Return notes about exclusions that match nothing, and about the files of excluded keys."""
         names = [file.name for file in self.directory.files[KV] if scope.excludes(file.name)]
-        return [f"Ignored the files of excluded keys, which you can delete: {format_names(names)}"] if names else []
+        notes = [
+            f'Warning: the exclusion "{name}" matches nothing, because it is outside every prefix. '
+            "An exclusion is a full path, including the prefix."
+            for name in scope.stray_exclusions
+        ]
+        if names:
+            notes.append(f"Ignored the files of excluded keys, which you can delete: {format_names(names)}")
+        return notes
 
     def _is_owned(self, path: str, scope: Scope) -> bool:
         section, setting = path.partition("/")[0], self.setting_of(path)

@@ -19,7 +19,7 @@ from pyconsul_agent.cli.settings.cluster import Document
 from pyconsul_agent.cli.settings.directory import KV, Directory, File
 from pyconsul_agent.cli.settings.paths import Tree, name_problem, parents
 from pyconsul_agent.cli.settings.scope import Scope
-from pyconsul_agent.cli.settings.steps import CREATE, DELETE, KEY, UPDATE, Change, Conflict, Plan, Step
+from pyconsul_agent.cli.settings.steps import CREATE, DELETE, KEY, UPDATE, Change, Conflict, Plan, Step, format_names
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.wire.go.documents import BYTE_ORDER_MARKS
 from pyconsul_agent.wire.runtime_keys import AGENT_PREFIXES, ProgramFinder
@@ -100,6 +100,11 @@ def plan_keys(api: API, directory: Directory, scope: Scope, plan: Plan, *, prune
         }
         _require_readable(api, scope, plan)
         deletions += _plan_deletions(scope, Tree(files), surplus_keys, keys_with_expiry, plan)
+        if endangered_keys := [change.name for change in deletions if scope.was_meant_to_exclude(change.name)]:
+            plan.errors.append(
+                f"Cannot prune {format_names(endangered_keys)}: an exclusion that matches nothing may be meant to "
+                "protect them. Correct it in the manifest, or remove it"
+            )
         if directory.manifest is None:
             plan.record_unpruned("keys", _keys_outside_scope(api, directory, scope, surplus_keys))
     plan.notes += state_filter.notes

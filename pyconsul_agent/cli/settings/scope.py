@@ -41,6 +41,19 @@ class Scope:
         """Return whether an exclusion starts with a prefix."""
         return any(name.startswith(prefix) for name in self.exclusions)
 
+    @property
+    def stray_exclusions(self) -> list[str]:
+        """The exclusions that can match no key of this scope, because they are outside every prefix."""
+        return [
+            name
+            for name in self.exclusions
+            if not name.startswith(self.prefixes) and not any(map(Scope(exclusions=(name,)).excludes, self.prefixes))
+        ]
+
+    def was_meant_to_exclude(self, key: str) -> bool:
+        """Return whether a stray exclusion would cover a key if it were read relative to one of the key's parents."""
+        return any(f"/{name.removesuffix('/')}/" in f"/{key}/" for name in self.stray_exclusions)
+
     def owns_key(self, key: str) -> bool:
         return key.startswith(self.prefixes) and not self.excludes(key)
 

@@ -315,3 +315,22 @@ def test_export_names_unreadable_prefix(site):
     code, _, err = site.export("-prefix", "app", "-prefix", "other", token=site.token(RULES))
     assert code == 1 and "may not read all keys under other/" in err
     assert "app/" not in err and "state a scope" not in err
+
+
+def test_exclusion_outside_every_prefix_is_named_before_pruning(site):
+    site.put("app/color")
+    code, _, err = site.export("-prefix=app/", "-exclude=state/", "-exclude=app/cache")
+    assert code == 0
+    assert 'the exclusion "state/" matches nothing' in err
+    assert "app/cache" not in err
+
+    site.put("app/statement")
+    code, _, err = site.apply("-prune")
+    assert code == 0
+    assert 'the exclusion "state/" matches nothing' in err
+
+    site.put("app/state/cursor")
+    code, _, err = site.apply("-prune")
+    assert code == 1
+    assert "Cannot prune app/state/cursor" in err
+    assert set(site.keys()) == {"app/color", "app/state/cursor"}
