@@ -56,7 +56,7 @@ class PeeringService:
         self._streams: PeeringStreams | None = None
         self._port_lock = asyncio.Lock()
         self.rows = PeeringRows(core.store, core.raft)
-        self.tokens = PeeringLifecycle(core, self.rows, ensure_ca)
+        self.tokens = PeeringLifecycle(core, self.rows, ensure_ca, change_notifier)
         server = GRPCServer(
             core.env.clock,
             core.log.named("peering"),

@@ -9,6 +9,7 @@ from contextlib import aclosing
 
 from pyconsul_agent import patterns
 from pyconsul_agent.capabilities import VersionGate
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.opaque.peering import ESTABLISH, EXCHANGE, GENERATE
@@ -46,6 +47,7 @@ MESH_GATEWAY_WAIT_S, ROUTE_RETRY_S = 5.0, 0.5
 
 The gateways need some time to learn the route to the peer.
 """
+DELETION_WAIT_S = 5.0
 LISTED_CAUSES_MAX = 3
 _PEER_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
@@ -53,7 +55,10 @@ _PEER_NAME_PATTERN = patterns.pattern(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 class PeeringLifecycle:
     """Creates and deletes peerings. `ensure_ca` creates the Connect CA if there is none. Methods raise RPCError."""
 
-    def __init__(self, core: Core, rows: PeeringRows, ensure_ca: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, core: Core, rows: PeeringRows, ensure_ca: Callable[[], Awaitable[None]], change_notifier: Notifier
+    ) -> None:
+        self._change_notifier = change_notifier
         self._core = core
         self._rows = rows
         self._ensure_ca = ensure_ca
@@ -63,6 +68,7 @@ class PeeringLifecycle:
     async def generate(self, request: PeeringRequest) -> str:
         """Generate a token for the other cluster. It replaces any unused token for the same peering."""
         core, external_addresses = self._core, request.server_external_addresses or ()
+        await self._wait_for_deletion(request.peer_name)
         self._validate_and_find(request, dials=False)
         if problem := _addresses_problem(external_addresses):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
@@ -128,6 +134,7 @@ class PeeringLifecycle:
         """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
         self._check_request(request)
         token = self._read_token(request.peering_token)  # our own token would explain a conflict with the name
+        await self._wait_for_deletion(request.peer_name)
         existing = self._existing_peering(request.peer_name, dials=True)
         if request.peer_name in self._names_in_progress:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
@@ -244,6 +251,15 @@ class PeeringLifecycle:
         now = to_go_time(core.env.clock.wall_ns())
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
         self._log.info("deleting a peering", peer=peering.name)
+
+    async def _wait_for_deletion(self, name: str) -> None:
+        """Give the leader time to remove a deleted peering, so that a client can reuse its name immediately."""
+
+        def is_finished() -> bool:
+            peering = self._rows.named(name)
+            return peering is None or peering.state != PeeringState.DELETING
+
+        await self._change_notifier.until(is_finished, asyncio.get_running_loop().time() + DELETION_WAIT_S)
 
     def _validate_and_find(self, request: PeeringRequest, *, dials: bool) -> Peering | None:
         """Validate the request, and return any existing peering with that name."""

@@ -234,3 +234,14 @@ def test_config_can_disable_peering(settings, refusal):
         assert (await east.ok("GET /v1/peerings"), east.listening()) == ([], [])
 
     simulate(scenario, **settings)
+
+
+def test_name_of_a_deleted_peering_is_free_immediately():
+    async def scenario(east, west):
+        await peer(east, west)
+        old = await east.ok("GET /v1/peering/west")
+        await east.ok("DELETE /v1/peering/west")
+        await east.ok("POST /v1/peering/token", {"PeerName": "west"})
+        assert (await east.ok("GET /v1/peering/west"))["ID"] != old["ID"]
+
+    simulate(scenario)
