@@ -211,11 +211,13 @@ def _validate_splitter(entry: ServiceSplitterConfigEntry, presented_version: Pre
         raise RPCError("no splits configured")
     seen_keys = set()
     for split in entry.splits:
-        key = (split.service or entry.name, split.service_subset, split.namespace)
+        if split.request_headers is not None or split.response_headers is not None:
+            continue  # as in Consul, a split that has header modifiers is unlike any other
+        key = (split.service or entry.name, split.service_subset, split.namespace, split.partition)
         if key in seen_keys:
-            service, subset, namespace = map(quote, key)
+            service, subset, namespace, partition = map(quote, key)
             destination = f"service={service}, subset={subset}, namespace={namespace}"
-            destination += f", partition={quote(split.partition)}" if presented_version.reworded_entry_errors else ""
+            destination += f", partition={partition}" if presented_version.reworded_entry_errors else ""
             raise RPCError(f"split destination occurs more than once: {destination}")
         seen_keys.add(key)
     total = sum(scaled_weight(split.weight) for split in entry.splits)

@@ -286,14 +286,6 @@ def _router_problems(entry: routing.ServiceRouterConfigEntry) -> Problems:
         for condition in destination.retry_on or ():
             if condition not in RETRY_CONDITIONS:
                 yield f"Route[{position}] contains an invalid retry condition: {quote(condition)}"
-        if destination.partition not in ("", "default"):
-            yield f"Route[{position}]: Setting Partition {REQUIRES_ENTERPRISE}"
-
-
-def _splitter_problems(entry: routing.ServiceSplitterConfigEntry) -> Problems:
-    for position, split in enumerate(entry.splits or ()):
-        if split.partition not in ("", "default"):
-            yield f"Splits[{position}]: Setting Partition {REQUIRES_ENTERPRISE}"
 
 
 def _resolver_problems(entry: routing.ServiceResolverConfigEntry) -> Problems:
@@ -346,5 +338,4 @@ PROXY = EntryRules(problems=_proxy_problems)
 MESH = EntryRules(problems=_mesh_problems)
 INGRESS = EntryRules(problems=_ingress_problems)
 ROUTER = EntryRules(problems=_router_problems)
-SPLITTER = EntryRules(problems=_splitter_problems)
 RESOLVER = EntryRules(problems=_resolver_problems)

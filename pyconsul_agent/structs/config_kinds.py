@@ -165,7 +165,7 @@ _ENTRY_KINDS = (
         name=SERVICE_SPLITTER,
         form=ServiceSplitterConfigEntry,
         rights=Rights.OF_SERVICE,
-        rules=("config_rules.SPLITTER", "config_rules_fields.SPLITTER"),
+        rules=("config_rules.SPLITTER",),
         related=_splitter_targets,
     ),
     EntryKind(

@@ -91,11 +91,6 @@ def _query_problem(query: PreparedQuery) -> str | None:
 def _targets_problem(failover: QueryDatacenterOptions) -> str | None:
     if failover.targets and (failover.nearest_n or failover.datacenters):
         return "Targets cannot be populated with NearestN or Datacenters"
-    for position, target in enumerate(failover.targets or ()):
-        if target.peer and target.datacenter:
-            return f"Targets[{position}] must not name both a Datacenter and a Peer"
-        if not target.peer and not target.datacenter:
-            return f"Targets[{position}] must name a Datacenter or a Peer"
     return None
 
 
@@ -374,7 +369,7 @@ def _has_name(query: PreparedQuery) -> bool:
 
 def failover_targets(failover: QueryDatacenterOptions, other_datacenters: Sequence[str]) -> list[QueryFailoverTarget]:
     """Return the failover targets in order: the nearest datacenters, then the named ones that exist, and
-    named peers.
+    named peers. As in Consul, a target that has both a peer and a datacenter means the peer.
     """
     nearest_datacenters = other_datacenters[: failover.nearest_n] if failover.nearest_n > 0 else ()
     targets = [QueryFailoverTarget(datacenter=name) for name in (*nearest_datacenters, *(failover.datacenters or ()))]

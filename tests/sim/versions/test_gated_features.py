@@ -81,3 +81,28 @@ def test_newer_entry_fields_are_accepted_by_default_and_rejected_in_1_16(version
         assert (json.dumps(ANY_CASE) in routers) == (status == 200)
 
     with_agents(scenario, version)
+
+
+def test_splits_may_share_a_destination_if_headers_or_partitions_differ():
+    async def scenario(run):
+        async def write(**second_split):
+            splits = [{"Weight": 70}, {"Weight": 30, **second_split}]
+            return await send(run, "/v1/config", {"Kind": "service-splitter", "Name": "web", "Splits": splits})
+
+        await send(run, "/v1/config", HTTP)
+        assert "occurs more than once" in (await write())[1]
+        assert await write(Partition="other") == (200, "true")
+        assert await write(ResponseHeaders={"Add": {"group": "b"}}) == (200, "true")
+        chain = (await run.json("client1", "/v1/discovery-chain/web"))["Chain"]
+        assert [split["Weight"] for split in chain["Nodes"][chain["StartNode"]]["Splits"]] == [70, 30]
+
+    with_agents(scenario, "")
+
+
+def test_subset_filter_only_has_to_parse():
+    async def scenario(run):
+        for text, status in (("Service.Color == red", 200), ("Service.ID ==", 500)):
+            entry = {"Kind": "service-resolver", "Name": "web", "Subsets": {"red": {"Filter": text}}}
+            assert (await send(run, "/v1/config", entry))[0] == status
+
+    with_agents(scenario, "")
