@@ -145,3 +145,8 @@ def test_server_list_round_trips_through_file():
 def test_invalid_file_is_rejected(data):
     with pytest.raises(DecodeError, match="invalid list of known servers"):
         known_servers.decode(data)
+
+
+def test_two_new_servers_keep_searching_until_there_is_a_leader():
+    assert look(started(), member(1), member(2)).is_stranded
+    assert not look(started(), member(1), member(2), is_settled=True).is_stranded
