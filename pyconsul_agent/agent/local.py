@@ -220,6 +220,13 @@ class LocalState:
         entry = self.checks[identity]
         entry.deleted, entry.in_sync, entry.deferred = True, False, False
 
+    def is_new_status(self, identity: str, status: str) -> bool:
+        """Return whether a result changes a check's status, or is the first failure of one that started as critical."""
+        entry = self.checks.get(identity)
+        if entry is None or entry.deleted:
+            return False
+        return entry.check.status != status or (status == "critical" and entry.critical_since is None)
+
     def update_check(self, identity: str, status: str, output: str, now: float, *, defer_output: bool) -> bool:
         """Record a check's result. Return True if only the output changed and the caller should start a timer."""
         entry = self.checks.get(identity)

@@ -18,6 +18,7 @@ from pyconsul_agent.agent.checks.runners import (
     TTLTimer,
     alias_result,
     create_probe,
+    log_status,
     output_limit,
     run_alias,
     run_probe,
@@ -572,6 +573,8 @@ class Registry:
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             should_defer = False
         self.saved_statuses.confirm(identity)
+        if self.state.is_new_status(identity, status):
+            log_status(self._log, status, check=identity)
         now = self._dependencies.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=should_defer):
             interval_s = self._settings.update_interval_s

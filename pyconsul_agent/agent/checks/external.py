@@ -15,7 +15,15 @@ from functools import partial
 from pyconsul_agent.agent.checks.external_check import SharedCheck, has_result, is_node_check, runnable_check
 from pyconsul_agent.agent.checks.external_group import CheckRunnerGroup
 from pyconsul_agent.agent.checks.node_probe import node_probe
-from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result, create_probe, output_limit, run_probe
+from pyconsul_agent.agent.checks.runners import (
+    CheckDependencies,
+    Probe,
+    Result,
+    create_probe,
+    log_status,
+    output_limit,
+    run_probe,
+)
 from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
@@ -393,6 +401,8 @@ class ExternalChecks:
 
     def _record_result(self, key: CheckKey, _: str, status: str, output: str) -> None:
         if (shared_check := self._running_checks.get(key)) is not None:
+            if status != (shared_check.result or shared_check.row).status:
+                log_status(self._log, status, node=shared_check.row.node, check=shared_check.row.check_id)
             shared_check.record_result(
                 Result(status, "" if self._settings.discards_output else output), self._dependencies.clock.monotonic()
             )

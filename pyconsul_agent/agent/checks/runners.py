@@ -25,6 +25,7 @@ from pyconsul_agent.agent.checks.status import (
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.record import Record
@@ -112,6 +113,12 @@ async def run_probe(
         if status := result.status if result.at_once else thresholds.count(result.status):
             report(check.check_id, status, result.output)
         await sleep(interval_s)
+
+
+def log_status(log: Log, status: str, **names: str) -> None:
+    """Log that a check has a new status. Its output is left out, because it may hold an application's secrets."""
+    write = log.info if status == PASSING else log.warn
+    write(f"Check is now {status}", **names)
 
 
 class DetachedProbes:
