@@ -16,6 +16,10 @@ from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 
 def error_text(error: OSError) -> str:
     """Return the error text without errno or path, starting in lowercase: `address already in use`."""
+    if isinstance(error, ssl.SSLError):  # its errno is a code of OpenSSL, not of the system
+        return tls_reason(error)
+    if isinstance(error, ConnectionResetError) and not error.args:  # the peer closed during a TLS handshake
+        return "EOF"
     text = os.strerror(error.errno) if error.errno else str(error) or type(error).__name__
     return text[:1].lower() + text[1:]
 
@@ -70,11 +74,13 @@ def tls_reason(error: Exception) -> str:
             return "x509: a root or intermediate certificate is not authorized to sign for this name (name constraints)"
         text = error.verify_message.removeprefix("Hostname mismatch, ").removeprefix("IP address mismatch, ")
         return f"x509: {text.rstrip('.').replace(chr(39), '')}"
-    if isinstance(error, ssl.SSLError) and error.reason:
+    if isinstance(error, ssl.SSLError) and getattr(error, "reason", None):
         if (known_reason := TLS_REASONS.get(error.reason)) is not None:
             return known_reason
         alert = re.fullmatch(r"(?:SSLV3|TLSV1|TLSV13)_ALERT_(\w+)", error.reason)
         if alert is not None:
             return f"remote error: tls: {alert[1].lower().replace('_', ' ')}"
         return f"tls: {error.reason.lower().replace('_', ' ')}"
+    if isinstance(error, ssl.SSLError):  # Python has no name for this reason, so only OpenSSL's text describes it
+        return "tls: " + re.sub(r"^\[\w+\] | \(_ssl\.c:\d+\)$", "", str(error))
     return error_text(error) if isinstance(error, OSError) else str(error)

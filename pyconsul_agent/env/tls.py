@@ -19,7 +19,7 @@ from pyconsul_agent.env.pem import (
     read_ca_certificates,
     read_key_pair,
 )
-from pyconsul_agent.env.tls_client import configure_context, system_trust_context, verify_as_go
+from pyconsul_agent.env.tls_client import accept_older_servers, configure_context, system_trust_context, verify_as_go
 from pyconsul_agent.env.tls_names import ClientContext
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import Record, field, replace
@@ -27,7 +27,7 @@ from pyconsul_agent.record import Record, field, replace
 if TYPE_CHECKING:
     from asyncio import StreamWriter, WriteTransport
 
-    from pyconsul_agent.env.base import Files
+    from pyconsul_agent.env.base import Blocking, Files
 
 VERSIONS = {
     "tls10": ssl.TLSVersion.TLSv1,
@@ -157,19 +157,26 @@ class CheckTLS:
 
     def __init__(self, material: TLSMaterial | None = None, name: str = "") -> None:
         """Use the CAs and certificate of `material`, if given. `name` is verified instead of the target host."""
-        self._load_material = material
+        self._material = material
         self._name = name
-        self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
+        self._contexts: dict[tuple[tuple[str, ...], bool, bool], ssl.SSLContext] = {}
 
-    def context(self, protocol: str, *, verify: bool) -> ssl.SSLContext:
-        """Return the context for a check. `protocol` is the ALPN name, or empty for none."""
-        if self._load_material is None:
-            return system_trust_context(protocol, verify=verify)
-        if (context := self._contexts.get((protocol, verify))) is None:
-            context = self._contexts[protocol, verify] = self._load_material.client(
-                check_hostname=verify, any_curve=True
-            )
-            configure_context(context, protocol, verify=verify)
+    async def cached_context(self, blocking: Blocking, *protocols: str, verify: bool, is_check: bool) -> ssl.SSLContext:
+        """Return the result of `context`. Only the first call uses a thread, in which it reads the system's CAs."""
+        key = (protocols, verify, is_check)
+        if key not in self._contexts:
+            self._contexts[key] = await blocking(lambda: self.context(*protocols, verify=verify, is_check=is_check))
+        return self._contexts[key]
+
+    def context(self, *protocols: str, verify: bool, is_check: bool = False) -> ssl.SSLContext:
+        """Build a context that offers `protocols` by ALPN. Only a check's context accepts older servers."""
+        if self._material is None:
+            return system_trust_context(*protocols, verify=verify, is_check=is_check)
+        context = self._material.client(check_hostname=verify, any_curve=True)
+        configure_context(context, protocols, verify=verify)
+        settings = self._material.settings
+        if is_check and not settings.cipher_suites and settings.min_version not in OLD_VERSIONS:
+            accept_older_servers(context, verify=verify)
         return context
 
     def name(self, server_name: str, host: str) -> str:

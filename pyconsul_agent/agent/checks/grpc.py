@@ -10,9 +10,10 @@ from urllib.parse import unquote
 
 import h2.events
 
-from pyconsul_agent.agent.checks.http2 import HTTP2Client, run_over_http2, split_target
+from pyconsul_agent.agent.checks.http2 import run_over_http2, split_target
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
+from pyconsul_agent.agent.outgoing.http2 import HTTP2Client
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
@@ -103,7 +104,8 @@ async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
     while client.last_stream_id >= stream:
         for event in await client.events():
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
-                response_headers.update((str(key), str(value)) for key, value in event.headers or ())
+                for key, value in event.headers:
+                    response_headers[key.decode(errors="replace")] = value.decode(errors="replace")
             elif isinstance(event, h2.events.DataReceived):
                 data = event.data or b""
                 body += data

@@ -95,4 +95,5 @@ def build_request(check: CheckType) -> Request:
         follows=not check.disable_redirects,
         skip_verify=check.tls_skip_verify,
         server_name=check.tls_server_name,
+        is_check=True,
     )

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import math
 import random
+import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from importlib import import_module
 from typing import Protocol, cast
 
@@ -28,7 +30,7 @@ from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.record import Record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
@@ -80,6 +82,8 @@ MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 
 def create_probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
+    if check.timeout < 0:  # as in Consul, this selects the default
+        check = replace(check, timeout=0)
     module = import_module(f"{__package__}.{check_kinds(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, dependencies, output_bytes_max)
 
@@ -156,10 +160,13 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
 
 
 def split_address(target: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`. Raises ValueError with Go's error message."""
+    """Split `host:port` or `[v6]:port`. The port may be a name such as `ssh`. Raises ValueError with Go's error message."""
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")
+    if port.isascii() and port[:1].isalpha():
+        with suppress(OSError):  # an unknown name is reported below
+            port = str(socket.getservbyname(port.lower()))
     if not port.isdecimal() or not 0 <= int(port) <= 65535:
         raise ValueError(f"address {port}: invalid port")
     return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)
@@ -170,7 +177,9 @@ async def tls_for_check(
 ) -> tuple[ssl.SSLContext, str]:
     """Return a check's TLS context and expected server name for `host`. `protocol` is the ALPN name, or ""."""
     rules = dependencies.tls.now.checks
-    context = await dependencies.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
+    context = await rules.cached_context(
+        dependencies.blocking, protocol, verify=not check.tls_skip_verify, is_check=True
+    )
     return context, rules.name(check.tls_server_name, host)
 
 

@@ -7,6 +7,7 @@ import asyncio
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result, split_address
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.env.base import Address, Net, Resolver
+from pyconsul_agent.env.dialing import split_families
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
@@ -26,13 +27,18 @@ def udp_probe(check: CheckType, net: Net, resolver: Resolver) -> Probe:
         try:
             host, port = split_address(check.udp)
             async with timeout(timeout_s):
-                address = (await resolver.resolve(host))[0]
+                addresses = await resolver.resolve(host)
         except (NetError, ValueError) as error:
             return Result(CRITICAL, f"dial udp: {error}")
         except TimeoutError:
             return Result(CRITICAL, f"dial udp: lookup {host}: i/o timeout")
-        problem = await _send_probe(net, (address, port), timeout_s)
-        return Result(CRITICAL, problem) if problem else Result(PASSING, f"UDP connect {check.udp}: Success")
+        problems = []
+        for family in filter(None, split_families(addresses)):
+            problem = await _send_probe(net, (family[0], port), timeout_s)
+            if problem is None:
+                return Result(PASSING, f"UDP connect {check.udp}: Success")
+            problems.append(problem)
+        return Result(CRITICAL, problems[0])
 
     return probe
 

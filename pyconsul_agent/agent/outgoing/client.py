@@ -1,4 +1,4 @@
-"""The HTTP/1.1 client for checks, watches and calls to the Docker Engine.
+"""The HTTP client for checks, watches and calls to the Docker Engine.
 
 It behaves like Go's client with keep-alive disabled, which existing definitions were tested against: one connection per
 request, no state between requests, redirects followed, and proxies chosen by the rules in `proxies`. Once a status has
@@ -11,14 +11,16 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
+from typing import Protocol
 
 from pyconsul_agent.agent.outgoing.proxies import Proxies
 from pyconsul_agent.agent.outgoing.request import BadRequest, Request, encode_request, follow_redirect
 from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
+from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
 from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
-from pyconsul_agent.env.dialing import open_by_name
-from pyconsul_agent.env.net_errors import error_text, tls_reason
+from pyconsul_agent.env.dialing import Stream, open_by_name
+from pyconsul_agent.env.net_errors import error_text
 from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
@@ -31,7 +33,12 @@ READ_BYTES = 64 * 1024
 HEADER_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
 BODY_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while reading body)"
 
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+class ResponseReader(Protocol):
+    """The source of a response's bytes."""
+
+    async def read(self, size_hint: int, /) -> bytes:
+        """Return more bytes, or b"" at the end."""
 
 
 class ResponseHead(Record):
@@ -71,7 +78,7 @@ class Client:
 
     async def begin(
         self, request: Request, body: BodySink, connection: ExitStack, *, timeout_s: float
-    ) -> tuple[ResponseParser, asyncio.StreamReader]:
+    ) -> tuple[ResponseParser, ResponseReader]:
         """Send a request like `ask`, but return once the headers have arrived.
 
         The caller reads the rest and closes `connection`.
@@ -97,25 +104,33 @@ class Client:
 
     async def _exchange(
         self, request: Request, url: URL, body: BodySink, connection: ExitStack, end: float
-    ) -> tuple[ResponseParser, asyncio.StreamReader]:
+    ) -> tuple[ResponseParser, ResponseReader]:
         """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
         proxy = None if request.unix_path else self._proxies.for_url(url)
-        request_bytes = encode_request(request, url, proxy if url.scheme == "http" else None)
-        reader, writer = await self._connect(request, url, proxy, end)
+        uses_tunnel = proxy is not None and (url.scheme == "https" or proxy.scheme == "socks5")
+        request_bytes = encode_request(request, url, None if uses_tunnel else proxy)
+        stream = await self._connect(request, url, proxy, end)
+        reader: ResponseReader
+        reader, writer = stream
         connection.callback(writer.close)
         try:
             async with timeout_at(end):
-                if proxy is not None and url.scheme == "https":
-                    await self._open_tunnel(request, url, proxy, (reader, writer))
-                writer.write(request_bytes)
+                if proxy is not None and uses_tunnel:
+                    await self._open_tunnel(request, url, proxy, stream)
+                if _has_chosen_http2(writer):
+                    from pyconsul_agent.agent.outgoing.http2 import HTTP2Client, HTTP2Exchange
+
+                    reader = HTTP2Exchange(HTTP2Client(*stream, url.scheme), request, url)
+                else:
+                    writer.write(request_bytes)
                 response = ResponseParser(
                     body, method=request.method, follows_redirects=request.follows, takes_gzip=request.accepts_gzip
                 )
                 await _read_head(response, reader)
         except TimeoutError:
             raise NetTimeout(HEADER_TIMEOUT_ERROR) from None
-        except ssl.SSLError as error:
-            raise ConnectionLost(tls_reason(error)) from error
+        except EOFError:
+            raise ConnectionLost("unexpected EOF") from None
         except OSError as error:
             raise ConnectionLost(error_text(error)) from error
         return response, reader
@@ -129,37 +144,55 @@ class Client:
             )
             return reader, Writer(transport, protocol, reader, loop)
         next_hop = proxy or url
-        tls, name = await self._tls_for_host(request, next_hop.host) if next_hop.scheme == "https" else (None, "")
+        tls = None
+        name = ""
+        if next_hop.scheme == "https":
+            tls, name = await self._tls_for_host(request, next_hop.host, is_proxy=proxy is not None)
         left_s = max(end - loop.time(), 0.0)
         return await open_by_name(
             self._net, self._resolver, next_hop.host, next_hop.port, timeout_s=left_s, tls=tls, server_name=name
         )
 
-    async def _tls_for_host(self, request: Request, host: str) -> tuple[ssl.SSLContext, str]:
+    async def _tls_for_host(self, request: Request, host: str, *, is_proxy: bool = False) -> tuple[ssl.SSLContext, str]:
         """Return the TLS context for `host`, and the server name to expect."""
         rules = self._tls.now.checks
-        context = await self._blocking(lambda: rules.context("http/1.1", verify=not request.skip_verify))
+        protocols = ("h2", "http/1.1") if request.is_check and not is_proxy else ("http/1.1",)
+        context = await rules.cached_context(
+            self._blocking, *protocols, verify=not request.skip_verify, is_check=request.is_check
+        )
         return context, rules.name(request.server_name, host)
 
     async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
-        """Open a tunnel through a proxy and start TLS with the host. Raises NetError, DecodeError or OSError."""
-        reader, writer = stream
-        authority = endpoint(url.host, url.port)
-        headers = (("Proxy-Authorization", proxy.credentials),) if proxy.credentials else ()
-        writer.write(
-            "\r\n".join(
-                [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}", *map(": ".join, headers), "", ""]
-            ).encode()
-        )
-        response = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
-        await _read_head(response, reader)
-        if response.status != 200:
-            raise ConnectionLost(f"proxyconnect tcp: {response.status_text}")
-        context, name = await self._tls_for_host(request, url.host)
-        await writer.start_tls(context, server_hostname=name)
+        """Open a tunnel through a proxy, and start TLS for an https URL. Raises NetError, DecodeError or OSError."""
+        if proxy.scheme == "socks5":
+            await open_socks_tunnel(stream, proxy, url)
+        else:
+            await _open_http_tunnel(stream, proxy, url)
+        if url.scheme == "https":
+            _, writer = stream
+            context, name = await self._tls_for_host(request, url.host)
+            await writer.start_tls(context, server_hostname=name)
 
 
-async def _read_head(response: ResponseParser, reader: asyncio.StreamReader) -> None:
+async def _open_http_tunnel(stream: Stream, proxy: URL, url: URL) -> None:
+    reader, writer = stream
+    authority = endpoint(url.host, url.port)
+    lines = [f"CONNECT {authority} HTTP/1.1", f"Host: {authority}"]
+    if proxy.credentials:
+        lines.append(f"Proxy-Authorization: {proxy.credentials}")
+    writer.write("\r\n".join([*lines, "", ""]).encode())
+    response = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
+    await _read_head(response, reader)
+    if response.status != 200:
+        raise ConnectionLost(f"proxyconnect tcp: {response.status_text}")
+
+
+def _has_chosen_http2(writer: asyncio.StreamWriter) -> bool:
+    ssl_object = writer.get_extra_info("ssl_object")
+    return ssl_object is not None and ssl_object.selected_alpn_protocol() == "h2"
+
+
+async def _read_head(response: ResponseParser, reader: ResponseReader) -> None:
     """Read until the status and headers are complete. Raises ConnectionLost, DecodeError or OSError."""
     while not response.has_started:
         data = await reader.read(READ_BYTES)
@@ -168,7 +201,7 @@ async def _read_head(response: ResponseParser, reader: asyncio.StreamReader) -> 
         response.feed(data)
 
 
-async def _read_body(response: ResponseParser, reader: asyncio.StreamReader, end: float) -> str | None:
+async def _read_body(response: ResponseParser, reader: ResponseReader, end: float) -> str | None:
     """Read the body. Return why it ended early, or None if it did not."""
     try:
         async with timeout_at(end):
@@ -181,4 +214,6 @@ async def _read_body(response: ResponseParser, reader: asyncio.StreamReader, end
         return BODY_TIMEOUT_ERROR
     except OSError as error:
         return error_text(error)
+    except ConnectionLost as error:
+        return str(error)
     return response.problem or None

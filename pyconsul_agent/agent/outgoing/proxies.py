@@ -1,6 +1,6 @@
 """Chooses the HTTP proxy for an outgoing request from the environment, as Go programs do. Performs no I/O.
 
-The variables are `HTTP_CONNECTION_MANAGER`, `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms. Requests to the
+The variables are `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, or their lowercase forms. Requests to the
 local host never use a proxy. `NO_PROXY` lists addresses, networks (`10.0.0.0/8`), domains including their subdomains,
 and domains with a leading dot for subdomains only. An entry may be limited to one port. `*` matches everything.
 """
@@ -10,7 +10,9 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Mapping
 
-from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
+from pyconsul_agent.agent.outgoing.url import DEFAULT_PORTS, URL, parse
+
+PROXY_PORTS = {**DEFAULT_PORTS, "socks5": 1080}
 
 
 class Proxies:
@@ -29,10 +31,7 @@ class Proxies:
             return None
         if any(_matches_no_proxy(entry, url.host, url.port) for entry in self._no_proxy):
             return None
-        proxy_url = parse(proxy if "://" in proxy else f"http://{proxy}")
-        if proxy_url.scheme != "http":
-            raise BadURL(f"proxies with the scheme {proxy_url.scheme} are not supported")
-        return proxy_url
+        return parse(proxy if "://" in proxy else f"http://{proxy}", PROXY_PORTS)
 
 
 def _get_variable(environ: Mapping[str, str], name: str) -> str:

@@ -36,6 +36,8 @@ class Request(GoStruct):
     """The TLS server name to use instead of the URL's host."""
     unix_path: str = ""
     """A Unix socket to connect to instead of the URL's host."""
+    is_check: bool = False
+    """Whether to offer HTTP/2 and older cipher suites too, as Consul's checks do."""
 
     @property
     def accepts_gzip(self) -> bool:
@@ -43,8 +45,8 @@ class Request(GoStruct):
         return self.method != "HEAD" and not {"accept-encoding", "range"} & {name.lower() for name, _ in self.headers}
 
 
-def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
-    """Encode the request for the host itself or for a proxy. Raises BadRequest."""
+def request_headers(request: Request, url: URL) -> list[tuple[str, str]]:
+    """Return the headers to send in any version of HTTP, starting with `Host`. Raises BadRequest."""
     if not _HTTP_TOKEN_PATTERN.fullmatch(request.method):
         raise BadRequest(f'net/http: invalid method "{request.method}"')
     for name, value in request.headers:
@@ -53,17 +55,23 @@ def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
         if _LINE_BREAK_OR_NUL.search(value):
             raise BadRequest(f'net/http: invalid header field value for "{name}"')
     host = next((value for name, value in request.headers if name.lower() == "host" and value), url.authority)
-    target = f"http://{url.authority}{url.target}" if proxy is not None else url.target
-    lines = [f"{request.method} {target} HTTP/1.1", f"Host: {host}"]
-    lines += [f"{name}: {value}" for name, value in request.headers if name.lower() not in _RESERVED_HEADERS]
+    headers = [("Host", host)]
+    headers += [(name, value) for name, value in request.headers if name.lower() not in _RESERVED_HEADERS]
     if request.body or request.method in METHODS_WITH_BODY:
-        lines.append(f"Content-Length: {len(request.body)}")
+        headers.append(("Content-Length", str(len(request.body))))
     if url.credentials and not any(name.lower() == "authorization" for name, _ in request.headers):
-        lines.append(f"Authorization: {url.credentials}")
+        headers.append(("Authorization", url.credentials))
+    if request.accepts_gzip:
+        headers.append(("Accept-Encoding", "gzip"))
+    return headers
+
+
+def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
+    """Encode the request in HTTP/1.1, for the host itself or for a proxy. Raises BadRequest."""
+    target = f"http://{url.authority}{url.target}" if proxy is not None else url.target
+    lines = [f"{request.method} {target} HTTP/1.1", *map(": ".join, request_headers(request, url))]
     if proxy is not None and proxy.credentials:
         lines.append(f"Proxy-Authorization: {proxy.credentials}")
-    if request.accepts_gzip:
-        lines.append("Accept-Encoding: gzip")
     return "\r\n".join([*lines, "Connection: close", "", ""]).encode("utf-8", "surrogateescape") + request.body
 
 

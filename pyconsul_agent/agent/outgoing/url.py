@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Mapping
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
 from pyconsul_agent import patterns
@@ -37,8 +38,8 @@ class URL(Record):
         return parse(urljoin(self.text, location))
 
 
-def parse(text: str) -> URL:
-    """Parse an HTTP or HTTPS URL. Raises BadURL."""
+def parse(text: str, default_ports: Mapping[str, int] = DEFAULT_PORTS) -> URL:
+    """Parse a URL whose scheme is a key of `default_ports`. Raises BadURL."""
     if _CONTROL_CHARACTER.search(text):
         raise BadURL("net/url: invalid control character in URL")
     try:
@@ -47,7 +48,7 @@ def parse(text: str) -> URL:
     except ValueError as error:
         # Python's error quotes the offending part, which may belong to a password.
         raise BadURL("invalid host or port, or a password that is not escaped" if "@" in text else str(error)) from None
-    if parts.scheme not in DEFAULT_PORTS:
+    if parts.scheme not in default_ports:
         if not parts.scheme and ":" in text.partition("/")[0]:
             raise BadURL("first path segment in URL cannot contain colon: http:// is missing")
         raise BadURL(f'unsupported protocol scheme "{parts.scheme}"')
@@ -68,7 +69,7 @@ def parse(text: str) -> URL:
         text,
         parts.scheme,
         host,
-        port or DEFAULT_PORTS[parts.scheme],
+        port or default_ports[parts.scheme],
         authority,
         target,
         _basic_auth_header(parts.netloc),

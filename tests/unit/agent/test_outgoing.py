@@ -269,9 +269,7 @@ def test_proxy_is_bypassed_for_loopback_and_no_proxy_hosts(host, no_proxy, is_sp
 
 def test_unsupported_proxy_scheme_raises_bad_url():
     with pytest.raises(BadURL, match="unsupported protocol scheme"):
-        Proxies({"HTTP_PROXY": "socks5://10.0.0.1"}).for_url(parse("http://a/"))
-    with pytest.raises(BadURL, match="proxies with the scheme https are not supported"):
-        Proxies({"HTTPS_PROXY": "https://10.0.0.1"}).for_url(parse("https://a/"))
+        Proxies({"HTTP_PROXY": "ftp://10.0.0.1"}).for_url(parse("http://a/"))
 
 
 def test_proxy_request_uses_absolute_url():
