@@ -243,9 +243,7 @@ def _mesh_services(
         ManualIPs(store, raft, gate),
         Topology(store, blocking, ca=connect.ca, datacenter=datacenter, default_allow=default_allow),
         Peerings(store, blocking, datacenter=config.datacenter),
-        ConfigEntries(
-            store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate, warn=core.log.warn
-        ),
+        ConfigEntries(store, raft, blocking, prove=consistency.prove, connect_enabled=connect.is_on, gate=gate),
         DiscoveryChains(store, blocking, datacenter=datacenter, ca=connect.ca),
         ConnectCA(store, blocking, ca=connect.ca),
         FederationStates(store, raft, blocking),

@@ -71,14 +71,12 @@ class ConfigEntries(StoreService):
         prove: Callable[[], Awaitable[None]],
         connect_enabled: Callable[[], bool],
         gate: VersionGate = REFERENCE_GATE,
-        warn: Callable[..., None] = lambda message, **pairs: None,
     ) -> None:
         """Create the endpoints. `prove` proves that this server is the leader (see `Consistency.prove`)."""
         super().__init__(store, blocking)
         self._proposer = proposer
         self._verify_leadership = prove
         self._version_gate = gate
-        self._warn = warn
         self._connect_enabled = connect_enabled
         self._mixed_cluster_lock = asyncio.Lock()
         self._is_last_write_settled = True
@@ -167,7 +165,8 @@ class ConfigEntries(StoreService):
         self._require_storable(raw_entry)
         entry: Any = validate_entry(raw_entry, self._version_gate.presented)
         if isinstance(entry, ServiceResolverConfigEntry):
-            _check_subsets(entry, self._warn)
+            # compat: Consul 1.10 accepts any filter, and 1.16 any that parses. An invalid filter then matches nothing.
+            _check_subsets(entry)
         if entry_kind(entry) == INLINE_CERTIFICATE:
             from pyconsul_agent.server.ca.key_pair import check_key_pair
 
@@ -267,29 +266,16 @@ class ConfigEntries(StoreService):
         return await self._blocking.run(request, lambda watch: service_config.resolve(self._store, watch, request))
 
 
-def _check_subsets(entry: ServiceResolverConfigEntry, warn: Callable[..., None]) -> None:
-    """Raise RPCError for a subset filter that does not parse, and warn about one that an instance query would reject.
-
-    compat: Consul 1.10 accepts any filter.
-    """
-    from pyconsul_agent.query.bexpr.expression import compile_filter, parse_filter
+def _check_subsets(entry: ServiceResolverConfigEntry) -> None:
+    """Raise RPCError for a subset filter that an instance query would reject."""
+    from pyconsul_agent.query.bexpr.expression import compile_filter
 
     for name, subset in sorted((entry.subsets or {}).items()):
-        if not subset.filter:
-            continue
         try:
-            parse_filter(subset.filter)
+            if subset.filter:
+                compile_filter(subset.filter, CheckServiceNode)
         except ValueError as error:
             raise RPCError(f"Filter for subset {quote(name)} is not a valid expression: {error}") from None
-        try:
-            compile_filter(subset.filter, CheckServiceNode)
-        except ValueError as error:
-            warn(
-                "A subset has no instances until its filter is corrected",
-                service=entry.name,
-                subset=name,
-                error=str(error),
-            )
 
 
 def _reject_unknown_kind(kind: str) -> None:

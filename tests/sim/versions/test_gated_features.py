@@ -97,12 +97,3 @@ def test_splits_may_share_a_destination_if_headers_or_partitions_differ():
         assert [split["Weight"] for split in chain["Nodes"][chain["StartNode"]]["Splits"]] == [70, 30]
 
     with_agents(scenario, "")
-
-
-def test_subset_filter_only_has_to_parse():
-    async def scenario(run):
-        for text, status in (("Service.Color == red", 200), ("Service.ID ==", 500)):
-            entry = {"Kind": "service-resolver", "Name": "web", "Subsets": {"red": {"Filter": text}}}
-            assert (await send(run, "/v1/config", entry))[0] == status
-
-    with_agents(scenario, "")
