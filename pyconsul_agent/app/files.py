@@ -91,11 +91,23 @@ def write_address_file(options: Options, environ: Mapping[str, str]) -> None:
         raise ConfigError(f"{address_file.ENV_VAR}: {_error_text('open', error, error.filename or '')}") from error
 
 
+def unix_socket_paths(options: Options) -> list[tuple[str, str]]:
+    """Return the configuration key and the path of each Unix socket that the agent listens on."""
+    return [
+        (f"addresses.{name}", address.removeprefix("unix://"))
+        for name in ("http", "https", "grpc", "grpc_tls", "rpc")
+        for address in getattr(options.resolved, name)
+        if address.startswith("unix://") and getattr(options.ports, name) > 0
+    ]
+
+
 def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
     """Return (mode, (user, group)) for Unix sockets; -1 means the process's own.
 
     Raises ConfigError with Consul's error message.
     """
+    if not unix_socket_paths(options):  # as in Consul, unused settings may name a user that this host lacks
+        return UNIX_MODE, (-1, -1)
     socket_options = options.unix_sockets
     try:
         mode = int(socket_options.mode, 8) if socket_options.mode else UNIX_MODE

@@ -119,12 +119,11 @@ def missing_servers_error(options: Options) -> str | None:
 
 
 def cloud_warnings(options: Options) -> list[str]:
-    """Return warnings about ignored cloud auto-join settings. Raises ConfigError for an invalid string."""
+    """Return warnings about unusable cloud auto-join settings. Raises ConfigError for `exec=` in `start_join`."""
     for key in ("start_join", "start_join_wan"):
         if any(map(is_cloud_join, getattr(options, key))):
             raise ConfigError(
-                f"{key} does not accept provider= or exec=: "
-                f"cloud auto-join works only in {key.replace('start', 'retry')}"
+                f"{key} does not accept exec=: cloud auto-join works only in {key.replace('start', 'retry')}"
             )
     return [f"{key}: {warning}" for key in ("retry_join", "retry_join_wan") for warning in _join_warnings(options, key)]
 
@@ -136,7 +135,7 @@ def _join_warnings(options: Options, key: str) -> Iterator[str]:
         try:
             yield from ignored_settings(parse_settings(text))
         except ValueError as error:
-            raise ConfigError(f"{key}: cloud auto-join: {error}") from None
+            yield f"cloud auto-join will find no servers: {error}"
 
 
 async def _unchanged_addresses(addresses: Sequence[str]) -> Sequence[str]:

@@ -13,7 +13,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.persist import validate_node_id
 from pyconsul_agent.agent.watches import parse_watches
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
-from pyconsul_agent.app.files import socket_owner
+from pyconsul_agent.app.files import socket_owner, unix_socket_paths
 from pyconsul_agent.app.joins import cloud_warnings, missing_servers_error
 from pyconsul_agent.app.settings import dns_config, grpc_tls_settings, tls_settings
 from pyconsul_agent.app.unsupported import ignored_option_warnings
@@ -63,14 +63,7 @@ def preflight_warnings(options: Options, env: Env) -> list[str]:
 
 def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
     """Yield a warning for each missing directory that the agent does not create at startup."""
-    paths = [("log_file", options.log_file), ("pid_file", options.pid_file)]
-    for name in ("http", "https", "grpc", "grpc_tls", "rpc"):
-        addresses = getattr(options.resolved, name) if getattr(options.ports, name) > 0 else ()
-        paths += [
-            (f"addresses.{name}", address.removeprefix("unix://"))
-            for address in addresses
-            if address.startswith("unix://")
-        ]
+    paths = [("log_file", options.log_file), ("pid_file", options.pid_file), *unix_socket_paths(options)]
     for key, path in paths:
         if (directory := posixpath.dirname(path)) and not files.is_dir(directory):
             yield f"{key}: there is no directory {directory}: {CANNOT_START_SUFFIX}"

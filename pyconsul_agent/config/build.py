@@ -7,6 +7,7 @@ merged sources. The dataclasses of `config.options` are the schema. Error messag
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -83,6 +84,7 @@ NO_EFFECT_KEYS = {
     "primary_gateways",
     "primary_gateways_interval",
     "peering.test_allow_peer_registrations",
+    "connect.test_ca_leaf_root_change_spread",
     "xds",
     "enable_xds_load_balancing",
     "performance.enable_xds_load_balancing",
@@ -134,6 +136,8 @@ SILENTLY_IGNORED_KEYS = {
     "sync_coordinate_rate_target",
     "version",
     "version_prerelease",
+    "version_metadata",
+    "build_date",
     "license_poll_base_time",
     "license_poll_max_time",
     "license_update_base_time",
@@ -339,9 +343,8 @@ def _go_text(value: object) -> str:
 
 
 def _is_integer(value: Any) -> bool:
-    if isinstance(value, bool):
-        return False
-    return isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+    """Return whether a value can be used as an integer. As in Consul, a fraction is dropped."""
+    return math.isfinite(value) if isinstance(value, float) else _is_number(value)
 
 
 def _is_number(value: Any) -> bool:

@@ -9,8 +9,12 @@ from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE, Sources, load
 from pyconsul_agent.config.validate import validate
 from pyconsul_agent.env.base import Files, InterfaceAddress
+from pyconsul_agent.env.resolver import look_up
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.record import replace
+
+DNS_PORT = 53
 
 
 def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
@@ -31,10 +35,23 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
                 from pyconsul_agent.config.enrolled import check_names_unchanged
 
                 check_names_unchanged(valid_options, files)
-            return valid_options
+            return replace(valid_options, recursors=tuple(map(_resolve_recursor, valid_options.recursors)))
     except ConfigError as error:
         # The missing setting may be in a file that was skipped.
         skip_warnings = [text for text in options.warnings if text.startswith(SKIPPED_FILE_MESSAGE)]
         raise ConfigError(
             "\n".join([str(error).rstrip("\n"), *skip_warnings]) if skip_warnings else str(error)
         ) from None
+
+
+def _resolve_recursor(text: str) -> str:
+    """Replace a recursor's host name with its address, as Consul does when it loads its configuration. This blocks.
+
+    Anything else is returned unchanged, and is validated with the DNS settings.
+    """
+    host, port = split(text, DNS_PORT)
+    is_name = any(map(str.isalpha, host)) and ":" not in host
+    if not (is_name and port.isdecimal()):
+        return text
+    addresses, _ = look_up(host)
+    return endpoint(addresses[0], int(port)) if addresses else text

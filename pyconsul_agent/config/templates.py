@@ -187,6 +187,10 @@ def _matches(candidate: Candidate, selector: str, pattern: str) -> bool:
     if selector in ("name", "address"):
         text = candidate.given.interface if selector == "name" else candidate.given.ip
         return _contains_match(pattern, text)
+    if selector in ("type", "network", "rfc", "size") and "|" in pattern:
+        return any(_matches(candidate, selector, alternative) for alternative in pattern.split("|"))
+    if selector == "size":
+        return candidate.ip.network.prefixlen == _parse_number(pattern)
     if selector == "type":
         kinds = {"ipv4": (4,), "ipv6": (6,), "ip": (4, 6), "unix": ()}
         if pattern.lower() not in kinds:

@@ -10,7 +10,6 @@ from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
-from pyconsul_agent.env.certificates import HOST_PATTERN
 from pyconsul_agent.env.tls import SUITES, VERSIONS
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import fields, replace
@@ -47,17 +46,14 @@ def resolve_tls_options(options: Options) -> Options:
         rpc_tls = replace(rpc_tls, verify_outgoing=True)
     if options.auto_encrypt.tls:
         _validate_auto_encrypt(options, rpc_tls)
-        for name in options.auto_encrypt.dns_san:
-            if not HOST_PATTERN.fullmatch(name):
-                raise ConfigError(f'auto_encrypt.dns_san: invalid DNS name: "{name}"')
-    for address in options.auto_encrypt.ip_san:
-        if parse_ip(address) is None:
-            raise ConfigError(f"auto_encrypt.ip_san: invalid ip address: {address}")
     if options.auto_encrypt.allow_tls and options.server:
         if not (rpc_tls.cert_file and rpc_tls.key_file):
-            raise ConfigError(
-                "auto_encrypt.allow_tls needs cert_file and key_file: agents request their certificates over TLS"
+            warning = (
+                "auto_encrypt.allow_tls has no effect without cert_file and key_file: agents request their "
+                "certificates over TLS"
             )
+            auto_encrypt = replace(options.auto_encrypt, allow_tls=False)
+            options = replace(options, auto_encrypt=auto_encrypt, warnings=(*options.warnings, warning))
         options = replace(options, connect=replace(options.connect, enabled=True))
     ports_with_own_files = (https_tls,) if https_tls.cert_file else ()  # the other ports get their CA from enrollment
     for port in ports_with_own_files if options.enrolled else (rpc_tls, https_tls):
@@ -110,6 +106,8 @@ def _with_defaults(port: Port, fallback_tls: PortTLS) -> Port:
 
 def _validate_port(port: Port) -> Port:
     version = TLS_VERSION_ALIASES.get(port.tls_min_version, port.tls_min_version)
+    if version == "TLS_AUTO":
+        version = "tls12"
     if version not in VERSIONS:
         valid_versions = ", ".join(TLS_VERSION_ALIASES if version.lower().startswith("tlsv") else VERSIONS)
         raise ConfigError(f"TLSMinVersion: value {version} not supported, please specify one of [{valid_versions}]")

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.definitions import problems, startup_warnings
+from pyconsul_agent.config.fallbacks import apply_fallbacks
 from pyconsul_agent.config.options import DAY_S, Options, Performance, Resolved
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.config.tls import resolve_tls_options
@@ -40,8 +41,6 @@ RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
 
 DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 
-GOSSIP_S_MIN = 0.001
-
 BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
@@ -64,12 +63,12 @@ TIMEOUTS_S_MIN = {
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
     """Validate and complete the options. Raises ConfigError."""
+    options = apply_fallbacks(options)
     check_choices(options)
     options = _validate_identity(options, hostname)
     options = _resolve_addresses(options, interfaces)
     options = _validate_bootstrap(options)
     _validate_numbers(options)
-    _validate_gossip(options)
     _validate_security(options)
     options = resolve_tls_options(options)
     _validate_definitions(options)
@@ -116,7 +115,7 @@ def _validate_identity(options: Options, hostname: str) -> Options:
     domain = options.domain.strip(".").lower() + "."
     alt_domain = f"{options.alt_domain.strip('.').lower()}." if options.alt_domain.strip(".") else ""
     reserved_labels = ("service", "connect", "node", "query", "addr", datacenter)
-    if alt_domain and alt_domain.split(".")[0] in reserved_labels:
+    if options.alt_domain.startswith(tuple(f"{label}." for label in reserved_labels)):
         raise ConfigError(f"alt_domain cannot start with {{{','.join(reserved_labels)}}}")
     options = replace(
         options,
@@ -271,7 +270,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
         serf_lan_bind=single_address("serf_lan", options.serf_lan, bind_address),
         serf_wan_bind=single_address("serf_wan", options.serf_wan, bind_address),
         client=client,
-        dns=listeners("addresses.dns", address_options.dns, client, unix=False),
+        dns=listeners("addresses.dns", address_options.dns, client, unix=options.ports.dns <= 0),
         http=listeners("addresses.http", address_options.http, client),
         https=listeners("addresses.https", address_options.https, client),
         grpc=listeners("addresses.grpc", address_options.grpc, client),
@@ -330,7 +329,7 @@ def _validate_bootstrap(options: Options) -> Options:
         raise ConfigError(f"bootstrap_expect cannot be {bootstrap_expect}. Must be greater than or equal to zero")
     if bootstrap_expect > 0 and not options.server:
         raise ConfigError("'bootstrap_expect > 0' requires 'server = true'")
-    if bootstrap_expect > 0 and options.bootstrap and not options.dev_mode:
+    if bootstrap_expect > 1 and options.bootstrap:
         raise ConfigError("'bootstrap_expect > 0' and 'bootstrap = true' are mutually exclusive")
     if bootstrap_expect == 1:
         return replace(_with_warning(options, BOOTSTRAP_EXPECT_1_WARNING), bootstrap=True, bootstrap_expect=0)
@@ -384,10 +383,9 @@ def _validate_numbers(options: Options) -> None:
             f"dns_config.a_record_limit cannot be {options.dns_config.a_record_limit}. "
             "Must be greater than or equal to zero"
         )
-    for name in ("statsd_address", "statsite_address", "dogstatsd_addr"):
-        address = getattr(options.telemetry, name)
-        if address and not re.fullmatch(r".*:\d{1,5}", address):
-            raise ConfigError(f"telemetry.{name}: {address!r} is not host:port")
+    statsd_address = options.telemetry.statsd_address
+    if statsd_address and not re.fullmatch(r".*:\d{1,5}", statsd_address):
+        raise ConfigError(f"telemetry.statsd_address: {statsd_address!r} is not host:port")
     if options.log_level.upper() not in LOG_LEVELS:
         raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
     if options.register_containers not in ("", *CONTAINER_ADDRESS_MODES):
@@ -397,20 +395,6 @@ def _validate_numbers(options: Options) -> None:
         )
     if options.log_format not in LOG_FORMATS:
         raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")
-
-
-def _validate_gossip(options: Options) -> None:
-    """Reject gossip settings under which a pool would never probe, or would probe constantly."""
-    for pool in ("gossip_lan", "gossip_wan"):
-        pool_options = getattr(options, pool)
-        for name in ("gossip_interval", "probe_interval", "probe_timeout"):
-            if getattr(pool_options, name) < GOSSIP_S_MIN:
-                raise ConfigError(f"{pool}.{name} must be at least 1ms, was: {getattr(pool_options, name):g}s")
-        for name in ("gossip_nodes", "retransmit_mult", "suspicion_mult"):
-            if getattr(pool_options, name) < 1:
-                raise ConfigError(f"{pool}.{name} must be strictly positive, was: {getattr(pool_options, name)}")
-        if pool_options.probe_timeout > pool_options.probe_interval:
-            raise ConfigError(f"{pool}.probe_timeout must not be greater than {pool}.probe_interval")
 
 
 def _validate_security(options: Options) -> None:

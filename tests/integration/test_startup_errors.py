@@ -42,7 +42,6 @@ BAD_OPTIONS = [
     (["-hcl", 'acl { down_policy = "open" }'], 'invalid ACL down policy "open"'),
     (["-hcl", 'ca_file = "x"'], "Error loading from x: open x: no such file or directory"),
     (["-hcl", 'cert_file = "x" key_file = "y"'], "Failed to load cert/key pair: open x: no such file or directory"),
-    (["-hcl", "auto_encrypt { allow_tls = true }"], "auto_encrypt.allow_tls needs cert_file and key_file"),
     (["-bind", "192.0.2.1"], "bind: cannot assign requested address"),
     (["-data-dir", ""], "data_dir cannot be empty"),
     (["-data-dir", "/proc/version"], "data_dir /proc/version cannot be used: file exists"),
@@ -76,7 +75,10 @@ def test_unknown_key_error_matches_consul(make):
     ("line", "text"),
     [
         ('telemetry { statsd_address = "x" }', "telemetry.statsd_address: 'x' is not host:port"),
-        ('unix_sockets { mode = "9x" }', "unix_sockets.mode: invalid mode specified: 9x"),
+        (
+            'unix_sockets { mode = "9x" } addresses { http = "unix://http.sock" }',
+            "unix_sockets.mode: invalid mode specified: 9x",
+        ),
     ],
 )
 def test_startup_error_names_file_and_line(make, tmp_path, line, text):

@@ -160,7 +160,7 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
 
 
 def split_address(target: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`. The port may be a name such as `ssh`. Raises ValueError with Go's error message."""
+    """Split `host:port` or `[v6]:port`. The port may be a name. Raises ValueError with Go's error message."""
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")

@@ -27,8 +27,13 @@ class Discovery:
     """Resolves auto-join strings, but only configured ones, because they can name files to read and programs to run."""
 
     def __init__(self, join_addresses: Iterable[str], providers: Mapping[str, Provider], log: Log) -> None:
-        """Parse the configured strings. Raises ValueError for an invalid one."""
-        self._settings = {text: parse_settings(text) for text in join_addresses if is_cloud_join(text)}
+        self._settings: dict[str, Settings] = {}
+        self._problems: dict[str, str] = {}
+        for text in filter(is_cloud_join, join_addresses):
+            try:
+                self._settings[text] = parse_settings(text)
+            except ValueError as error:
+                self._problems[text] = str(error)
         self._providers = providers
         self._log = log
 
@@ -45,6 +50,8 @@ class Discovery:
 
     async def _find_addresses(self, text: str) -> tuple[list[str], str]:
         """Return the addresses for one string, and the reason to report if there are none."""
+        if text in self._problems:
+            return [], self._problems[text]
         if (settings := self._settings.get(text)) is None:
             return [text], ""
         redacted_text = without_secrets(text)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
+from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
@@ -381,8 +382,7 @@ def _decode_file_text(value: Any, path: str) -> str:
 
 def _decode_file_integer(value: Any, path: str) -> int:
     value = unwrap_single(value)
-    is_integral = isinstance(value, int) or (isinstance(value, float) and value.is_integer())
-    if isinstance(value, bool) or not is_integral:
+    if isinstance(value, bool) or not isinstance(value, int | float):  # as in Consul, a fraction is dropped
         raise _Problems(unconvertible_message(path, value, "int"))
     return int(value) if abs(value) <= INTEGER_MAX else cast(int, _raise_out_of_range(path))
 
@@ -433,5 +433,5 @@ _STRICT_RULES = _DecodeRules(
     mapped=unwrap_single,
     opaque=_blocks_as_objects,
     unset=_unset_values,
-    passed_over={(CheckType, name) for name in IGNORED_FILE_CHECK_KEYS},
+    passed_over={(CheckType, name) for name in IGNORED_FILE_CHECK_KEYS} | {(ExposeConfig, "port")},
 )

@@ -59,28 +59,28 @@ def run_validate(tmp_path, capsys, text, key="retry_join"):
         ("provider=k8s host_network=yes", "host_network must be true or false"),
     ],
 )
-def test_invalid_string_error_has_location_but_no_secret(tmp_path, capsys, text, cause):
+def test_invalid_string_warning_has_key_but_no_secret(tmp_path, capsys, text, cause):
     code, stderr = run_validate(tmp_path, capsys, text)
-    assert code == 1
+    assert code == 0
     assert cause in stderr
-    assert "a.json:1" in stderr
+    assert "retry_join: cloud auto-join will find no servers" in stderr
     assert "HUSH" not in stderr + without_secrets(text)
 
 
 @pytest.mark.parametrize(
     ("module", "text", "extra"), [("botocore", AWS, "aws"), ("yaml", "provider=k8s kubeconfig=/k", "k8s")]
 )
-def test_missing_provider_extra_fails_validation_with_pip_hint(tmp_path, capsys, monkeypatch, module, text, extra):
+def test_missing_provider_extra_warns_with_pip_hint(tmp_path, capsys, monkeypatch, module, text, extra):
     assert run_validate(tmp_path, capsys, text, "retry_join_wan") == (0, "")
     monkeypatch.setitem(sys.modules, module, None)
     code, stderr = run_validate(tmp_path, capsys, text, "retry_join_wan")
-    assert (code, f"pip install 'pyconsul-agent[{extra}]'" in stderr) == (1, True)
+    assert (code, f"pip install 'pyconsul-agent[{extra}]'" in stderr) == (0, True)
     assert run_validate(tmp_path, capsys, "provider=k8s") == (0, "")  # a pod needs none
 
 
-def test_start_join_rejects_provider(tmp_path, capsys):
+def test_start_join_with_provider_is_retried(tmp_path, capsys):
     code, stderr = run_validate(tmp_path, capsys, AWS, "start_join")
-    assert (code, "cloud auto-join works only in retry_join" in stderr) == (1, True)
+    assert (code, "start_join is treated as retry_join" in stderr) == (0, True)
 
 
 def test_validate_warns_about_unknown_provider_key_and_addr_type(tmp_path, capsys):

@@ -103,7 +103,7 @@ def test_unknown_key_error_includes_path(block, keys):
     [
         ({"port": "80"}, "'service.port' expected type 'int', got unconvertible type 'string', value: '80'"),
         ({"port": True}, "'service.port' expected type 'int', got unconvertible type 'bool', value: 'true'"),
-        ({"port": 80.5}, "'service.port' expected type 'int', got unconvertible type 'float64', value: '80.5'"),
+
         ({"id": 5}, "'service.id' expected type 'string', got unconvertible type 'int', value: '5'"),
         ({"tags": "x"}, "'service.tags': source data must be an array or slice, got string"),
         ({"meta": {"v": 1}}, "'service.meta[v]' expected type 'string'"),

@@ -176,14 +176,6 @@ def test_first_responder_is_not_implicitly_trusted():
     [
         ('retry_join = ["x"]', "auto_encrypt.tls needs ca_file"),
         ('ca_file = "x" node_name = "a/b"', "node_name cannot contain '/' with auto_encrypt.tls"),
-        (
-            'ca_file = "x" retry_join = ["x"] auto_encrypt { ip_san = ["y"] }',
-            "auto_encrypt.ip_san: invalid ip address: y",
-        ),
-        (
-            'ca_file = "x" retry_join = ["x"] auto_encrypt { dns_san = ["*.a.example", "b,c"] }',
-            'auto_encrypt.dns_san: invalid DNS name: "b,c"',
-        ),
         ('ca_file = "x" retry_join = ["x"] server = true', "auto_encrypt.tls can only be used on a client."),
     ],
 )
