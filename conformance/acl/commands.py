@@ -93,6 +93,8 @@ set-agent-token a b c
 `id` is the ID of the most recently created object, and `start` is a prefix of it. `unknown` is the caller's secret,
 which is not a valid ID.
 """
+REMOVAL_NOTE = re.compile(r"^Removed .*\n", re.MULTILINE)
+"""Only pyconsul names what an update removed (docs/reference/differences.md)."""
 
 
 def _run_commands(run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str) -> Iterator[Outcome]:
@@ -108,7 +110,11 @@ def _run_commands(run: Callable[[list[str], dict[str, str]], Outcome], server: A
 
 def _run_our_cli(words: list[str], environ: dict[str, str]) -> Outcome:
     out, err = io.StringIO(), io.StringIO()
-    return main(words, out=out, err=err, stdin=io.BytesIO(), environ=environ), out.getvalue(), err.getvalue()
+    return (
+        main(words, out=out, err=err, stdin=io.BytesIO(), environ=environ),
+        out.getvalue(),
+        REMOVAL_NOTE.sub("", err.getvalue()),
+    )
 
 
 def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:

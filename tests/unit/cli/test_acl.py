@@ -120,7 +120,7 @@ def test_newer_update_flags_keep_other_fields(agent):
         (f"-id {accessor} -append-service-identity b", ["a", "b"]),
         (f"-accessor-id {accessor} -service-identity c", ["c"]),
     ):
-        token = acl(f"token update {flags}")
+        token = json.loads(run(f"acl token update {flags} -format json")[1])
         assert [identity["ServiceName"] for identity in token["ServiceIdentities"]] == services
         assert token["NodeIdentities"] == [{"NodeName": "n", "Datacenter": "dc1"}]
 

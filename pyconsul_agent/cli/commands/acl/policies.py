@@ -104,7 +104,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     error_prefix = f"Error updating policy {quote(policy_id)}"
     policy = request_json(context, error_prefix, write_request("policy", policy_id, policy))
     _show(context, policy)
-    report_removed(context, "datacenters", stored_policy.get("Datacenters"), policy["Datacenters"])
+    report_removed(context, "datacenters", stored_policy.get("Datacenters"), policy.get("Datacenters"))
     if stored_policy.get("Rules") and not policy["Rules"]:
         context.print_error("Removed all rules of the policy.")
 
