@@ -70,6 +70,7 @@ class CheckEntry(MutableRecord):
     from_config: bool = False
     deferred: bool = False
     critical_since: float | None = None
+    has_result: bool = False
     refused: bool = False
 
 
@@ -199,6 +200,7 @@ class LocalState:
         entry = CheckEntry(check, token, from_config=from_config)
         entry.critical_since = now if check.status == "critical" else None
         old_entry, self.checks[check.check_id] = self.checks.get(check.check_id), entry
+        entry.has_result = old_entry is not None and not old_entry.deleted and old_entry.has_result
         entry.in_sync = (
             old_entry is not None
             and not old_entry.deferred
@@ -220,12 +222,12 @@ class LocalState:
         entry = self.checks[identity]
         entry.deleted, entry.in_sync, entry.deferred = True, False, False
 
-    def is_new_status(self, identity: str, status: str) -> bool:
-        """Return whether a result changes a check's status, or is the first failure of one that started as critical."""
-        entry = self.checks.get(identity)
-        if entry is None or entry.deleted:
-            return False
-        return entry.check.status != status or (status == "critical" and entry.critical_since is None)
+    def note_result(self, identity: str, status: str) -> bool:
+        """Return whether a result changes a check's status, or is the first to confirm that a new check is failing."""
+        entry = self.checks[identity]
+        is_first_failure = not entry.has_result and status != "passing"
+        entry.has_result = True
+        return is_first_failure or entry.check.status != status
 
     def update_check(self, identity: str, status: str, output: str, now: float, *, defer_output: bool) -> bool:
         """Record a check's result. Return True if only the output changed and the caller should start a timer."""
@@ -276,6 +278,7 @@ class LocalState:
             output = "" if self._discard_output else old_check.check.output
             check.check = replace(check.check, status=old_check.check.status, output=output)
             check.critical_since = old_check.critical_since
+            check.has_result = old_check.has_result
             # The timer of a deferred output is gone, so that output must be sent now.
             was_in_sync = old_check.in_sync and not old_check.deferred and check.token == old_check.token
             check.in_sync = was_in_sync and same_check(check.check, old_check.check, ignore_output=False)

@@ -573,7 +573,7 @@ class Registry:
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             should_defer = False
         self.saved_statuses.confirm(identity)
-        if self.state.is_new_status(identity, status):
+        if row is not None and self.state.note_result(identity, status):
             log_status(self._log, status, check=identity)
         now = self._dependencies.clock.boottime()
         if self.state.update_check(identity, status, output, now, defer_output=should_defer):
