@@ -96,4 +96,4 @@ def test_splits_may_share_a_destination_if_headers_or_partitions_differ():
         chain = (await run.json("client1", "/v1/discovery-chain/web"))["Chain"]
         assert [split["Weight"] for split in chain["Nodes"][chain["StartNode"]]["Splits"]] == [70, 30]
 
-    with_agents(scenario, "")
+    with_agents(scenario, "", connect={"enabled": True})

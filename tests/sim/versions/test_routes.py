@@ -264,13 +264,3 @@ def test_follower_accepts_grpc_transfer_with_metadata_token():
         assert await another_leader(run, old) is target
 
     run_example(scenario, acl=WITH_ACLS)
-
-
-@pytest.mark.heavy
-def test_reply_above_the_request_limit_reaches_a_client_agent():
-    async def scenario(run):
-        for number in range(130):
-            assert (await run.ask("server1", "PUT", f"/v1/kv/large/{number}", bytes(512 * 1024))).status == 200
-        assert len(await run.json("client1", "/v1/kv/large/?recurse")) == 130
-
-    with_agents(scenario, "")

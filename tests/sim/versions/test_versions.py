@@ -174,6 +174,7 @@ def test_latest_has_every_row_and_1_22_keeps_its_exceptions():
 
 def test_latest_names_its_version_in_node_metadata():
     async def scenario(run):
+        await run.offer("client1", "web", 80)  # this syncs the node
         node = (await run.json("client1", "/v1/catalog/node/client1"))["Node"]
         assert node["Meta"]["consul-version"] == "1.22.0"
 
