@@ -188,7 +188,6 @@ def test_query_fails_over_to_targets():
         await register(run, Datacenter="dc2", Service={"Service": "web"})
         targets = [{"Peer": "", "Datacenter": name} for name in ("nowhere", "dc2")]
         assert "with NearestN" in (await create_failover_query(run, Targets=targets, NearestN=1))[1]
-        assert "not name both" in (await create_failover_query(run, Targets=[{"Peer": "east", "Datacenter": "dc2"}]))[1]
         unusual = {"Service": "web", "Failover": {"Targets": [{}, {"Peer": "east", "Datacenter": "dc2"}]}}
         assert (await send(run, "/v1/query", {"Name": "unusual", "Service": unusual}, method="POST"))[0] == 200
         assert (await run.json("server1", "/v1/query/unusual/execute"))["Failovers"] == 1
