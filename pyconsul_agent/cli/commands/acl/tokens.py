@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from textwrap import indent
 
 from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl import grants, policies, roles
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields, time_text
@@ -16,6 +15,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     OUTPUT_FLAGS,
     TOKEN,
     Row,
+    agent_behavior,
     command,
     delete,
     fields_from_flags,
@@ -25,9 +25,9 @@ from pyconsul_agent.cli.commands.acl.shared import (
     required_flag,
     write_request,
 )
-from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import APIError, call, decode_body
+from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 
 MERGE_FLAGS = {
@@ -178,15 +178,11 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
 def _agent_keeps_other_lists(context: Context, *, has_list_flag: bool) -> bool:
     """Return whether the agent's version keeps the lists that an update does not name.
 
-    Consul 1.10, which has no version endpoint, clears them, and later versions keep them.
+    Consul 1.10 clears them, and later versions keep them.
     compat: the default version keeps them if the update names no list at all.
     """
-    with fail_on_error("Error querying Consul agent", APIError):
-        response = context.api().reply(call(LocalAgent.version))
-        version = decode_body(response.body) if response.status == 200 else {}
-    if version.get("PyconsulAdditions"):
-        return not has_list_flag
-    return not version.get("HumanVersion", "1.10.").startswith("1.10.")
+    behavior = agent_behavior(context)
+    return behavior == "later" or (behavior == "default" and not has_list_flag)
 
 
 def _clone(context: Context, arguments: Sequence[str]) -> None:
