@@ -67,3 +67,13 @@ def look_up(host: str) -> tuple[list[str], str]:
         is_unknown_host = isinstance(error, socket.gaierror) and error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
         return [], "no such host" if is_unknown_host else str(getattr(error, "strerror", None) or error)
     return sorted(dict.fromkeys(str(entry[4][0]) for entry in address_infos), key=lambda ip: ":" in ip), ""
+
+
+def resolve_port(text: str) -> str:
+    """Replace a port's name, such as `ssh`, with its number from /etc/services. Other text is returned unchanged."""
+    if not (text.isascii() and text[:1].isalpha()):
+        return text
+    try:
+        return str(socket.getservbyname(text.lower()))
+    except OSError:
+        return text

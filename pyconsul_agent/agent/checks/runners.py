@@ -9,10 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
 from importlib import import_module
 from typing import Protocol, cast
 
@@ -28,10 +26,11 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.resolver import resolve_port
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.record import Record, replace
-from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
 
@@ -83,7 +82,7 @@ MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 def create_probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
     if check.timeout < 0:  # as in Consul, this selects the default
-        check = replace(check, timeout=0)
+        check = replace(check, timeout=Duration(0))
     module = import_module(f"{__package__}.{check_kinds(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, dependencies, output_bytes_max)
 
@@ -164,9 +163,7 @@ def split_address(target: str) -> tuple[str, int]:
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")
-    if port.isascii() and port[:1].isalpha():
-        with suppress(OSError):  # an unknown name is reported below
-            port = str(socket.getservbyname(port.lower()))
+    port = resolve_port(port)
     if not port.isdecimal() or not 0 <= int(port) <= 65535:
         raise ValueError(f"address {port}: invalid port")
     return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)
