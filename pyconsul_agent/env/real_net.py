@@ -353,6 +353,9 @@ def numeric_address(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
     """
     if not 0 <= port <= 65535:
         raise OverflowError
+    with contextlib.suppress(OSError, ValueError):  # IPv4 has no zones, so it does not need the slower getaddrinfo
+        socket.inet_pton(socket.AF_INET, host)
+        return socket.AF_INET, (host, port)
     flags = socket.AI_NUMERICHOST | socket.AI_NUMERICSERV
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)[0]
     return family, address

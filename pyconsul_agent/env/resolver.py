@@ -11,9 +11,11 @@ import contextlib
 import ipaddress
 import socket
 import threading
+from functools import lru_cache
 
 from pyconsul_agent.errors import NetError
 
+PARSED_HOSTS_MAX = 256
 LOOKUPS_MAX = 128
 """The maximum number of concurrent lookups per resolver."""
 
@@ -27,8 +29,8 @@ class RealResolver:
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
-        with contextlib.suppress(ValueError):
-            return [str(ipaddress.ip_address(host))]
+        if address := _as_ip_address(host):
+            return [address]
         addresses, problem = await asyncio.shield(self._pending_lookups.get(host) or self._start_lookup(host))
         if problem:
             raise NetError(f"lookup {host}: {problem}")
@@ -57,6 +59,14 @@ class RealResolver:
             raise NetError(f"lookup {host}: {error}") from error
         self._pending_lookups[host] = future
         return future
+
+
+@lru_cache(maxsize=PARSED_HOSTS_MAX)
+def _as_ip_address(host: str) -> str | None:
+    try:
+        return str(ipaddress.ip_address(host))
+    except ValueError:
+        return None
 
 
 def look_up(host: str) -> tuple[list[str], str]:

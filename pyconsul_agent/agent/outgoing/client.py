@@ -11,6 +11,7 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
+from functools import lru_cache
 from typing import Protocol
 
 from pyconsul_agent.agent.outgoing.proxies import Proxies
@@ -32,6 +33,9 @@ REDIRECTS_MAX = 10
 READ_BYTES = 64 * 1024
 HEADER_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
 BODY_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while reading body)"
+PARSED_URLS_MAX = 512
+
+_parse_check_url = lru_cache(maxsize=PARSED_URLS_MAX)(parse)
 
 
 class ResponseReader(Protocol):
@@ -86,7 +90,7 @@ class Client:
         end = asyncio.get_running_loop().time() + timeout_s
         verb, current_url = request.method.capitalize(), request.url
         try:
-            url = parse(request.url)
+            url = _parse_check_url(request.url) if request.is_check else parse(request.url)
             for _ in range(REDIRECTS_MAX):
                 current_url = url.text
                 response, reader = await self._exchange(request, url, body, connection, end)
