@@ -14,6 +14,7 @@ CONFIG_KEY = "config_entries.bootstrap"
 
 def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     """Return the validated entries of `config_entries`, with their defaults. Raises ConfigError."""
+    section = {key.lower(): value for key, value in section.items()}
     unknown_keys = sorted(key for key in section if key != "bootstrap")
     if unknown_keys:
         raise ConfigError(f"invalid config key config_entries.{unknown_keys[0]}")

@@ -18,7 +18,7 @@ from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
-from pyconsul_agent.wire.go.mapstructure import DecodeResult
+from pyconsul_agent.wire.go.mapstructure import DecodeResult, unwrap_single
 
 # --- keys that are not options of ours -----------------------------------------------------------------------------
 
@@ -329,6 +329,7 @@ def _go_kind(value: object) -> str:
 
 def _type_checker(go_type: str, is_valid: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
     def checked(path: str, value: Any, errors: list[str]) -> Any:
+        value = unwrap_single(value)  # as in Consul, a list of one value stands for that value
         if not is_valid(value):
             message = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
             is_scalar = isinstance(value, str | int | float)

@@ -87,7 +87,7 @@ def _probe_timeouts(options: Options) -> Iterator[Fallback]:
 
 
 def _metrics_sinks(options: Options) -> Iterator[Fallback]:
-    for name in ("statsite_address", "dogstatsd_addr"):
+    for name in ("statsd_address", "statsite_address", "dogstatsd_addr"):
         address = getattr(options.telemetry, name)
         if address and not re.fullmatch(r".*:\d{1,5}", address):
             yield Fallback(f"telemetry.{name}", "", f"gets no metrics, because {address!r} is not host:port")

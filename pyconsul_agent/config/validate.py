@@ -383,9 +383,6 @@ def _validate_numbers(options: Options) -> None:
             f"dns_config.a_record_limit cannot be {options.dns_config.a_record_limit}. "
             "Must be greater than or equal to zero"
         )
-    statsd_address = options.telemetry.statsd_address
-    if statsd_address and not re.fullmatch(r".*:\d{1,5}", statsd_address):
-        raise ConfigError(f"telemetry.statsd_address: {statsd_address!r} is not host:port")
     if options.log_level.upper() not in LOG_LEVELS:
         raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
     if options.register_containers not in ("", *CONTAINER_ADDRESS_MODES):

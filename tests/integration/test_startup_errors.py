@@ -74,7 +74,6 @@ def test_unknown_key_error_matches_consul(make):
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ('telemetry { statsd_address = "x" }', "telemetry.statsd_address: 'x' is not host:port"),
         (
             'unix_sockets { mode = "9x" } addresses { http = "unix://http.sock" }',
             "unix_sockets.mode: invalid mode specified: 9x",

@@ -139,7 +139,6 @@ def test_validate_accepts_consul_0_5_key():
             "unix_sockets.mode: invalid mode specified: rw",
         ),
         ({"enable_syslog": True, "syslog_facility": "NOPE"}, "syslog_facility: invalid syslog facility: NOPE"),
-        ({"telemetry": {"statsd_address": "metrics"}}, "telemetry.statsd_address: 'metrics' is not host:port"),
         ({"http_config": {"allow_write_http_from": ["x"]}}, "http_config.allow_write_http_from: invalid CIDR"),
         ({"service": {"name": "web", "prot": 80}}, "invalid config key service.prot"),
     ],
