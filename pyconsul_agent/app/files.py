@@ -106,8 +106,15 @@ def socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
 
     Raises ConfigError with Consul's error message.
     """
-    if not unix_socket_paths(options):  # as in Consul, unused settings may name a user that this host lacks
-        return UNIX_MODE, (-1, -1)
+    try:
+        return _parse_socket_owner(options)
+    except ConfigError:
+        if unix_socket_paths(options):
+            raise
+        return UNIX_MODE, (-1, -1)  # as in Consul, unused settings may name a user that this host lacks
+
+
+def _parse_socket_owner(options: Options) -> tuple[int, tuple[int, int]]:
     socket_options = options.unix_sockets
     try:
         mode = int(socket_options.mode, 8) if socket_options.mode else UNIX_MODE
