@@ -68,7 +68,6 @@ class PeeringLifecycle:
     async def generate(self, request: PeeringRequest) -> str:
         """Generate a token for the other cluster. It replaces any unused token for the same peering."""
         core, external_addresses = self._core, request.server_external_addresses or ()
-        await self._wait_for_deletion(request.peer_name)
         self._validate_and_find(request, dials=False)
         if problem := _addresses_problem(external_addresses):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
@@ -134,7 +133,6 @@ class PeeringLifecycle:
         """Redeem a token with the other cluster. The peering is stored only if that succeeds."""
         self._check_request(request)
         token = self._read_token(request.peering_token)  # our own token would explain a conflict with the name
-        await self._wait_for_deletion(request.peer_name)
         existing = self._existing_peering(request.peer_name, dials=True)
         if request.peer_name in self._names_in_progress:
             raise RPCError(f"the peering {quote(request.peer_name)} is being established by another request")
@@ -251,9 +249,10 @@ class PeeringLifecycle:
         now = to_go_time(core.env.clock.wall_ns())
         await self._rows.put(replace(peering, state=PeeringState.DELETING, deleted_at=now))
         self._log.info("deleting a peering", peer=peering.name)
+        await self._wait_for_deletion(peering.name)
 
     async def _wait_for_deletion(self, name: str) -> None:
-        """Give the leader time to remove a deleted peering, so that a client can reuse its name immediately."""
+        """Give the leader time to remove a deleted peering, because clients expect its name to be free at once."""
 
         def is_finished() -> bool:
             peering = self._rows.named(name)

@@ -241,6 +241,7 @@ def test_name_of_a_deleted_peering_is_free_immediately():
         await peer(east, west)
         old = await east.ok("GET /v1/peering/west")
         await east.ok("DELETE /v1/peering/west")
+        assert not await east.ok("GET /v1/peerings")
         await east.ok("POST /v1/peering/token", {"PeerName": "west"})
         assert (await east.ok("GET /v1/peering/west"))["ID"] != old["ID"]
 
