@@ -7,6 +7,7 @@ merged sources. The dataclasses of `config.options` are the schema. Error messag
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -17,7 +18,7 @@ from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
-from pyconsul_agent.wire.go.mapstructure import DecodeResult
+from pyconsul_agent.wire.go.mapstructure import DecodeResult, unwrap_single
 
 # --- keys that are not options of ours -----------------------------------------------------------------------------
 
@@ -83,6 +84,7 @@ NO_EFFECT_KEYS = {
     "primary_gateways",
     "primary_gateways_interval",
     "peering.test_allow_peer_registrations",
+    "connect.test_ca_leaf_root_change_spread",
     "xds",
     "enable_xds_load_balancing",
     "performance.enable_xds_load_balancing",
@@ -134,6 +136,8 @@ SILENTLY_IGNORED_KEYS = {
     "sync_coordinate_rate_target",
     "version",
     "version_prerelease",
+    "version_metadata",
+    "build_date",
     "license_poll_base_time",
     "license_poll_max_time",
     "license_update_base_time",
@@ -325,6 +329,7 @@ def _go_kind(value: object) -> str:
 
 def _type_checker(go_type: str, is_valid: Callable[[Any], bool]) -> Callable[[str, Any, list[str]], Any]:
     def checked(path: str, value: Any, errors: list[str]) -> Any:
+        value = unwrap_single(value)  # as in Consul, a list of one value stands for that value
         if not is_valid(value):
             message = f"'{path}' expected type '{go_type}', got unconvertible type '{_go_kind(value)}'"
             is_scalar = isinstance(value, str | int | float)
@@ -339,9 +344,8 @@ def _go_text(value: object) -> str:
 
 
 def _is_integer(value: Any) -> bool:
-    if isinstance(value, bool):
-        return False
-    return isinstance(value, int) or (isinstance(value, float) and value.is_integer())
+    """Return whether a value can be used as an integer. As in Consul, a fraction is dropped."""
+    return math.isfinite(value) if isinstance(value, float) else _is_number(value)
 
 
 def _is_number(value: Any) -> bool:

@@ -11,9 +11,11 @@ import contextlib
 import ipaddress
 import socket
 import threading
+from functools import lru_cache
 
 from pyconsul_agent.errors import NetError
 
+PARSED_HOSTS_MAX = 256
 LOOKUPS_MAX = 128
 """The maximum number of concurrent lookups per resolver."""
 
@@ -27,8 +29,8 @@ class RealResolver:
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
-        with contextlib.suppress(ValueError):
-            return [str(ipaddress.ip_address(host))]
+        if address := _as_ip_address(host):
+            return [address]
         addresses, problem = await asyncio.shield(self._pending_lookups.get(host) or self._start_lookup(host))
         if problem:
             raise NetError(f"lookup {host}: {problem}")
@@ -59,6 +61,14 @@ class RealResolver:
         return future
 
 
+@lru_cache(maxsize=PARSED_HOSTS_MAX)
+def _as_ip_address(host: str) -> str | None:
+    try:
+        return str(ipaddress.ip_address(host))
+    except ValueError:
+        return None
+
+
 def look_up(host: str) -> tuple[list[str], str]:
     """Resolve `host` and return (addresses with IPv4 first, error text). This call blocks."""
     try:
@@ -67,3 +77,13 @@ def look_up(host: str) -> tuple[list[str], str]:
         is_unknown_host = isinstance(error, socket.gaierror) and error.errno in (socket.EAI_NONAME, socket.EAI_NODATA)
         return [], "no such host" if is_unknown_host else str(getattr(error, "strerror", None) or error)
     return sorted(dict.fromkeys(str(entry[4][0]) for entry in address_infos), key=lambda ip: ":" in ip), ""
+
+
+def resolve_port(text: str) -> str:
+    """Replace a port's name, such as `ssh`, with its number from /etc/services. Other text is returned unchanged."""
+    if not (text.isascii() and text[:1].isalpha()):
+        return text
+    try:
+        return str(socket.getservbyname(text.lower()))
+    except OSError:
+        return text

@@ -25,10 +25,12 @@ from pyconsul_agent.agent.checks.status import (
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.resolver import resolve_port
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.record import Record
-from pyconsul_agent.structs.base import seconds
+from pyconsul_agent.record import Record, replace
+from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
 
@@ -79,6 +81,8 @@ MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]
 
 def create_probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a periodic check."""
+    if check.timeout < 0:  # as in Consul, this selects the default
+        check = replace(check, timeout=Duration(0))
     module = import_module(f"{__package__}.{check_kinds(check)[0].name}")
     return cast(MakeProbe, module.probe)(check, dependencies, output_bytes_max)
 
@@ -112,6 +116,12 @@ async def run_probe(
         if status := result.status if result.at_once else thresholds.count(result.status):
             report(check.check_id, status, result.output)
         await sleep(interval_s)
+
+
+def log_status(log: Log, status: str, **names: str) -> None:
+    """Log that a check has a new status. Its output is left out, because it may hold an application's secrets."""
+    write = log.info if status == PASSING else log.warn
+    write(f"Check is now {status}", **names)
 
 
 class DetachedProbes:
@@ -149,10 +159,11 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
 
 
 def split_address(target: str) -> tuple[str, int]:
-    """Split `host:port` or `[v6]:port`. Raises ValueError with Go's error message."""
+    """Split `host:port` or `[v6]:port`. The port may be a name. Raises ValueError with Go's error message."""
     host, colon, port = target.rpartition(":")
     if not colon:
         raise ValueError(f"address {target}: missing port in address")
+    port = resolve_port(port)
     if not port.isdecimal() or not 0 <= int(port) <= 65535:
         raise ValueError(f"address {port}: invalid port")
     return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)
@@ -163,7 +174,9 @@ async def tls_for_check(
 ) -> tuple[ssl.SSLContext, str]:
     """Return a check's TLS context and expected server name for `host`. `protocol` is the ALPN name, or ""."""
     rules = dependencies.tls.now.checks
-    context = await dependencies.blocking(lambda: rules.context(protocol, verify=not check.tls_skip_verify))
+    context = await rules.cached_context(
+        dependencies.blocking, protocol, verify=not check.tls_skip_verify, is_check=True
+    )
     return context, rules.name(check.tls_server_name, host)
 
 

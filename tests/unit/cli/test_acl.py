@@ -120,7 +120,7 @@ def test_newer_update_flags_keep_other_fields(agent):
         (f"-id {accessor} -append-service-identity b", ["a", "b"]),
         (f"-accessor-id {accessor} -service-identity c", ["c"]),
     ):
-        token = acl(f"token update {flags}")
+        token = json.loads(run(f"acl token update {flags} -format json")[1])
         assert [identity["ServiceName"] for identity in token["ServiceIdentities"]] == services
         assert token["NodeIdentities"] == [{"NodeName": "n", "Datacenter": "dc1"}]
 
@@ -258,3 +258,55 @@ def test_windows_encoded_policy_and_token_files_are_read(agent, encoding):
         assert run("kv put größe 1", token="")[0] == 0
     finally:
         run("acl set-agent-token default ''")
+
+
+@pytest.mark.parametrize(
+    ("request_line", "status"),
+    [
+        ("PUT acl/policy?ns=team", 400),
+        ("GET acl/policy/name/global-management?ns=team", 400),
+        ("GET acl/roles?ns=default", 400),
+        ("GET acl/tokens?authmethod-ns=team", 400),
+        ("DELETE acl/auth-method/absent?ns=team", 400),
+        ("PUT agent/check/pass/absent?ns=team", 400),
+        ("GET discovery-chain/web?ns=team", 400),
+        ("GET acl/roles?ns=", 200),
+        ("GET acl/token/self?ns=team", 200),
+        ("GET catalog/nodes?ns=team", 200),
+        ("GET query?ns=team", 200),
+    ],
+)
+def test_namespace_is_refused_only_for_namespaced_objects(agent, request_line, status):
+    method, path = request_line.split()
+    response = agent.call(method, f"/v1/{path}&token={MANAGEMENT}")
+    assert response.status == status
+    assert (b"Enterprise feature" in response.body) == (status == 400)
+
+
+def test_renaming_a_token_keeps_its_lists_and_says_so(agent):
+    accessor = acl("token create -service-identity web")["AccessorID"]
+    code, out, err = run(f"acl token update -id {accessor} -description renamed")
+    assert code == 0
+    assert "web (Datacenters: all)" in out
+    assert err.startswith("Kept the token's policies")
+
+
+@pytest.mark.parametrize(
+    ("kind", "created", "updated", "removed"),
+    [
+        ("token", "-node-identity n:dc1", "-service-identity b", "node identities: n (Datacenter: dc1)"),
+        ("token", "-service-identity a", "-merge-policies", "service identities: a (Datacenters: all)"),
+        (
+            "role",
+            "-name moved -service-identity a:x",
+            "-service-identity a:y",
+            "service identities: a (Datacenters: x)",
+        ),
+        ("policy", "-name moved -valid-datacenter x", "-valid-datacenter y", "datacenters: x"),
+    ],
+)
+def test_update_names_what_it_removed(agent, kind, created, updated, removed):
+    row = json.loads(run(f"acl {kind} create {created} -format json")[1])
+    code, _, err = run(f"acl {kind} update -id {row.get('ID') or row['AccessorID']} {updated}")
+    assert code == 0
+    assert err.endswith(f"Removed {removed}\n")
