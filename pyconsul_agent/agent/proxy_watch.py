@@ -18,7 +18,11 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.catalog import ExposePath, GatewayService, MeshGatewayConfig, NodeService, Upstream
 from pyconsul_agent.structs.central_config import TRANSPARENT
-from pyconsul_agent.structs.config_entry import IngressGatewayConfigEntry, MeshConfigEntry
+from pyconsul_agent.structs.config_entry import (
+    IngressGatewayConfigEntry,
+    MeshConfigEntry,
+    TerminatingGatewayConfigEntry,
+)
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.config_options import DestinationConfig
 from pyconsul_agent.structs.config_requests import ConfigEntryQuery, ConfigEntryResponse, ServiceConfigRequest
@@ -210,10 +214,11 @@ class ProxyWatch:
                 destinations.append(self._linked_destination(link))
             except ValueError as error:
                 self._problems.append(f"service {link.service.name}: {error}")
-        leaves = [self._leaf(link.service.name) for link in links]
+        names = self._terminated_names(base.service, links)
+        leaves = [self._leaf(name) for name in names]
         self._problems += [
-            f"service {link.service.name}: omitted until the gateway's token has service:write on it"
-            for link, leaf in zip(links, leaves, strict=True)
+            f"service {name}: omitted until the gateway's token has service:write on it"
+            for name, leaf in zip(names, leaves, strict=True)
             if leaf.value is None and leaf.is_denied
         ]
         self._has_served |= any(destinations)
@@ -280,6 +285,14 @@ class ProxyWatch:
             self._problems.append(f"service {name}: {Unsupported.EXTENSION.refusal(extension.name)}")
         addresses = defaults.destination or DestinationConfig()
         return replace(destination, external=ExternalService(link, resolver, instances, addresses))
+
+    def _terminated_names(self, gateway: NodeService, links: list[GatewayService]) -> list[str]:
+        """Return a terminating gateway's services, including those that ACLs have removed from its `links`."""
+        names = [link.service.name for link in links]
+        reply = self._config_entry(kinds.TERMINATING_GATEWAY, gateway.service).value
+        if reply is not None and isinstance(reply.entry, TerminatingGatewayConfigEntry):
+            names += [service.name for service in reply.entry.services or () if service.name != "*"]
+        return list(dict.fromkeys(names))
 
     def _linked_services(self, gateway: NodeService) -> list[GatewayService] | None:
         request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=gateway.service)

@@ -48,7 +48,7 @@ REFUSAL_FINDING_TTL_S = 60.0
 A running Envoy reconnects within 30 s, so a longer silence means that it was stopped.
 """
 NO_STREAM_GRACE_S = 60.0
-"""How long an API gateway without a check may have no stream before this is reported as a finding."""
+"""How long a proxy that looks healthy may have no stream before this is reported as a finding."""
 ENVOY_ERROR_CHARS_MAX = 240
 """The maximum length of Envoy's error in a finding, whose summary also has a length limit."""
 
@@ -80,7 +80,9 @@ class Discovery:
         self._last_refusals: dict[str, tuple[float, str]] = {}
         """The time and reason of the last refusal by proxy ID. Only registered IDs are kept, which bounds it."""
         self._no_stream_since: dict[str, float] = {}
-        """The time since which each registered API gateway without a check has had no stream."""
+        """The time since which each proxy that should have a stream has had none."""
+        self._served_ids: set[str] = set()
+        """The registered proxies that have had a stream."""
 
     def faults(self) -> tuple[ProxyFault, ...]:
         """Return what is wrong with the registered proxies that are connected, recently refused, or missing."""
@@ -100,21 +102,28 @@ class Discovery:
         for stream in self._streams:
             if self.state.service(stream.proxy_id) is not None:
                 faults += stream.faults()
-        return tuple(dict.fromkeys([*faults, *self._missing_gateway_faults(now)]))
+        return tuple(dict.fromkeys([*faults, *self._missing_stream_faults(now)]))
 
-    def _missing_gateway_faults(self, now: float) -> list[ProxyFault]:
-        """Report the API gateways that have no stream, unless they have a check, which shows whether they run."""
-        connected_ids = {stream.proxy_id for stream in self._streams}
+    def _missing_stream_faults(self, now: float) -> list[ProxyFault]:
+        """Report the proxies that have no stream, unless a check or a refusal already shows that."""
+        services = self.state.live_services()
+        self._served_ids &= services.keys()
+        accounted_ids = {stream.proxy_id for stream in self._streams} | (self._served_ids & self._last_refusals.keys())
         self._no_stream_since = {
             proxy: self._no_stream_since.get(proxy, now)
-            for proxy, service in self.state.live_services().items()
-            if service.kind == API_GATEWAY and proxy not in connected_ids and not self.state.checks_of(proxy)
+            for proxy, service in services.items()
+            if proxy not in accounted_ids and self._should_have_stream(service)
         }
         return [
             ProxyFault("proxy-not-served", proxy, "no Envoy has been connected for a minute")
             for proxy, no_stream_since in self._no_stream_since.items()
             if now - no_stream_since >= NO_STREAM_GRACE_S
         ]
+
+    def _should_have_stream(self, service: NodeService) -> bool:
+        if service.id in self._served_ids:  # an Envoy that has lost its agent keeps listening, and passes its checks
+            return all(check.status == "passing" for check in self.state.checks_of(service.id))
+        return service.kind == API_GATEWAY and not self.state.checks_of(service.id)
 
     async def serve(self, headers: Mapping[str, str], receive: Receive, send: Send) -> None:
         """Serve one ADS stream. Raises GRPCError or DecodeError."""
@@ -139,6 +148,8 @@ class Discovery:
             raise
         finally:
             self._streams.remove(stream)
+            if stream.is_authorized:
+                self._served_ids.add(stream.proxy_id)
             self._no_stream_since.pop(stream.proxy_id, None)
 
     async def authorize_proxy(self, proxy_id: str, token: str) -> NodeService | None:

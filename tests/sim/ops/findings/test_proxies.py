@@ -3,6 +3,8 @@
 import asyncio
 import base64
 
+import pytest
+
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, open_subscription, web
@@ -98,13 +100,29 @@ def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
     simulate(scenario)
 
 
-def test_unauthorized_terminating_gateway_service_is_reported_until_unlinked():
+def test_sidecar_that_passes_its_checks_without_a_stream_is_reported():
+    async def scenario(site):
+        api = await site.server(**ON)
+        sidecar = {"Name": SIDECAR, "Kind": "connect-proxy", "Port": 21000, "Proxy": {"DestinationServiceName": "web"}}
+        await api.ok(REGISTER, sidecar | {"Check": {"TTL": "1h", "Status": "passing"}})
+        assert await proxy_findings(api, 80) == {}, "the built-in proxy never opens a stream"
+        async with open_subscription(site, api):
+            assert await proxy_findings(api) == {}
+        assert "no Envoy has been connected" in (await proxy_findings(api, 80))["proxy-not-served"]
+        await api.ok(f"PUT /v1/agent/check/fail/service:{SIDECAR}")
+        assert await proxy_findings(api) == {}
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("access", ["read", "deny"])
+def test_unauthorized_terminating_gateway_service_is_reported_until_unlinked(access):
     async def scenario(site):
         api = await site.server(**ON)
         gateway = {"Name": "egress", "Kind": "terminating-gateway"}
         await api.ok(REGISTER, gateway | {"Port": 8443})
         await api.ok(CONFIG, gateway | {"Services": [{"Name": "db"}, {"Name": "bank"}]})
-        rules = rule("service", "egress", "write") + rule("service", "db", "write") + rule("service", "bank", "read")
+        rules = rule("service", "egress", "write") + rule("service", "db", "write") + rule("service", "bank", access)
         async with open_subscription(site, api, proxy="egress", token=await api.token(rules)):
             summary = (await proxy_findings(api, 120))["proxy-config-incomplete"]
             assert "service bank: " in summary and "service:write" in summary
