@@ -66,8 +66,12 @@ class RecoveryOperation:
                 elif isinstance(result, OlderServer) and result.has_leader:
                     reports[address] = ServerReport(name=address, address=address, has_leader=True)
                 else:
-                    advice = "use `operator recover`" if isinstance(result, OlderServer) else "try again"
-                    raise RecoveryFailed(f"cannot examine {address} ({result}): {advice}, or stop that server")
+                    advice = "use `operator recover`, or stop that server"
+                    if not isinstance(result, OlderServer):
+                        advice = (
+                            "try again. If this persists and no earlier run made it the only voter, stop that server"
+                        )
+                    raise RecoveryFailed(f"cannot examine {address} ({result}): {advice}")
         if all(
             report.name.lower() != self.identity.name.lower() and not report.has_leader for report in reports.values()
         ):
