@@ -375,9 +375,10 @@ class NetError(ConsulError):
 class DeliveryError(ConsulError):
     """A receiver did not accept a notification. The message contains neither its URL nor its response."""
 
-    def __init__(self, message: str, *, status: int = 0, retry_after_s: float = 0.0) -> None:
+    def __init__(self, message: str, *, status: int = 0, retry_after_s: float = 0.0, response: str = "") -> None:
         super().__init__(message)
         self.status = status
+        self.response = response
         self.retry_after_s = retry_after_s
 
 

@@ -510,8 +510,7 @@ class Agent:
         if self._notifications is None and is_wanted and not isinstance(node, ClientNode):
             from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
 
-            client, findings = self._handler_client, self._findings.latest
-            self._notifications = Notifications(options, self._env, self._log, node, client, findings)
+            self._notifications = Notifications(options, self._env, self._log, node, self._handler_client)
         if self._notifications is not None:
             self._notifications.apply_options(options)
 

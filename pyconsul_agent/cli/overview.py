@@ -74,14 +74,14 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
         "Partial": bool(is_partial),
         "CatalogError": catalog_error,
         "Findings": diagnosis.get("Findings") or [],
-        "Problems": [*problems, *unknown_problems] if service else problems,
+        **split_maintenance([*problems, *unknown_problems] if service else problems),
         "Failing": failing_rows,
         **({"Passing": _passing_rows(instances)} if service else {}),
     }
 
 
 def read_problems(api: API) -> list[Row]:
-    """Return the servers' problems. If some are hidden or cannot be read, one of unknown severity says so."""
+    """Return the servers' problems and maintenance. If some cannot be read, a problem of unknown severity says so."""
     try:
         reply = api.json(command_calls.problems()) or {}
     except APIError as error:
@@ -95,7 +95,15 @@ def read_problems(api: API) -> list[Row]:
     if hidden_count := reply.get("Hidden"):
         summary = f"ACLs hide further problems from this token: {hidden_count}."
         problems.append(_unknown_problem(summary, "Use a token that can read all nodes and services."))
-    return problems
+    return [*problems, *(reply.get("Maintenance") or ())]
+
+
+def split_maintenance(rows: Sequence[Row]) -> Document:
+    """Return the JSON fields for the result of `read_problems`. Maintenance is not a problem yet."""
+    fields = {"Problems": [row for row in rows if row["Severity"] != MAINTENANCE]}
+    if maintenance := [row for row in rows if row["Severity"] == MAINTENANCE]:
+        fields["Maintenance"] = maintenance
+    return fields
 
 
 def merge_absences(
@@ -154,7 +162,12 @@ def _passing_rows(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
 
 def is_critical(overview: Row) -> bool:
     """Return whether the overview has a critical instance, problem or finding, or shows no working cluster."""
-    states = [*(row["Status"] for row in overview["Failing"]), *(row["Severity"] for row in overview["Findings"])]
+    # The servers know which critical instances are only starting: their services have no more than a warning.
+    problems = overview["Problems"]
+    mild_services = {row["Name"] for row in problems if (row["Kind"], row["Severity"]) == ("service", WARNING)}
+    mild_services -= {name for row in problems if row["Severity"] == CRITICAL for name in row["Services"]}
+    states = [row["Status"] for row in overview["Failing"] if row["Service"] not in mild_services]
+    states += [finding["Severity"] for finding in overview["Findings"]]
     states += [problem["Severity"] for problem in overview["Problems"] if not problem["HasChecks"]]
     return CRITICAL in states or not overview["Leader"] or bool(overview["CatalogError"])
 

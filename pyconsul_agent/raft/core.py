@@ -442,6 +442,11 @@ class Raft:
         return self._s.role if self._s.pre_vote is None else Role.CANDIDATE
 
     @property
+    def vote_term(self) -> int:
+        """The term of our last vote."""
+        return self._s.vote_term
+
+    @property
     def term(self) -> int:
         """Current term (perhaps not durable yet)."""
         return self._s.term

@@ -8,6 +8,7 @@ the data format: once released, it changes only with a migration. Readers ignore
 from __future__ import annotations
 
 import base64
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.server.history import setting
@@ -16,8 +17,15 @@ from pyconsul_agent.state import system
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.key_expiry import KEYS_AGED_OP
-from pyconsul_agent.structs.notifications import AbsentMachine, Incident, MissingService, RevivedServices
+from pyconsul_agent.structs.notifications import (
+    AbsentMachine,
+    Incident,
+    MaintenanceStarts,
+    MissingService,
+    RevivedServices,
+)
 from pyconsul_agent.structs.peering import PendingTermination, TokenExpiry
+from pyconsul_agent.wire import monitoring
 from pyconsul_agent.wire.go import gojson, gojson_reader
 
 if TYPE_CHECKING:  # the codecs import these modules at their first use, because many servers never need them
@@ -33,6 +41,7 @@ KEPT_PREFIX_BYTES_MAX = 1024
 LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
+TWO_OBJECTS_TEXT = "JSON, with newer fields in a second object"
 RESTORE_REPLACES_TEXT = "replaced by the snapshot's"
 RESTORE_WRITES_BACK_TEXT = (
     "the leader writes the current rows back. The snapshot's other rows stay only if it is from another cluster"
@@ -73,7 +82,7 @@ def _enrollment_codec(struct_name: str) -> Codec[Any]:
 
         return decode_row(getattr(enrollment, struct_name), text)
 
-    return Codec("JSON, with newer fields in a second object", encode, decode)
+    return Codec(TWO_OBJECTS_TEXT, encode, decode)
 
 
 def _encode_termination(termination: PendingTermination) -> str:
@@ -150,7 +159,7 @@ KEPT_VALUES = MetadataTable(
 )
 INCIDENTS = MetadataTable(
     "pyconsul-notifications/",
-    go_json_codec(Incident),
+    Codec(TWO_OBJECTS_TEXT, monitoring.encode_incident, partial(monitoring.decode_row, Incident)),
     id_name="RECEIVER/ID",
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
@@ -159,7 +168,7 @@ INCIDENTS = MetadataTable(
 )
 MISSING_SERVICES = MetadataTable(
     "pyconsul-expected/service/",
-    go_json_codec(MissingService),
+    Codec(TWO_OBJECTS_TEXT, monitoring.encode_missing_service, partial(monitoring.decode_row, MissingService)),
     id_name="NAME",
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
@@ -170,16 +179,24 @@ ABSENT_MACHINES = MetadataTable(
     "pyconsul-expected/machine/",
     go_json_codec(AbsentMachine),
     id_name="NAME",
-    content="How an enrolled machine left the catalog, and its services",
+    content="How an enrolled or drained machine left the catalog, and its services",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",
     on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )
-SERVER_COUNT = MetadataTable(
+SERVER_COUNT: MetadataTable[int] = MetadataTable(
     "pyconsul-expected/servers",
-    TEXT_CODEC,
+    Codec("a number", str, int),
     content="The number of enrolled servers when there were last three or more",
     bound="one row",
+    on_restore=RESTORE_WRITES_BACK_TEXT,
+    is_optional=True,
+)
+MAINTENANCE_STARTS = MetadataTable(
+    "pyconsul-expected/maintenance",
+    go_json_codec(MaintenanceStarts),
+    content="Since when machines have been away for maintenance, and services have been completely drained",
+    bound=f"one row with {LOSSES_MAX:,} times",
     on_restore=RESTORE_WRITES_BACK_TEXT,
     is_optional=True,
 )

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Mapping
 
 from pyconsul_agent.record import Record, field, replace
-from pyconsul_agent.structs.base import GoStruct, wire
+from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.requests import WriteRequest
 
@@ -16,19 +16,6 @@ SERVICE, NODE, FINDING, CLUSTER = "service", "node", "finding", "cluster"
 FIRING, RESOLVED, TEST = "firing", "resolved", "test"
 LOST_WHILE_FAILING, LOST_WITH_MACHINE, CRASH_LOOP = "failing", "machine", "crash-loop"
 SERVICES_LISTED_MAX = 100
-MACHINE_FINDINGS = (
-    "agent-failed",
-    "client-not-returned",
-    "no-leader",
-    "server-missing",
-    "server-silent",
-    "servers-unreachable",
-)
-"""The findings that mean that their node cannot take part in the cluster."""
-NETWORK_FINDINGS = ("agent-silent", "link-broken", "packet-loss")
-"""The findings that one network fault causes on both sides, so that their node may be healthy."""
-
-ProblemKey = tuple[str, str, str]
 
 
 def settings_digest(*values: object) -> str:
@@ -49,6 +36,8 @@ class Receiver(Record, kw_only=True):
     """The minimum severity that is sent to this receiver."""
     services: tuple[str, ...] = ()
     """If set, the receiver is notified only about these services and about failed nodes that run one of them."""
+    twin: int = 0
+    """The number of earlier receivers that have the same name, URL, format and filters."""
 
     @property
     def url_id(self) -> str:
@@ -57,8 +46,9 @@ class Receiver(Record, kw_only=True):
 
     @property
     def settings_id(self) -> str:
-        """A digest of the URL, the format and the filters."""
-        return settings_digest(self.url, self.format, self.severity, sorted(self.services))
+        """A digest of the URL, the format, the filters and `twin`. Together with `name`, it is unique."""
+        digest = settings_digest(self.url, self.format, self.severity, sorted(self.services))
+        return settings_digest(digest, self.twin) if self.twin else digest
 
 
 class Problem(GoStruct):
@@ -81,15 +71,6 @@ class Problem(GoStruct):
     has_checks: bool = wire("HasChecks", default=False)
     """Whether failing checks in the catalog show this problem."""
 
-    @property
-    def key(self) -> ProblemKey:
-        """The identity of the problem, which stays the same while its cause lasts."""
-        if self.kind == FINDING and self.name in MACHINE_FINDINGS and self.node:
-            return NODE, self.node, ""
-        if self.kind == FINDING and self.name in NETWORK_FINDINGS:
-            return FINDING, "network", ""
-        return self.kind, self.name, self.node
-
 
 class Incident(GoStruct):
     """A problem that must be reported to one receiver.
@@ -105,10 +86,12 @@ class Incident(GoStruct):
     resolved_at: str = wire("ResolvedAt", default="")
     resolution: str = wire("Resolution", default="")
     updates: int = wire("Updates", default=0)
-    """How often a service has lost its last healthy instance since the incident opened."""
+    """How often the incident has gained a condition since it opened."""
     delivered_updates: int = wire("DeliveredUpdates", default=0)
     receiver_name: str = wire("ReceiverName", default="")
     url_id: str = wire("URLID", default="")
+    reported: Mapping[str, str] | None = newer_field("Reported", default=None)
+    """The severity of each reported condition, by its key. None in the incidents of earlier releases."""
 
     def owned_by(self, receiver: Receiver) -> Incident:
         """Return the incident with its receiver's current identity."""
@@ -137,13 +120,15 @@ class MissingService(GoStruct):
     node: str = wire("Node", default="")
     instance: str = wire("Instance", default="")
     output: str = wire("Output", default="")
-    """The output of the instance's critical check, if it had one."""
+    """The output of the check that failed, or empty if none did."""
     was_enrolled: bool = wire("WasEnrolled", default=False)
     """Whether the node was an enrolled machine. If so, retiring it ends the problem."""
+    removed_at_s: int = wire("RemovedAt", default=0)
+    """The Unix time of the loss. 0.5.0 does not store it."""
 
 
 class AbsentMachine(GoStruct):
-    """An enrolled machine that was removed from the catalog in the commit `index`."""
+    """An enrolled or drained machine that was removed from the catalog in the commit `index`."""
 
     name: str = wire("Name", default="")
     index: int = wire("Index", default=0)
@@ -161,11 +146,19 @@ class RevivedServices(GoStruct):
     """In lowercase."""
 
 
+class MaintenanceStarts(GoStruct):
+    """The Unix time at which each condition of maintenance began, by its key."""
+
+    starts: Mapping[str, int] | None = wire("Starts", default=None)
+
+
 class ProblemList(GoStruct):
     """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
 
     problems: tuple[Problem, ...] = wire("Problems", default=())
     hidden: int = wire("Hidden", default=0)
+    maintenance: tuple[Problem, ...] = newer_field("Maintenance", default=())
+    """The machines and services that maintenance still excuses."""
 
 
 class DismissRequest(WriteRequest):
@@ -186,6 +179,8 @@ class ReceiverResult(GoStruct):
 
     receiver: str = wire("Receiver", default="")
     error: str = wire("Error", default="")
+    response: str = newer_field("Response", default="")
+    """The start of the response's body. Some receivers refuse a message there, although the status is 200."""
 
 
 class NotificationTest(GoStruct):

@@ -23,6 +23,8 @@ class ReportedFault(GoStruct):
     node: str = wire("Node", default="")
     summary: str = wire("Summary", default="")
     age_s: int = wire("Age", default=0)
+    causes: tuple[str, ...] = newer_field("Causes", default=())
+    """The members at the other end of a broken link."""
 
 
 class LeaderPosition(GoStruct):
@@ -154,6 +156,8 @@ class ServerObservations(Record, kw_only=True):
     judged: tuple[EvaluatedServer, ...] = ()
     """The leader's view of the servers. Empty unless this server is the leader and has polled them."""
     expected_servers: int = 0
+    replaced_servers: frozenset[str] = frozenset()
+    """The servers that have left, and whose places others have taken."""
     enrolled_servers: tuple[str, ...] = ()
     failure_tolerance: int | None = None
     """Autopilot's failure tolerance, if this server is the leader."""
@@ -179,6 +183,9 @@ class ServerObservations(Record, kw_only=True):
     snapshot_repair_error: str | None = None
     """Why this server cannot replace its missing Raft snapshot."""
     journal_fails: bool = False
+    dead_tasks: tuple[str, ...] = ()
+    """The monitoring tasks that have ended with an error."""
+    unreadable_rows: tuple[str, ...] = ()
     quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False
     connect_ca_error: str = ""
@@ -247,6 +254,8 @@ class Observations(Record, kw_only=True):
     disk_slow_s: float = 0.0
     disk_error: str = ""
     """Why the last test write failed."""
+    missing_python: str = ""
+    """The path of the agent's interpreter, if it was removed after the start."""
     unused_raft: str = ""
     """The path of a leftover server Raft directory in a client agent's data directory."""
     damaged_logs: tuple[str, ...] = ()

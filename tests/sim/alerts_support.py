@@ -32,15 +32,25 @@ class Office:
 
     async def serve(self, reader, writer):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        response = "404 Not Found" if "/revoked" in head else self.response
         if head.startswith("GET"):
+            response = "200 OK"
             self.heartbeats.append(self.now())
         else:
             body = await reader.readexactly(int(head.lower().partition("content-length: ")[2].split()[0]))
             self.heads.append((self.now(), head))
-            if self.response == "200 OK" and (message := json.loads(body)) not in self.messages:
+            if response == "200 OK" and (message := json.loads(body)) not in self.messages:
                 self.messages.append(message)
-        writer.write(f"HTTP/1.1 {self.response}\r\nContent-Length: 0\r\n\r\n".encode())
+        writer.write(f"HTTP/1.1 {response}\r\nContent-Length: 0\r\n\r\n".encode())
         writer.close()
+
+    async def start_alone(self, receivers):
+        """Start only one server, which is much cheaper."""
+        heartbeat = {"url": f"http://{RECEIVER_IP}/ping", "interval": f"{HEARTBEAT_INTERVAL_S}s"}
+        self.n1 = await self.site.found(heartbeat=heartbeat, notifications=[{"url": URL, **each} for each in receivers])
+        await self.site.serving(self.n1)
+        self.token = self.site.admin
+        await asyncio.sleep(5)
 
     async def start(self, receiver):
         site = self.site
@@ -87,11 +97,19 @@ class Office:
 
 def in_office(scenario, seed=1, **receiver):
     """Run `scenario(Office)` in virtual time, with these settings for the receiver."""
+    _simulate(scenario, seed, lambda office: office.start(receiver))
 
+
+def on_one_server(scenario, *receivers):
+    """Like `in_office`, but with only the server `n1`, and with any number of receivers."""
+    _simulate(scenario, 1, lambda office: office.start_alone(receivers))
+
+
+def _simulate(scenario, seed, start):
     async def whole(site):
         office = Office(site)
         listener = await serve_streams(site.world.network.host(RECEIVER_IP), office.serve, RECEIVER_IP, 80)
-        await office.start(receiver)
+        await start(office)
         try:
             await scenario(office)
         finally:

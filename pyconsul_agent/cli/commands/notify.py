@@ -35,6 +35,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         for result in results:
             outcome = f"failed: {result['Error']}" if result["Error"] else "delivered"
             context.print_line(printable(f"{result['Receiver']}: {outcome}"))
+            if response := result.get("Response"):
+                context.print_line(printable(f"    response: {response}"))
     if results:
         _warn_of_unreported_problems(context, api)
     return int(not results or any(result["Error"] for result in results))
@@ -54,12 +56,22 @@ def _warn_of_unreported_problems(context: Context, api: API) -> None:
 
 
 def dismiss(context: Context, arguments: Sequence[str]) -> int:
-    """Tell the servers that a missing service, or the lost servers, will not return."""
-    check_max_arguments(arguments, 1)
-    service = arguments[0] if arguments else ""
-    if bool(service) == context.on("servers"):
+    """Tell the servers that missing services, or the lost servers, will not return. One failure skips no other."""
+    if bool(arguments) == context.on("servers") or not all(arguments):
         raise Failure("Specify either the name of a service or -servers")
     api = admin_client(context)
+    failures = []
+    for service in dict.fromkeys(arguments or [""]):
+        try:
+            _dismiss_one(context, api, service)
+        except Failure as failure:
+            failures.append(str(failure))
+    if failures:
+        raise Failure("\n".join(dict.fromkeys(failures)))
+    return 0
+
+
+def _dismiss_one(context: Context, api: API, service: str) -> None:
     with fail_on_api_error(
         api, "service:write on the service" if service else "operator:write", "Error dismissing the problem"
     ):
@@ -67,7 +79,6 @@ def dismiss(context: Context, arguments: Sequence[str]) -> int:
     context.print_line(
         printable(f"The service {service} is no longer expected" if service else "One server is now expected")
     )
-    return 0
 
 
 def _send_request(api: API, request: Call[Any]) -> Any:
@@ -81,8 +92,8 @@ def _send_request(api: API, request: Call[Any]) -> Any:
 
 
 DISMISS = Command(
-    "consul notify dismiss [options] [SERVICE]",
-    "Stops reporting a missing service that is not meant to return. It is reported again if it fails again.",
+    "consul notify dismiss [options] [SERVICE...]",
+    "Stops reporting missing services that are not meant to return. Each is reported again if it fails again.",
     dismiss,
     (
         ADMIN_DATA_DIR_FLAG,
@@ -93,7 +104,8 @@ DISMISS = Command(
 )
 TEST = Command(
     "consul notify test [options]",
-    "Makes the leader send a test message to each receiver in its `notifications`.",
+    "Makes the leader send a test message to each receiver in its `notifications`, and call its `heartbeat`. "
+    "Read the responses: some services refuse a message with status 200.",
     run,
     (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG),
     shared_flags=(CONNECTION,),

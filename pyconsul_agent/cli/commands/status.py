@@ -104,6 +104,9 @@ def _overview_lines(summary: Row) -> Iterator[str]:
     if problems:
         yield "\nProblems:"
         yield from (f"  {line}" for problem in problems for line in problem_lines(problem))
+    if away := [row for row in summary.get("Maintenance", ()) if not row["HasChecks"]]:
+        yield "\nAway:"
+        yield from (f"  {line}" for row in away for line in problem_lines(row))
     if summary.get("Passing"):
         yield "\n" + columnize([("Status", "ID", "Node", "Address"), *map(_passing_row, summary["Passing"])])
     if summary["Failing"]:
@@ -140,7 +143,7 @@ STATUS = Command(
     "consul status [options] [SERVICE]",
     "Shows the leader, the findings, missing services and machines, and each failing instance with its node, reason "
     "and start time. With SERVICE, it lists all instances of that service. The exit code is 1 if anything is critical. "
-    "An instance in maintenance is listed, but does not count as critical.",
+    "An instance that is in maintenance, or is starting next to a healthy one, is listed but does not count.",
     run,
     (
         ADMIN_DATA_DIR_FLAG,

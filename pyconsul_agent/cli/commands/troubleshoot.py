@@ -29,7 +29,14 @@ from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.overview import Row, merge_absences, problem_lines, read_problems
+from pyconsul_agent.cli.overview import (
+    MAINTENANCE,
+    Row,
+    merge_absences,
+    problem_lines,
+    read_problems,
+    split_maintenance,
+)
 from pyconsul_agent.cli.recovery_token import DATA_DIR_FLAG, candidate_clients
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.hostport import split
@@ -417,7 +424,8 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     for problem in problems:
         for line in problem_lines(problem):
             context.print_error(line)
-    if not (outcome.faults or outcome.findings or outcome.problems):
+    has_problem = any((row["Kind"], row["Severity"]) != ("service", MAINTENANCE) for row in outcome.problems)
+    if not (outcome.faults or outcome.findings or has_problem):
         context.print_line("all is well")
     return int(outcome.is_broken)
 
@@ -437,7 +445,7 @@ def _print_json(context: Context, outcome: Outcome) -> int:
         "Releases": releases,
         "Findings": findings,
     }
-    context.print_line(json.dumps({**document, "Problems": outcome.problems}, indent=4))
+    context.print_line(json.dumps({**document, **split_maintenance(outcome.problems)}, indent=4))
     return int(outcome.is_broken)
 
 

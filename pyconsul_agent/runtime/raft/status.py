@@ -98,6 +98,11 @@ class RaftStatus:
         return self.running and self._raft.is_transferring
 
     @property
+    def vote_term(self) -> int:
+        """The term of this server's last vote."""
+        return self._raft.vote_term
+
+    @property
     def term(self) -> int:
         """Current term."""
         return self._raft.term

@@ -218,3 +218,25 @@ def test_status_shows_first_failure_output_until_dismissed(agent):
     assert run(agent, "notify", "dismiss", "db") == (0, "The service db is no longer expected\n", "")
     assert failing_checks(agent) == (0, [])
     assert "not reported as missing" in run(agent, "notify", "dismiss", "db")[2]
+
+
+def test_dismissal_of_several_services_continues_after_an_unknown_name(agent):
+    node = {"Node": "external", "Address": "192.0.2.1"}
+    for name in ("report", "import"):
+        check = {"Name": name, "ServiceID": name, "Status": "critical"}
+        put(agent, "catalog/register", {**node, "Service": {"Service": name}, "Check": check})
+    put(agent, "catalog/deregister", node)
+    code, out, err = run(agent, "notify", "dismiss", "report", "typo", "import")
+    assert (code, out.count("is no longer expected"), '"typo" is not reported' in err) == (1, 2, True)
+    assert failing_checks(agent) == (0, [])
+
+
+def test_status_lists_a_starting_instance_and_fails_only_without_a_healthy_one(agent):
+    put(agent, "agent/service/register", {"Name": "api", "ID": "old"})
+    put(agent, "agent/service/register", {"Name": "api", "ID": "new", "Check": {"TTL": "1h"}})
+    code, [row] = failing_checks(agent, "api")
+    assert (code, row[:2]) == (0, ("critical", "new"))
+    put(agent, "agent/service/deregister/old")
+    assert failing_checks(agent, "api")[0] == 1
+    put(agent, "agent/service/deregister/new")
+    assert failing_checks(agent) == (0, [])

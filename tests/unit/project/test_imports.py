@@ -207,9 +207,9 @@ FOLDERS: dict[str, set[str]] = {
     "ops.cluster.enrollment.server": CLUSTER_OPS,
     "ops.cluster.recovery": CLUSTER_OPS,
     "ops.monitoring": set(),
-    "ops.monitoring.findings": {"ops.monitoring.problems"},
-    "ops.monitoring.notifications": {"ops.monitoring.findings", "ops.monitoring.problems"},
-    "ops.monitoring.problems": {"ops.monitoring.findings", "ops.monitoring.notifications"},
+    "ops.monitoring.findings": {"ops.monitoring", "ops.monitoring.problems"},
+    "ops.monitoring.notifications": {"ops.monitoring", "ops.monitoring.problems"},
+    "ops.monitoring.problems": {"ops.monitoring", "ops.monitoring.findings"},
     "query.bexpr": set(),
     "runtime.gossip": {"runtime"},
     "runtime.raft": {"runtime", "runtime.rpc"},
@@ -232,7 +232,7 @@ SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {
     "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
-    "ops.monitoring.findings.kinds", "ops.monitoring.findings.ledger", "ops.monitoring.findings.rules",
+    "ops.monitoring.kinds", "ops.monitoring.findings.ledger", "ops.monitoring.findings.rules",
     "agent.outgoing.response_parser", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
     "server.peering.findings", "server.peering.instances", "server.peering.stream",
     "interfaces.dns.finish", "interfaces.dns.plan", "interfaces.dns.resolve",

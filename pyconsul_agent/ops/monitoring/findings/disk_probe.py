@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
+import sys
 
 from pyconsul_agent.config.options import PRE_RESTORE_DIR_PREFIX, Options
 from pyconsul_agent.env.base import Env
@@ -27,6 +28,7 @@ class Inspection(Record):
     """The result of inspecting the data directory. The fields are those of `Observations`."""
 
     space: tuple[int, int] | None = None
+    missing_python: str = ""
     unused_raft: str = ""
     set_aside: tuple[str, ...] = ()
     damaged_logs: tuple[str, ...] = ()
@@ -52,6 +54,7 @@ class DiskProbe:
         self._write_error = ""
         self._inspect_error = "timed out waiting for the disk"
         self._inspection = Inspection()
+        self._had_python = env.files.exists(sys.executable)
 
     async def observe(self, observations: Observations) -> Observations:
         """Return the observations in `observations` with the disk's state added. Waits at most `WAIT_TIMEOUT_S`."""
@@ -68,6 +71,7 @@ class DiskProbe:
             disk_stalled_s=max(self._inspect_stopwatch.stalled_s(now), self._write_stopwatch.stalled_s(now)),
             disk_slow_s=max(self._inspect_stopwatch.slow_s(now), self._write_stopwatch.slow_s(now)),
             disk_error=self._write_error,
+            missing_python=self._inspection.missing_python,
             unused_raft=self._inspection.unused_raft,
             set_aside=self._inspection.set_aside,
             damaged_logs=self._inspection.damaged_logs,
@@ -96,6 +100,7 @@ class DiskProbe:
         has_raft = files.is_dir(raft)
         return Inspection(
             space=files.space(options.data_dir),
+            missing_python=sys.executable if self._had_python and not files.exists(sys.executable) else "",
             unused_raft=raft if has_raft and not options.server else "",
             set_aside=self._paths_in(options.data_dir, PRE_RESTORE_DIR_PREFIX) if options.enrolled else (),
             damaged_logs=self._paths_in(raft, DAMAGED_PREFIX) if has_raft and options.server else (),

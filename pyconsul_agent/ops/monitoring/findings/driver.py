@@ -26,10 +26,10 @@ from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspector
 from pyconsul_agent.ops.monitoring.findings.disk_probe import DiskProbe
-from pyconsul_agent.ops.monitoring.findings.kinds import KINDS
 from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
 from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
 from pyconsul_agent.ops.monitoring.findings.revert_detector import RevertDetector
+from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.reports import ReceivedReport
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -152,6 +152,12 @@ class Findings:
 
     async def run(self) -> None:
         """Run the checks until cancelled."""
+        if isinstance(self._node, ClientNode):
+            await self._poll_regularly()
+        else:
+            await self._node.monitoring.watchdog.run("findings", self._poll_regularly)
+
+    async def _poll_regularly(self) -> None:
         try:
             while True:
                 seen_version = self._sources.connectivity_changed.version
@@ -189,10 +195,6 @@ class Findings:
                 await self._poll(is_requested=True)
                 self._reused_until = clock() + RESULT_REUSE_S * self._interval_scale
         return self._tracker.visible(may_read)
-
-    def latest(self) -> tuple[Finding, ...]:
-        """Return the findings of the last check, unfiltered."""
-        return self._tracker.findings
 
     def note_node_write(self, secret: str, is_allowed: bool) -> None:
         """Record whether the servers accepted or denied a write of this node with `secret`."""
@@ -249,6 +251,8 @@ class Findings:
         if not options.server:
             observations = self._with_lost_index(observations)
         self._tracker.evaluate(observations, clock.monotonic())
+        if not isinstance(node, ClientNode):
+            node.monitoring.set_findings(self._tracker.conditions)
         self._publish_report(observations)
         self._update_gauges()
         if observations.backups.age_s is not None:

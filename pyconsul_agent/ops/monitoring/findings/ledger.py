@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from pyconsul_agent.ops.monitoring.findings.fault import Fault
-from pyconsul_agent.ops.monitoring.findings.kinds import ENROLLED_ACTIONS, KINDS, UNKNOWN_KIND
+from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.findings.rules import faults_of_peers, own_faults
+from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding
@@ -17,27 +17,20 @@ from pyconsul_agent.wire.go.gotime import format_time
 TEXT_MAX = 400
 """The maximum length of a text in characters, since some texts come from peers."""
 AGE_S_MAX = 10 * 365 * 86_400
-SETTLING_KINDS = ("no-leader", "not-observed", "servers-unreachable", "join-failed")
 SETTLING_S = 20
-"""The longest time that the `SETTLING_KINDS` findings normally last. They appear at every startup or election."""
-CUT_OFF_KINDS = ("no-leader", "servers-unreachable", "certificate-refused", "join-failed", "gossip-key-wrong")
-"""The kinds that an agent reports while it cannot reach a leader."""
-SILENCE_SYMPTOM_KINDS = ("agent-silent", "link-broken")
-"""The kinds that are redundant when the same node has `server-silent`."""
+"""The longest time that a transient finding normally lasts."""
 SILENCE_WARNING_S = 60.0
 """How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
-KIND_ORDER = {kind: position for position, kind in enumerate(KINDS)}
-
-FaultKey = tuple[str, str, str]
 
 
 class FindingTracker:
-    """Tracks findings across observations. `findings` and `reported_faults` come from the last `evaluate`."""
+    """Tracks findings across observations. Its public attributes come from the last `evaluate`."""
 
     def __init__(self) -> None:
-        self._own_faults_since: dict[FaultKey, float] = {}
-        self._shown_since: dict[FaultKey, float] = {}
+        self._own_faults_since: dict[str, float] = {}
+        self._shown_since: dict[str, float] = {}
         self._observations = Observations(node="")
+        self.conditions: tuple[Condition, ...] = ()
         self.findings: tuple[Finding, ...] = ()
         self.reported_faults: tuple[ReportedFault, ...] = ()
         """The faults to report to other agents, most severe first."""
@@ -46,28 +39,29 @@ class FindingTracker:
         """Evaluate one set of observations. `now` is monotonic time."""
         self._observations, faults = observations, own_faults(observations)
         self._own_faults_since = start_times = _update_start_times(self._own_faults_since, faults, now)
-        aged_faults = [replace(fault, age_s=now - start_times[_key(fault)]) for fault in faults]
-        local_faults = sorted((fault for fault in aged_faults if fault.age_s >= KINDS[fault.kind].hold_s), key=_rank)
+        aged_faults = [replace(fault, age_s=now - start_times[fault.key]) for fault in faults]
+        local_faults = sorted((fault for fault in aged_faults if fault.age_s >= fault.row.hold_s), key=_rank)
         self.reported_faults = _shareable_faults(local_faults, observations)
         all_faults = _merge_faults(local_faults, observations)
         self._shown_since = start_times = _update_start_times(self._shown_since, all_faults, now)
         all_faults = sorted(
-            (_escalate_if_long_silent(fault, now - start_times[_key(fault)]) for fault in all_faults), key=_rank
+            (_escalate_if_long_silent(fault, now - start_times[fault.key]) for fault in all_faults), key=_rank
         )
         if _is_isolated(observations):
             # Every server looks silent to an agent that is cut off, so that comes last among the critical findings.
             all_faults.sort(key=lambda fault: (SEVERITIES.index(fault.severity), fault.kind == "server-silent"))
-        self.findings = tuple(_to_finding(fault, observations, now - start_times[_key(fault)]) for fault in all_faults)
+        self.conditions = tuple(_presentable(fault, observations, now - start_times[fault.key]) for fault in all_faults)
+        self.findings = tuple(_to_finding(condition, observations) for condition in self.conditions)
 
     @property
     def is_settling(self) -> bool:
         """Whether a fault that is reported to other agents is likely to clear within seconds."""
-        return any(fault.kind in SETTLING_KINDS and fault.age_s < SETTLING_S for fault in self.reported_faults)
+        return any(KINDS[fault.kind].is_transient and fault.age_s < SETTLING_S for fault in self.reported_faults)
 
     @property
     def is_cut_off(self) -> bool:
         """Whether this agent reports to other agents that it cannot reach a leader."""
-        return any(fault.kind in CUT_OFF_KINDS and fault.severity == CRITICAL for fault in self.reported_faults)
+        return any(KINDS[fault.kind].is_cut_off and fault.severity == CRITICAL for fault in self.reported_faults)
 
     def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
         """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.
@@ -81,37 +75,41 @@ class FindingTracker:
         if len(visible_findings) == len(self.findings) and all(may_read(peer.name) for peer in observations.peers):
             return visible_findings
         return *visible_findings, _to_finding(
-            Fault("nodes-hidden", UNKNOWN, "", "The token does not have permission to read all nodes."), observations
+            Condition("nodes-hidden", "", "The token does not have permission to read all nodes."), observations
         )
 
 
-def _key(fault: Fault) -> FaultKey:
-    return fault.kind, fault.node, fault.subject
+def _rank(fault: Condition) -> tuple[int, int, str]:
+    return fault.rank
 
 
-def _rank(fault: Fault) -> tuple[int, int, str]:
-    return SEVERITIES.index(fault.severity), KIND_ORDER.get(fault.kind, len(KIND_ORDER)), fault.node
+def _escalate_if_long_silent(fault: Condition, age_s: float) -> Condition:
+    return replace(fault, level=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNING_S else fault
 
 
-def _escalate_if_long_silent(fault: Fault, age_s: float) -> Fault:
-    return replace(fault, severity=WARNING) if fault.kind == "agent-silent" and age_s >= SILENCE_WARNING_S else fault
+def _update_start_times(start_times: dict[str, float], faults: Iterable[Condition], now: float) -> dict[str, float]:
+    return {fault.key: start_times.get(fault.key, now - fault.age_s) for fault in faults}
 
 
-def _update_start_times(
-    start_times: dict[FaultKey, float], faults: Iterable[Fault], now: float
-) -> dict[FaultKey, float]:
-    return {_key(fault): start_times.get(_key(fault), now - fault.age_s) for fault in faults}
-
-
-def _to_finding(fault: Fault, observations: Observations, age_s: float = 0.0) -> Finding:
-    action = KINDS.get(fault.kind, UNKNOWN_KIND).action
-    return Finding(
+def _presentable(fault: Condition, observations: Observations, age_s: float) -> Condition:
+    return replace(
+        fault,
         kind=_printable_line(fault.kind),
-        severity=fault.severity,
         node=_printable_line(fault.node),
         summary=_printable_line(fault.summary),
-        since=format_time(GoTime(int(max(observations.wall_s - age_s, 0)))),
-        action=ENROLLED_ACTIONS.get(fault.kind, action) if observations.is_enrolled else action,
+        age_s=age_s,
+        is_enrolled=observations.is_enrolled,
+    )
+
+
+def _to_finding(condition: Condition, observations: Observations) -> Finding:
+    return Finding(
+        kind=condition.kind,
+        severity=condition.severity,
+        node=condition.node,
+        summary=condition.summary,
+        since=format_time(GoTime(int(max(observations.wall_s - condition.age_s, 0)))),
+        action=condition.action,
     )
 
 
@@ -121,45 +119,50 @@ def _printable_line(text: str) -> str:
     return line if len(line) <= TEXT_MAX else f"{line[: TEXT_MAX - 3]}..."
 
 
-def _shareable_faults(local_faults: Sequence[Fault], observations: Observations) -> tuple[ReportedFault, ...]:
+def _shareable_faults(local_faults: Sequence[Condition], observations: Observations) -> tuple[ReportedFault, ...]:
     """Return the faults to share with other agents. Gossip has no ACLs, so they may name only its members."""
     faults_by_key: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in local_faults:
-        public_summary = KINDS[fault.kind].public
+        public_summary = fault.row.public
         node, summary = (
             "" if public_summary and fault.node != observations.node else fault.node,
             _printable_line(public_summary or fault.summary),
         )
         reported_fault = ReportedFault(
-            kind=fault.kind, severity=fault.severity, node=node, summary=summary, age_s=int(fault.age_s)
+            kind=fault.kind,
+            severity=fault.severity,
+            node=node,
+            summary=summary,
+            age_s=int(fault.age_s),
+            causes=fault.causes,
         )
         faults_by_key.setdefault((fault.kind, node, summary), reported_fault)
     return tuple(faults_by_key.values())
 
 
-def _merge_faults(local_faults: Sequence[Fault], observations: Observations) -> list[Fault]:
+def _merge_faults(local_faults: Sequence[Condition], observations: Observations) -> list[Condition]:
     """Merge faults, using the best source for each kind and node: this agent, the leader, other agents, gossip."""
     reports = sorted((peer.report for peer in observations.peers if peer.report), key=lambda report: not report.leads)
     all_faults = list(local_faults)
     seen_keys = {(fault.kind, fault.node) for fault in local_faults} | {
-        (fault.kind, "") for fault in local_faults if KINDS[fault.kind].public
+        (fault.kind, "") for fault in local_faults if fault.row.public
     }
     for source in (*(list(_reported_faults(report)) for report in reports), faults_of_peers(observations)):
         new_faults = [fault for fault in source if (fault.kind, fault.node) not in seen_keys]
         all_faults += new_faults
         seen_keys.update((fault.kind, fault.node) for fault in new_faults)
-    all_faults = [
-        fault
-        for fault in all_faults
-        if fault.kind not in SILENCE_SYMPTOM_KINDS or ("server-silent", fault.node) not in seen_keys
-    ]
-    # A server from another cluster is already running, so advice to start it would be misleading.
-    all_faults = [
-        fault for fault in all_faults if fault.kind != "server-silent" or ("foreign-log", fault.node) not in seen_keys
-    ]
+    all_faults = _without_replaced(all_faults)
     if ("no-leader", observations.node) in seen_keys and _all_report_no_leader(observations):
         return _merge_no_leader_faults(all_faults, observations)
     return all_faults
+
+
+def _without_replaced(faults: Sequence[Condition]) -> list[Condition]:
+    replaced = {(kind, fault.node) for fault in faults for kind in fault.row.replaces}
+    replaced_everywhere = {kind for fault in faults if fault.row.affects_all_nodes for kind in fault.row.replaces}
+    return [
+        fault for fault in faults if (fault.kind, fault.node) not in replaced and fault.kind not in replaced_everywhere
+    ]
 
 
 def _is_isolated(observations: Observations) -> bool:
@@ -183,23 +186,24 @@ def _all_report_no_leader(observations: Observations) -> bool:
     )
 
 
-def _reported_faults(report: Report) -> Iterator[Fault]:
+def _reported_faults(report: Report) -> Iterator[Condition]:
     for position, fault in enumerate(report.faults):
         severity = fault.severity if fault.severity in SEVERITIES else UNKNOWN
         duplicate_count = sum(
             (other.kind, other.node) == (fault.kind, fault.node) for other in report.faults[:position]
         )
-        yield Fault(
+        yield Condition(
             fault.kind,
-            severity,
             fault.node,
             fault.summary,
             str(duplicate_count or ""),
-            min(max(fault.age_s, 0), AGE_S_MAX),
+            level=severity,
+            age_s=min(max(fault.age_s, 0), AGE_S_MAX),
+            causes=fault.causes,
         )
 
 
-def _merge_no_leader_faults(faults: Sequence[Fault], observations: Observations) -> list[Fault]:
+def _merge_no_leader_faults(faults: Sequence[Condition], observations: Observations) -> list[Condition]:
     """Collapse all `no-leader` faults into one for the cluster, preferring a server's wording."""
     servers = {peer.name for peer in observations.peers if peer.is_server} | (
         {observations.node} if observations.is_server else set()

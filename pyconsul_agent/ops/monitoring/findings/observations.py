@@ -5,9 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
+from pyconsul_agent.ops.monitoring.watchdog import Watchdog
 from pyconsul_agent.server.additions import MonitoredParts
+from pyconsul_agent.server.directory import datacenter_servers
 from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
 from pyconsul_agent.server.metadata import metadata_version
+from pyconsul_agent.server.metadata_tables import unreadable_rows
 from pyconsul_agent.server.peering.findings import unknown_peers
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks
@@ -17,7 +21,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.observations import BrokenLink, EvaluatedServer, Lifetime, ServerObservations
 from pyconsul_agent.structs.slices import Steps
-from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, PROBLEM_MESSAGES, is_external
+from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, PREFIX, PROBLEM_MESSAGES, is_external
 
 CA_EXPIRY_WARNING_S = 28 * 86_400.0
 CA_EXPIRY_WARNING_FRACTION = 0.25
@@ -32,7 +36,9 @@ SCAN_INTERVAL_S = 10.0
 class ServerObserver:
     """Collects a server's observations."""
 
-    def __init__(self, parts: MonitoredParts) -> None:
+    def __init__(self, parts: MonitoredParts, watchdog: Watchdog) -> None:
+        self._watchdog = watchdog
+        self._expected_servers = ExpectedServers()
         self._ca_error = parts.ca_error
         self._quota_status = parts.quota_status
         self._peering = parts.peering
@@ -41,9 +47,10 @@ class ServerObserver:
         self._server_states = parts.server_states
         self._find_divergence = parts.find_divergence
         self._next_scan_at = 0.0
-        self._scanned_index = -1
+        self._scanned_versions: dict[str, object] = {}
+        self.unreadable_rows: tuple[str, ...] = ()
+        self._unknown_peers: Mapping[str, str] = {}
         self._enrolled_names: tuple[str, ...] = ()
-        self._enrolled_version: tuple[int, int] | None = None
         self._unattended_nodes: Mapping[str, str] = {}
         self._cached_divergence: tuple[str, ...] = ()
         self._certificate_lifetimes: tuple[Lifetime, ...] = ()
@@ -52,6 +59,7 @@ class ServerObserver:
         """Return the current observations. Those derived from the state date from the last scan."""
         core = self._core
         await self._scan_state()
+        self._count_servers()
         is_leader, now = core.raft.is_leader, core.env.clock.monotonic()
         states = list(self._server_states().values()) if is_leader else []
         commits = core.evidence.commits
@@ -63,7 +71,8 @@ class ServerObserver:
                 EvaluatedServer(_display_name(state), state.has_vote, state.no_response_reason, state.lag)
                 for state in states
             ),
-            expected_servers=core.config.expect,
+            expected_servers=max(self._expected_servers.count, core.config.expect),
+            replaced_servers=frozenset(self._expected_servers.replaced),
             enrolled_servers=self._enrolled_servers() if is_leader else (),
             failure_tolerance=failure_tolerance(states) if states else None,
             broken_links=tuple(_broken_links(states) if is_leader else self._own_broken_links()),
@@ -78,22 +87,41 @@ class ServerObserver:
             log_detached_reason=core.raft.storage.detached_reason,
             snapshot_repair_error=core.raft.snapshot_repair_error,
             journal_fails=bool(core.history.write_error),
+            dead_tasks=tuple(sorted(self._watchdog.dead_tasks)),
+            unreadable_rows=self.unreadable_rows,
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
             connect_ca_error=self._ca_error() if is_leader else "",
             lifetimes=self._certificate_lifetimes,
             unattended=self._unattended_nodes,
             peerings=peerings,
-            unknown_peers=unknown_peers(core.store, {peering.name.lower() for peering in peerings})
-            if is_leader
-            else {},
+            unknown_peers=self._find_unknown_peers({peering.name.lower() for peering in peerings}) if is_leader else {},
             peering_port_problem=self._peering.port_problem(),
         )
 
+    def _has_changed(self, scan: str, *inputs: object) -> bool:
+        """Return whether a scan's inputs differ from those of its last run."""
+        version = (self._core.store.generation, *inputs)
+        has_changed = self._scanned_versions.get(scan) != version
+        self._scanned_versions[scan] = version
+        return has_changed
+
+    def _count_servers(self) -> None:
+        if self._enrolling is None:
+            servers = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
+            statuses = {member.name: member.status for member, _ in servers}
+            self._expected_servers.observe(statuses, max((info.expect for _, info in servers), default=0))
+
+    def _find_unknown_peers(self, known_peers: set[str]) -> Mapping[str, str]:
+        tables = self._core.store.tables
+        versions = (tables.config_entries.version, tables.services.version, tables.prepared_queries.version)
+        if self._has_changed("peers", known_peers, versions):
+            self._unknown_peers = unknown_peers(self._core.store, known_peers)
+        return self._unknown_peers
+
     def _enrolled_servers(self) -> tuple[str, ...]:
         """Return the enrolled servers' names. They are cached, because reading them decodes every machine's row."""
-        version = metadata_version(self._core.store)
-        if self._enrolling is not None and version != self._enrolled_version:
-            self._enrolled_names, self._enrolled_version = tuple(self._enrolling.server_names()), version
+        if self._enrolling is not None and self._has_changed("servers", metadata_version(self._core.store)):
+            self._enrolled_names = tuple(self._enrolling.server_names())
         return self._enrolled_names
 
     def _own_broken_links(self) -> Iterator[BrokenLink]:
@@ -116,16 +144,20 @@ class ServerObserver:
 
     async def _scan_state(self) -> None:
         core = self._core
-        now, index = core.env.clock.monotonic(), core.raft.applied_index
+        now = core.env.clock.monotonic()
         if now < self._next_scan_at or not core.raft.settled:
             return
         self._next_scan_at = now + SCAN_INTERVAL_S
         self._cached_divergence = self._find_divergence()
-        if index != self._scanned_index:
+        tables = core.store.tables
+        if self._has_changed("rows", metadata_version(core.store)):
+            self.unreadable_rows = tuple(unreadable_rows(tables))
+        if self._has_changed("lifetimes", metadata_version(core.store), tables.ca_roots.version):
             issued_lifetimes = self._enrolling.lifetimes() if self._enrolling else ()
             self._certificate_lifetimes = (*_connect_lifetimes(core.store), *issued_lifetimes)
+        versions = (tables.nodes.version, tables.services.version, tables.checks.version)
+        if self._has_changed("external checks", versions, tables.kvs.scan(PREFIX)):
             self._unattended_nodes = await run_paced(unattended_nodes(core.store))
-            self._scanned_index = index
 
 
 def _display_name(server: ServerState) -> str:

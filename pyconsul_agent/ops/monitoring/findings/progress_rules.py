@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from pyconsul_agent.ops.monitoring.findings.fault import Fault
-from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
+from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.observations import BrokenLink, Observations
 
 ELECTIONS_WARN_THRESHOLD = 4
@@ -21,23 +21,23 @@ PROXY_FAULTS_MAX = 8
 """The maximum number of proxy faults per kind. One bad `proxy-defaults` entry can affect hundreds of proxies."""
 
 
-def commit_faults(observations: Observations) -> Iterator[Fault]:
+def commit_faults(observations: Observations) -> Iterator[Condition]:
     """Report a leader that commits late or not at all, and leaders that keep changing."""
     server = observations.server
     if server.commit_stalled_s:
         summary = (
             f"The leader {observations.node} has been unable to commit a write for {server.commit_stalled_s:.0f} s."
         )
-        yield Fault("commits-stalled", CRITICAL, "", summary)
+        yield Condition("commits-stalled", "", summary)
     elif server.commit_slow_s:
         summary = f"The leader {observations.node} is taking {server.commit_slow_s:.0f} s or more to commit a write."
-        yield Fault("commits-slow", WARNING, "", summary)
+        yield Condition("commits-slow", "", summary)
     if server.elections >= ELECTIONS_WARN_THRESHOLD:
         summary = f"The servers have elected a leader {server.elections} times in the last 10 minutes."
-        yield Fault("elections-repeated", WARNING, "", summary)
+        yield Condition("elections-repeated", "", summary)
 
 
-def raft_log_faults(observations: Observations) -> Iterator[Fault]:
+def raft_log_faults(observations: Observations) -> Iterator[Condition]:
     """Report servers whose Raft log belongs to another cluster, lost writes, and logs that were moved aside.
 
     When logs do not match, each side considers the other foreign. A side with a leader blames the other side, and a
@@ -48,152 +48,145 @@ def raft_log_faults(observations: Observations) -> Iterator[Fault]:
         summary = (
             "The server's Raft log belongs to another cluster, not the one it joined, so it is not serving requests."
         )
-        yield Fault("stray-server", CRITICAL, observations.node, summary)
+        yield Condition("stray-server", observations.node, summary)
     elif foreign_servers and observations.leaderless:
-        yield Fault(
+        yield Condition(
             "foreign-log",
-            CRITICAL,
             observations.node,
             f"The server's Raft log belongs to another cluster, not the one that {foreign_servers[0]} is in.",
         )
     else:
         for name in foreign_servers:
-            yield Fault(
+            yield Condition(
                 "foreign-log",
-                CRITICAL,
                 name,
                 f"The server's Raft log belongs to another cluster, not the one that {observations.node} is in.",
             )
     if observations.server.refuses_leader:
         summary = "The leader lacks writes that were committed. This server has them, and refuses the leader's log."
-        yield Fault("writes-lost", CRITICAL, observations.node, summary)
+        yield Condition("writes-lost", observations.node, summary)
     for directory in observations.diverged_logs:
         summary = f"The cluster has lost writes that were committed. This server keeps a copy in {directory}."
-        yield Fault("writes-lost", CRITICAL, observations.node, summary, directory)
+        yield Condition("writes-lost", observations.node, summary, directory)
     if observations.lost_index:
         summary = (
             f"The cluster has returned to an older Raft log, so its latest writes may be lost: {observations.node} "
             f"saw index {observations.lost_index} committed, and the leader lacks that entry."
         )
-        yield Fault("log-reverted", WARNING, "", summary)
+        yield Condition("log-reverted", "", summary)
     for directory in observations.damaged_logs:
         summary = f"The server's Raft log was damaged, and was moved to {directory}."
-        yield Fault("log-set-aside", WARNING, observations.node, summary, directory)
+        yield Condition("log-set-aside", observations.node, summary, directory)
 
 
-def link_faults(observations: Observations) -> Iterator[Fault]:
+def link_faults(observations: Observations) -> Iterator[Condition]:
     """Report each server that other servers cannot connect to, and a client that cannot reach a server."""
     links_by_target: dict[str, list[BrokenLink]] = {}
     for link in observations.server.broken_links:
         links_by_target.setdefault(link.target, []).append(link)
     for target, target_links in links_by_target.items():
-        sources = ", ".join(sorted(link.source for link in target_links))
-        yield Fault(
+        sources = tuple(sorted(link.source for link in target_links))
+        yield Condition(
             "link-broken",
-            WARNING,
             target,
-            f"{sources} cannot connect to this node's server port ({target_links[0].error}).",
+            f"{', '.join(sources)} cannot connect to this node's server port ({target_links[0].error}).",
+            causes=sources,
         )
     if broken_links := observations.broken_client_links:
-        targets = ", ".join(sorted(link.target for link in broken_links))
+        targets = tuple(sorted(link.target for link in broken_links))
         summary = (
-            f"The agent cannot reach the server port of {targets} ({broken_links[0].error}), "
+            f"The agent cannot reach the server port of {', '.join(targets)} ({broken_links[0].error}), "
             "and is using another server."
         )
-        yield Fault("link-broken", WARNING, observations.node, summary)
+        yield Condition("link-broken", observations.node, summary, causes=targets)
 
 
-def quota_faults(observations: Observations) -> Iterator[Fault]:
+def quota_faults(observations: Observations) -> Iterator[Condition]:
     """Yield a fault if the leader refuses new data, or soon will."""
     if (status := observations.server.quota) is None:
         return
     if status.is_exceeded:
-        yield Fault("quota-exceeded", CRITICAL, "", f"New data is refused: {status.cause}. {status.usage}".strip())
+        yield Condition("quota-exceeded", "", f"New data is refused: {status.cause}. {status.usage}".strip())
     else:
-        yield Fault("quota-low", WARNING, "", f"New data will soon be refused: {status.cause}. {status.usage}".strip())
+        yield Condition("quota-low", "", f"New data will soon be refused: {status.cause}. {status.usage}".strip())
 
 
-def disk_write_faults(observations: Observations) -> Iterator[Fault]:
+def disk_write_faults(observations: Observations) -> Iterator[Condition]:
     """Report a data directory whose writes hang, fail or are slow."""
     if observations.disk_stalled_s:
         summary = f"The agent's data disk has not responded for {observations.disk_stalled_s:.0f} s."
-        yield Fault("disk-stalled", CRITICAL, observations.node, summary)
+        yield Condition("disk-stalled", observations.node, summary)
     elif observations.disk_slow_s:
         summary = f"The agent's data disk is taking {observations.disk_slow_s:.1f} s for a small write."
-        yield Fault("disk-slow", WARNING, observations.node, summary)
+        yield Condition("disk-slow", observations.node, summary)
     is_full = observations.disk is not None and observations.disk[0] == 0  # `disk-space` reports that
     if observations.disk_error and not is_full:
-        yield Fault(
+        yield Condition(
             "disk-failing",
-            CRITICAL,
             observations.node,
             f"The agent cannot write to its data directory ({observations.disk_error}).",
         )
 
 
-def raft_file_faults(observations: Observations) -> Iterator[Fault]:
+def raft_file_faults(observations: Observations) -> Iterator[Condition]:
     """Report a server whose Raft files would not be found by a restart."""
     if reason := observations.server.log_detached_reason:
         summary = f"The server acknowledges no writes, because a restart would lose them: {reason}."
-        yield Fault("log-detached", CRITICAL, observations.node, summary)
+        yield Condition("log-detached", observations.node, summary)
     elif error := observations.server.snapshot_repair_error:
         summary = f"The server's newest Raft snapshot is missing, and it cannot take a new one ({error})."
-        yield Fault("snapshot-missing", CRITICAL, observations.node, summary)
+        yield Condition("snapshot-missing", observations.node, summary)
 
 
-def overload_faults(observations: Observations) -> Iterator[Fault]:
+def overload_faults(observations: Observations) -> Iterator[Condition]:
     """Report an agent that is rejecting or delaying application requests, or that is about to stop serving them."""
     if observations.lacks_descriptors:
         summary = "The agent has too many open files, and is refusing new connections."
-        yield Fault("descriptors-exhausted", CRITICAL, observations.node, summary)
+        yield Condition("descriptors-exhausted", observations.node, summary)
     for key in observations.limits_reached:
         if key in CONNECTION_LIMITS:
-            yield Fault(
+            yield Condition(
                 "limit-reached",
-                CRITICAL,
                 observations.node,
                 f"The agent is refusing connections because it has reached {key}.",
                 key,
             )
         else:
-            yield Fault(
+            yield Condition(
                 "limit-reached",
-                WARNING,
                 observations.node,
                 f"The agent is refusing requests because it has reached {key}.",
                 key,
+                level=WARNING,
             )
     for recursor, error in observations.failing_recursors.items():
-        yield Fault(
-            "recursor-failing",
-            WARNING,
-            observations.node,
-            f"The DNS recursor {recursor} is failing ({error}).",
-            recursor,
+        yield Condition(
+            "recursor-failing", observations.node, f"The DNS recursor {recursor} is failing ({error}).", recursor
         )
     for receiver, error in observations.failing_receivers.items():
-        yield Fault(
-            "notifications-failing", WARNING, "", f"Notifications to {receiver} are failing ({error}).", receiver
-        )
+        yield Condition("notifications-failing", "", f"Notifications to {receiver} are failing ({error}).", receiver)
     if observations.loop_late_s:
         summary = (
             f"The agent's event loop is repeatedly delayed by up to {observations.loop_late_s:.1f} s, which delays all "
             "requests."
         )
-        yield Fault("event-loop-late", WARNING, observations.node, summary)
+        yield Condition("event-loop-late", observations.node, summary)
     if observations.reload_error:
         summary = f"The agent's last reload failed, so its next start may fail too ({observations.reload_error})."
-        yield Fault("reload-failed", WARNING, observations.node, summary)
+        yield Condition("reload-failed", observations.node, summary)
     elif observations.config_error and not observations.lacks_descriptors:  # without descriptors, no file can be read
         summary = f"The agent would fail to restart with its current configuration files ({observations.config_error})."
-        yield Fault("config-invalid", WARNING, observations.node, summary)
+        yield Condition("config-invalid", observations.node, summary)
     if observations.renewal_error:
         summary = f"The agent cannot renew its certificate and keys with any server ({observations.renewal_error})."
-        yield Fault("renewal-failing", WARNING, observations.node, summary)
+        yield Condition("renewal-failing", observations.node, summary)
 
 
-def notification_faults(observations: Observations) -> Iterator[Fault]:
-    """Report a server that would send notifications elsewhere if it became the leader."""
+def notification_faults(observations: Observations) -> Iterator[Condition]:
+    """Report a server whose monitoring has stopped, or that would send notifications elsewhere as the leader."""
+    for name in observations.server.dead_tasks:
+        summary = f'The task "{name}" has failed, so problems may go unreported.'
+        yield Condition("monitoring-stopped", observations.node, summary, name)
     for peer in observations.peers if observations.notification_settings else ():
         if (
             peer.report
@@ -201,20 +194,17 @@ def notification_faults(observations: Observations) -> Iterator[Fault]:
             and peer.report.notifications not in ("", observations.notification_settings)
         ):
             summary = f"This server's `notifications` or `heartbeat` differ from those of the leader, {peer.name}."
-            yield Fault("notifications-differ", WARNING, observations.node, summary)
+            yield Condition("notifications-differ", observations.node, summary)
 
 
-def proxy_faults(observations: Observations) -> Iterator[Fault]:
+def proxy_faults(observations: Observations) -> Iterator[Condition]:
     """Report this agent's Envoy proxies that lack some or all of their configuration."""
     for kind, template in PROXY_SUMMARIES.items():
         faults = [fault for fault in observations.proxy_faults if fault.kind == kind]
         for fault in faults[:PROXY_FAULTS_MAX]:
             summary = template.format(proxy=fault.proxy, evidence=fault.evidence)
-            yield Fault(kind, WARNING, observations.node, summary, f"{fault.proxy}: {fault.evidence}")
+            yield Condition(kind, observations.node, summary, f"{fault.proxy}: {fault.evidence}")
         if (omitted_count := len(faults) - PROXY_FAULTS_MAX) > 0:
-            yield Fault(
-                kind,
-                WARNING,
-                observations.node,
-                f"There are {omitted_count} more findings of this kind. See the agent's log.",
+            yield Condition(
+                kind, observations.node, f"There are {omitted_count} more findings of this kind. See the agent's log."
             )

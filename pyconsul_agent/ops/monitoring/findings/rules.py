@@ -1,15 +1,16 @@
-"""The diagnostic rules, which derive faults from an agent's observations. A fault is a finding without its history."""
+"""The diagnostic rules, which derive conditions from an agent's observations."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.findings import progress_rules
-from pyconsul_agent.ops.monitoring.findings.fault import Fault
+from pyconsul_agent.ops.monitoring.findings.expected_servers import RECOMMENDED_SERVERS
 from pyconsul_agent.ops.monitoring.findings.peering_rules import peering_faults
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, UNKNOWN, WARNING
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE_KEY, Observations, Peer
 from pyconsul_agent.wire.go.gotime import format_time
@@ -23,7 +24,6 @@ SKEW_WARNING_S = 10.0
 SKEW_CRITICAL_S = 3600.0
 LISTED_ITEMS_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
-RECOMMENDED_SERVERS = 3
 LAPSES_WARN_THRESHOLD = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
 GOSSIP_KEY_ERRORS = (NO_MATCHING_KEY_ERROR, REMOTE_UNENCRYPTED_ERROR, REMOTE_ENCRYPTED_ERROR)
@@ -35,7 +35,7 @@ SECOND_CLUSTER_ADVICE = (
 UNKNOWN_CA = "certificate signed by unknown authority"
 
 
-def _check_lifetimes(observations: Observations) -> Iterator[Fault]:
+def _check_lifetimes(observations: Observations) -> Iterator[Condition]:
     node_lifetimes = [(observations.node, lifetime) for lifetime in observations.lifetimes] + [
         ("", lifetime) for lifetime in observations.server.lifetimes
     ]
@@ -47,41 +47,42 @@ def _check_lifetimes(observations: Observations) -> Iterator[Fault]:
                     "Copies of its certificate will then stop "
                     "working."
                 )
-                yield Fault("ca-replacement-due", WARNING, node, summary)
+                yield Condition("ca-replacement-due", node, summary)
             continue
         if validity.ends <= observations.wall_s:
-            state, severity, description = "expired", CRITICAL, f"expired at {_time(validity.ends)}"
+            state = "expired"
+            description = f"expired at {_time(validity.ends)}"
         elif validity.begins > observations.wall_s:
-            state, severity, description = "not-yet-valid", CRITICAL, f"is not valid before {_time(validity.begins)}"
+            state = "not-yet-valid"
+            description = f"is not valid before {_time(validity.begins)}"
         elif validity.ends - observations.wall_s < validity.warned_s:
-            state, severity, description = "expiring", WARNING, f"expires at {_time(validity.ends)}"
+            state = "expiring"
+            description = f"expires at {_time(validity.ends)}"
         else:
             continue
-        yield Fault(f"{validity.family}-{state}", severity, node, f"{validity.what} {description}.", validity.what)
+        yield Condition(f"{validity.family}-{state}", node, f"{validity.what} {description}.", validity.what)
 
 
-def _check_certificates(observations: Observations) -> Iterator[Fault]:
+def _check_certificates(observations: Observations) -> Iterator[Condition]:
     for problem in observations.unfit_certificates:
-        yield Fault("certificate-unfit", CRITICAL, observations.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
+        yield Condition("certificate-unfit", observations.node, f"{problem[:1].upper()}{problem[1:]}.", problem)
 
 
-def _check_rpc_errors(observations: Observations) -> Iterator[Fault]:
+def _check_rpc_errors(observations: Observations) -> Iterator[Condition]:
     for server, error in observations.call_errors.items():
         if tls_error := find_code(error, ErrorCode.TLS_FAILED):
             is_remote = find_code(error, ErrorCode.TLS_ALERT_RECEIVED)
             summary_prefix = f"{server} refuses this agent's" if is_remote else f"This agent refuses {server}'s"
-            yield Fault(
+            yield Condition(
                 "certificate-refused",
-                CRITICAL,
                 observations.node,
                 f"{summary_prefix} certificate ({error[tls_error.start() :]}).",
             )
             return
     if observations.call_errors and not (observations.is_server and observations.leaderless):
         server, error = next(iter(observations.call_errors.items()))
-        yield Fault(
+        yield Condition(
             "servers-unreachable",
-            CRITICAL,
             observations.node,
             f"The agent's RPC calls to the servers are failing ({server}: {error}).",
         )
@@ -91,53 +92,49 @@ def _gossip_key_error(observations: Observations) -> str:
     return next((text for text in GOSSIP_KEY_ERRORS if text in observations.join_error), "")
 
 
-def _check_gossip(observations: Observations) -> Iterator[Fault]:
+def _check_gossip(observations: Observations) -> Iterator[Condition]:
     if observations.name_taken_by:
-        yield Fault(
-            "name-taken", CRITICAL, observations.node, f"The node at {observations.name_taken_by} has the same name."
-        )
+        yield Condition("name-taken", observations.node, f"The node at {observations.name_taken_by} has the same name.")
     if reason := _gossip_key_error(observations):
-        yield Fault(
+        yield Condition(
             "gossip-key-wrong",
-            CRITICAL,
             observations.node,
             f"The agent's gossip key does not match that of the agents it is trying to join ({reason}).",
         )
     elif observations.join_error:
         first_error = observations.join_error.strip().split("\n\t* ")[:2][-1]
-        yield Fault(
+        yield Condition(
             "join-failed",
-            CRITICAL if observations.leaderless else WARNING,
             observations.node,
             f"The agent cannot join the cluster ({first_error}).",
+            level=CRITICAL if observations.leaderless else WARNING,
         )
     for host, reason in observations.wrong_keys.items():
         summary = f"An agent at {host} is trying to reach {observations.node} with a different gossip key ({reason})."
         if observations.is_enrolled and observations.is_server and not observations.peers:
             summary += f" {SECOND_CLUSTER_ADVICE}"
-        yield Fault("gossip-key-wrong", WARNING, "", summary, host)
+        yield Condition("gossip-key-wrong", "", summary, host, level=WARNING)
 
 
-def _check_leader(observations: Observations) -> Iterator[Fault]:
+def _check_leader(observations: Observations) -> Iterator[Condition]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in observations.peers)
     if observations.is_enrolled and is_alone and UNKNOWN_CA in observations.leaderless:
         summary = (
             "The servers that the agent contacts use a different CA, so it cannot determine whether they have a "
             "leader. If this persists, check whether its data directory is from another cluster."
         )
-        yield Fault("certificate-refused", CRITICAL, observations.node, summary, "peers")
+        yield Condition("certificate-refused", observations.node, summary, "peers")
     if observations.leaderless and not _gossip_key_error(
         observations
     ):  # with a wrong gossip key, the cluster itself may be healthy
-        yield Fault(
+        yield Condition(
             "no-leader",
-            CRITICAL,
             observations.node,
             f"No leader is known: {ERROR_CLASS_PATTERN.sub('', observations.leaderless)}.",
         )
 
 
-def _check_other_leader(observations: Observations) -> Iterator[Fault]:
+def _check_other_leader(observations: Observations) -> Iterator[Condition]:
     """Compare this server with any server that has just reported itself as the leader."""
     for peer in observations.peers:
         if not (observations.is_server and peer.report and peer.report.leads):
@@ -147,51 +144,42 @@ def _check_other_leader(observations: Observations) -> Iterator[Fault]:
                 f"Both this server and {peer.name} are leaders: "
                 "the servers have formed separate clusters with different data."
             )
-            yield Fault("several-leaders", CRITICAL, observations.node, summary, peer.name)
+            yield Condition("several-leaders", observations.node, summary, peer.name)
         elif peer.report.acls and peer.report.acls != observations.acls:
             summary = (
                 f"This server's ACLs {ACL_MODE_DESCRIPTIONS[observations.acls]}, which differs from the leader, "
                 f"{peer.name}."
             )
-            yield Fault("acl-mismatch", WARNING, observations.node, summary, peer.name)
+            yield Condition("acl-mismatch", observations.node, summary, peer.name)
 
 
-def _check_servers(observations: Observations) -> Iterator[Fault]:
+def _check_servers(observations: Observations) -> Iterator[Condition]:
     server_states = observations.server.judged
     if observations.server.leads and not server_states:
-        yield Fault(
+        yield Condition(
             "not-observed",
-            UNKNOWN,
             observations.node,
             "The server is the leader, but has not checked the servers' health recently.",
             "servers",
         )
     for server in server_states:
         if server.silence:
-            yield Fault(
-                "server-silent",
-                CRITICAL,
-                server.name,
-                f"The server is not responding to the leader ({server.silence}).",
+            yield Condition(
+                "server-silent", server.name, f"The server is not responding to the leader ({server.silence})."
             )
         elif server.lag:
-            yield Fault(
-                "server-lagging", WARNING, server.name, f"The server is lagging behind the cluster: {server.lag}."
-            )
+            yield Condition("server-lagging", server.name, f"The server is lagging behind the cluster: {server.lag}.")
 
 
-def _check_failure_tolerance(observations: Observations) -> Iterator[Fault]:
+def _check_failure_tolerance(observations: Observations) -> Iterator[Condition]:
     server = observations.server
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
     voters = [state for state in server.judged if state.is_voter]
     healthy_count, quorum = sum(not (voter.silence or voter.lag) for voter in voters), len(voters) // 2 + 1
     if server.commit_stalled_s:
-        yield Fault(
-            "no-failure-tolerance",
-            WARNING,
-            "",
-            "The cluster cannot tolerate a server failure: writes are already stalled.",
+        yield Condition(
+            "no-failure-tolerance", "", "The cluster cannot tolerate a server failure: writes are already stalled."
         )
     elif healthy_count <= quorum:
         summary = (
@@ -201,13 +189,13 @@ def _check_failure_tolerance(observations: Observations) -> Iterator[Fault]:
             state.name for state in server.judged if not (state.is_voter or state.silence or state.lag)
         ]:
             summary += f" These servers will vote once they are stable: {', '.join(joining_names)}."
-        yield Fault("no-failure-tolerance", WARNING, "", summary)
+        yield Condition("no-failure-tolerance", "", summary)
     elif server.failure_tolerance == 0:
         summary = "One more server failure could stop the cluster: not all voters can connect to each other."
-        yield Fault("no-failure-tolerance", WARNING, "", summary)
+        yield Condition("no-failure-tolerance", "", summary)
 
 
-def _missing_servers(observations: Observations) -> Iterator[Fault]:
+def _missing_servers(observations: Observations) -> Iterator[Condition]:
     """Report expected servers that are missing from Raft. Autopilot removes a dead server within seconds."""
     server = observations.server
     if not server.judged or observations.is_trial:  # the servers that a trial lacks are running in production
@@ -226,6 +214,7 @@ def _missing_servers(observations: Observations) -> Iterator[Fault]:
         )
     elif len(server.judged) < server.expected_servers:
         candidates = [peer.name for peer in observations.peers if peer.is_server and peer.status is MemberStatus.LEFT]
+        candidates = [name for name in candidates if name not in server.replaced_servers]
         summary = (
             "The server has left or was removed as dead, "
             f"which leaves {len(server.judged)} of {server.expected_servers} servers."
@@ -237,14 +226,13 @@ def _missing_servers(observations: Observations) -> Iterator[Fault]:
     severity = CRITICAL if len(server.judged) < RECOMMENDED_SERVERS and not starts_alone else WARNING
     for name in candidates:
         if name.lower() not in present_names:
-            yield Fault("server-missing", severity, name, summary)
+            yield Condition("server-missing", name, summary, level=severity)
 
 
-def _check_tokens(observations: Observations) -> Iterator[Fault]:
+def _check_tokens(observations: Observations) -> Iterator[Condition]:
     if observations.node_denied and observations.lacks_agent_token:
-        yield Fault(
+        yield Condition(
             "token-missing",
-            CRITICAL,
             observations.node,
             "The agent has no acl.tokens.agent, so it is not permitted to register its node.",
         )
@@ -253,14 +241,12 @@ def _check_tokens(observations: Observations) -> Iterator[Fault]:
             "The agent's token no longer has write access to its node, so the next update of the node or its checks "
             "will be rejected."
         )
-        yield Fault("token-too-weak", WARNING, observations.node, summary)
+        yield Condition("token-too-weak", observations.node, summary)
     for key in observations.unknown_tokens:
-        yield Fault(
-            "token-unknown", CRITICAL, observations.node, f"The servers do not recognize the agent's {key}.", key
-        )
+        yield Condition("token-unknown", observations.node, f"The servers do not recognize the agent's {key}.", key)
 
 
-def _check_registrations(observations: Observations) -> Iterator[Fault]:
+def _check_registrations(observations: Observations) -> Iterator[Condition]:
     for subject, error in list(observations.refusals.items())[:LISTED_ITEMS_MAX]:
         if (
             subject == OWN_NODE_KEY
@@ -269,37 +255,44 @@ def _check_registrations(observations: Observations) -> Iterator[Fault]:
         ):
             continue  # the finding about the token already explains this
         summary = f"The servers refuse to register {subject} ({error})."
-        yield Fault("registration-refused", CRITICAL, observations.node, summary, subject)
+        yield Condition("registration-refused", observations.node, summary, subject)
     if not observations.has_synced and not observations.leaderless and not observations.call_errors:
-        yield Fault(
+        yield Condition(
             "not-observed",
-            UNKNOWN,
             observations.node,
             "The agent has not synchronized its services with the catalog yet.",
             "sync",
         )
 
 
-def _check_storage(observations: Observations) -> Iterator[Fault]:
+def _check_storage(observations: Observations) -> Iterator[Condition]:
     if observations.disk is not None:
         (free_bytes, total), (min_bytes, max_bytes) = observations.disk, DISK_WARNING_BYTES
         if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
             summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
-            yield Fault(
-                "disk-space", CRITICAL if free_bytes < DISK_CRITICAL_BYTES else WARNING, observations.node, summary
+            yield Condition(
+                "disk-space",
+                observations.node,
+                summary,
+                level=CRITICAL if free_bytes < DISK_CRITICAL_BYTES else WARNING,
             )
     if observations.unused_raft:
         summary = (
             "The agent is running as a client, but used to be a server: "
             f"it has the directory {observations.unused_raft}."
         )
-        yield Fault("server-as-client", WARNING, observations.node, summary)
+        yield Condition("server-as-client", observations.node, summary)
+    if observations.missing_python:
+        summary = f"The agent could not start again, because {observations.missing_python} no longer exists."
+        yield Condition("python-missing", observations.node, summary)
+    for key in observations.server.unreadable_rows[:LISTED_ITEMS_MAX]:
+        yield Condition("state-unreadable", observations.node, f"The server cannot read the stored row {key}.", key)
     if observations.server.journal_fails:
         summary = "The server's journal cannot be written, so a restart would lose the newest history."
-        yield Fault("journal-unwritable", WARNING, observations.node, summary)
+        yield Condition("journal-unwritable", observations.node, summary)
 
 
-def _check_backups(observations: Observations) -> Iterator[Fault]:
+def _check_backups(observations: Observations) -> Iterator[Condition]:
     age_s, failure = observations.backups.age_s, observations.backups.failure
     backup_summary = (
         "The server has no verified backup"
@@ -307,89 +300,81 @@ def _check_backups(observations: Observations) -> Iterator[Fault]:
         else f"The server's newest verified backup is {_format_duration(age_s)} old"
     )
     if failure:
-        yield Fault(
-            "backup-failing", WARNING, observations.node, f"{backup_summary}, and backups are failing ({failure})."
-        )
+        yield Condition("backup-failing", observations.node, f"{backup_summary}, and backups are failing ({failure}).")
     elif observations.backups.is_overdue:
-        yield Fault("backup-overdue", WARNING, observations.node, f"{backup_summary}.")
+        yield Condition("backup-overdue", observations.node, f"{backup_summary}.")
     if observations.backups.copy_problem:
         summary = f"The server cannot update its backups in S3 ({observations.backups.copy_problem})."
-        yield Fault("backup-copy-failing", WARNING, observations.node, summary)
+        yield Condition("backup-copy-failing", observations.node, summary)
     if observations.is_trial:
-        yield Fault(
-            "trial",
-            WARNING,
-            observations.node,
-            "This is a trial restore. It does not contact or admit any other machine.",
+        yield Condition(
+            "trial", observations.node, "This is a trial restore. It does not contact or admit any other machine."
         )
     for directory in observations.set_aside[:LISTED_ITEMS_MAX]:
         summary = (
             f"The server's data from before the restore or recovery is in {directory}, and may contain writes that the "
             "cluster lacks."
         )
-        yield Fault("data-set-aside", WARNING, observations.node, summary, directory)
+        yield Condition("data-set-aside", observations.node, summary, directory)
 
 
-def _check_takeover(observations: Observations) -> Iterator[Fault]:
+def _check_takeover(observations: Observations) -> Iterator[Condition]:
     status = observations.takeover
     if status.rival:
         summary = (
             "The cluster has split in two: machines have joined this restored or recovered server, but the original "
             f"servers have also had a leader since then ({status.rival}). Writes to one cluster do not reach the other."
         )
-        yield Fault("takeover-contested", CRITICAL, observations.node, summary)
+        yield Condition("takeover-contested", observations.node, summary)
     if status.removed_rival:
         summary = (
             f"The removed server {status.removed_rival} is running and has a leader, so two clusters accept writes."
         )
-        yield Fault("removed-server-running", CRITICAL, observations.node, summary)
+        yield Condition("removed-server-running", observations.node, summary)
     if status.machines_ahead:
         summary = (
             f"{', '.join(status.machines_ahead[:LISTED_ITEMS_MAX])} cannot connect, "
             "because the servers have lost a rotation "
             "or removal. They were probably reverted to older disks."
         )
-        yield Fault("servers-reverted", CRITICAL, observations.node, summary)
+        yield Condition("servers-reverted", observations.node, summary)
     if status.waits_for:
         summary = (
             f"The agent is not joining the restored server at {status.waits_for}, because its previous servers may "
             "still be running."
         )
-        yield Fault("takeover-unconfirmed", CRITICAL, observations.node, summary)
+        yield Condition("takeover-unconfirmed", observations.node, summary, level=CRITICAL)
     elif status.is_unconfirmed:
         summary = (
             "The server was restored or recovered, and will not take over any machine while the previous servers may "
             "still be running."
         )
-        yield Fault("takeover-unconfirmed", WARNING, observations.node, summary)
+        yield Condition("takeover-unconfirmed", observations.node, summary)
     for name in status.absent_clients[:LISTED_ITEMS_MAX]:
         summary = "The client is enrolled, but has not joined the cluster since the restore or recovery."
-        yield Fault("client-not-returned", WARNING, name, summary)
+        yield Condition("client-not-returned", name, summary)
 
 
-def _check_state(observations: Observations) -> Iterator[Fault]:
+def _check_state(observations: Observations) -> Iterator[Condition]:
     if observations.server.lacks_connect_ca:
-        yield Fault("connect-ca-missing", CRITICAL, "", "Connect is enabled, but its CA has no root certificate.")
+        yield Condition("connect-ca-missing", "", "Connect is enabled, but its CA has no root certificate.")
     if error := observations.server.connect_ca_error:
         summary = f"The leader cannot maintain Connect's CA, so proxies may get no new certificates ({error})."
-        yield Fault("connect-ca-failing", WARNING, "", summary)
+        yield Condition("connect-ca-failing", "", summary)
     for line in observations.server.divergence[:LISTED_ITEMS_MAX]:
-        yield Fault("divergence", WARNING, "", f"The servers' data has diverged or may diverge: {line}.", line)
+        yield Condition("divergence", "", f"The servers' data has diverged or may diverge: {line}.", line)
     for node, reason in list(observations.server.unattended.items())[:LISTED_ITEMS_MAX]:
-        yield Fault(
-            "check-unattended",
-            WARNING,
-            node,
-            f"No agent runs this node's checks, so their status is unreliable: {reason}.",
+        yield Condition(
+            "check-unattended", node, f"No agent runs this node's checks, so their status is unreliable: {reason}."
         )
 
 
-def _report_unobserved(observations: Observations) -> Iterator[Fault]:
+def _report_unobserved(observations: Observations) -> Iterator[Condition]:
     for subject in observations.unseen:
-        yield Fault("not-observed", UNKNOWN, observations.node, f"The agent could not check {subject}.", subject)
+        yield Condition("not-observed", observations.node, f"The agent could not check {subject}.", subject)
 
 
-RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
+RULES: tuple[Callable[[Observations], Iterable[Condition]], ...] = (
     _check_lifetimes,
     _check_certificates,
     _check_rpc_errors,
@@ -419,52 +404,52 @@ RULES: tuple[Callable[[Observations], Iterable[Fault]], ...] = (
 )
 
 
-def own_faults(observations: Observations) -> list[Fault]:
+def own_faults(observations: Observations) -> list[Condition]:
     """Return the faults that this agent has observed itself, which it reports to other agents."""
     return [fault for rule in RULES for fault in rule(observations)]
 
 
-def faults_of_peers(observations: Observations) -> list[Fault]:
+def faults_of_peers(observations: Observations) -> list[Condition]:
     """Return the faults inferred from other members' responses or silence. Each agent derives these itself."""
     member_faults = [fault for peer in observations.peers for fault in _check_peer(peer, observations.node)]
     return [*member_faults, *_unconfirmed_commit_faults(observations), *_check_clocks(observations)]
 
 
-def _unconfirmed_commit_faults(observations: Observations) -> Iterator[Fault]:
+def _unconfirmed_commit_faults(observations: Observations) -> Iterator[Condition]:
     """Report that no leader has confirmed that writes are committed, unless another finding already explains why."""
     if observations.has_leader_report or observations.leaderless or observations.call_errors:
         return
     if all(peer.report for peer in observations.peers if peer.is_server and peer.status is MemberStatus.ALIVE):
         summary = f"No leader has reported to {observations.node}, so it is not known whether writes are committed."
-        yield Fault("not-observed", UNKNOWN, "", summary, "commits")
+        yield Condition("not-observed", "", summary, "commits")
 
 
-def _check_peer(peer: Peer, observer: str) -> Iterator[Fault]:
+def _check_peer(peer: Peer, observer: str) -> Iterator[Condition]:
     if peer.status is MemberStatus.FAILED and peer.is_server:
-        yield Fault("server-silent", CRITICAL, peer.name, f"{observer} reports this node as failed (gossip).")
+        yield Condition("server-silent", peer.name, f"{observer} reports this node as failed (gossip).")
     elif peer.status is MemberStatus.FAILED:
-        yield Fault("agent-failed", UNKNOWN, peer.name, f"{observer} reports this node as failed (gossip).")
+        yield Condition("agent-failed", peer.name, f"{observer} reports this node as failed (gossip).")
     elif peer.status is not MemberStatus.ALIVE:
         return
     elif not peer.can_report:
         summary = "This node runs Consul or an older pyconsul, so its health cannot be checked."
-        yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
+        yield Condition("agent-unobserved", peer.name, summary)
     elif peer.report is None or peer.has_gone_silent:
-        yield Fault("agent-silent", UNKNOWN, peer.name, f"The agent is not reporting its findings to {observer}.")
+        yield Condition("agent-silent", peer.name, f"The agent is not reporting its findings to {observer}.")
     elif peer.report.omitted:
         summary = f"The agent has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
-        yield Fault("not-observed", UNKNOWN, peer.name, summary, "omitted")
+        yield Condition("not-observed", peer.name, summary, "omitted")
     if peer.is_server and not peer.has_probes:
         summary = (
             "The agent runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
         )
-        yield Fault("agent-unobserved", UNKNOWN, peer.name, summary)
+        yield Condition("agent-unobserved", peer.name, summary)
     if peer.lapses >= LAPSES_WARN_THRESHOLD:
         summary = f"The agent's responses to {observer} have been interrupted {peer.lapses} times recently."
-        yield Fault("packet-loss", WARNING, peer.name, summary)
+        yield Condition("packet-loss", peer.name, summary)
 
 
-def _check_clocks(observations: Observations) -> Iterator[Fault]:
+def _check_clocks(observations: Observations) -> Iterator[Condition]:
     """Report clock skew. The reference is the server that most agents agree with, or the leader in a tie."""
     peer_offsets = [(peer, peer.clock_ahead_s) for peer in observations.peers if peer.clock_ahead_s is not None]
     clock_offsets_s = {observations.node: 0.0} | {peer.name: ahead_s for peer, ahead_s in peer_offsets}
@@ -488,7 +473,7 @@ def _check_clocks(observations: Observations) -> Iterator[Fault]:
                 f"The agent's clock is {_format_duration(abs(skew_s))} "
                 f"{'ahead of' if skew_s > 0 else 'behind'} that of {reference_node}."
             )
-            yield Fault("clock-skew", CRITICAL if abs(skew_s) > SKEW_CRITICAL_S else WARNING, name, summary)
+            yield Condition("clock-skew", name, summary, level=CRITICAL if abs(skew_s) > SKEW_CRITICAL_S else WARNING)
 
 
 def _time(unix_s: float) -> str:

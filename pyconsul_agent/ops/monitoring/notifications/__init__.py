@@ -1,1 +1,1 @@
-"""Notifications about failing services, nodes and findings (docs/guides/notifications.md)."""
+"""Notifications about failing services, nodes and findings (docs/internals/monitoring.md)."""

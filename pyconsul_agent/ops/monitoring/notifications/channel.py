@@ -7,37 +7,37 @@ fails in between leaves the row as it was, so its successor sends the same messa
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DeliveryError
-from pyconsul_agent.ops.monitoring.notifications.episodes import Episodes
+from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, topic_of
+from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms
 from pyconsul_agent.ops.monitoring.notifications.incidents import IncidentTable
 from pyconsul_agent.ops.monitoring.notifications.messages import Message, render, render_waiting
-from pyconsul_agent.ops.monitoring.notifications.outbox import Outbox
+from pyconsul_agent.ops.monitoring.notifications.outbox import RETRY_S, Outbox
 from pyconsul_agent.ops.monitoring.notifications.problems import (
+    COMMITS_STALLED,
     describe_resolution,
-    is_worse,
-    problems_for_receiver,
+    is_watched,
     unconfirmed_resolutions,
 )
-from pyconsul_agent.ops.monitoring.problems.catalog import Detection
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import Finding
-from pyconsul_agent.structs.notifications import RESOLVED, SERVICE, TEST, Incident, Problem, Receiver
+from pyconsul_agent.structs.diagnosis import CRITICAL
+from pyconsul_agent.structs.notifications import FIRING, RESOLVED, TEST, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
-PostMessage = Callable[[Receiver, Message], Awaitable[None]]
-"""A function that posts a message to a receiver with a timeout. It raises DeliveryError."""
+PostMessage = Callable[[Receiver, Message], Awaitable[str]]
+"""A function that posts a message to a receiver with a timeout, and returns the response. It raises DeliveryError."""
 
-POLL_INTERVAL_S = 1.0
 RECORD_FAILURE_PAUSE_S = 10.0
 WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
@@ -56,32 +56,36 @@ class Sender(Record, kw_only=True):
     is_leading: Callable[[], bool]
     """Returns whether this server is a caught-up leader."""
     post: PostMessage
+    wake: Callable[[], None]
+    """Requests a new evaluation, after a change that is not a commit."""
 
 
 class Channel:
     """One receiver's timers, incidents and delivery."""
 
-    def __init__(self, receiver: Receiver, sender: Sender, table: IncidentTable) -> None:
+    def __init__(self, receiver: Receiver, sender: Sender, table: IncidentTable, updated: Notifier) -> None:
+        self._updated = updated
+        """Notified when there may be something to record, deliver or save."""
         self._sender = sender
         self._now = sender.env.clock.monotonic
         self._table = table
-        self._episodes = Episodes(receiver.after_s)
+        self.alarms = Alarms(receiver)
         self._write_lock = asyncio.Lock()
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
         self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error = ""
-        self._detections: Sequence[Detection] = ()
-        """The most recently observed problems, before the receiver's filters are applied."""
+        self._groups: Mapping[Topic, Sequence[Condition]] = {}
+        """The most recently observed conditions, before the receiver's filters are applied."""
         self._paused_until = 0.0
-        self._was_over_limit = False
-        """Whether the last call of `record` held back a problem because of `INCIDENTS_MAX`."""
+        self._held_back: list[Incident] = []
+        """The incidents that the last call of `record` could not open because of `INCIDENTS_MAX`."""
         self.set_receiver(receiver)
 
     def set_receiver(self, receiver: Receiver) -> None:
         """Apply a receiver's edited settings. Its timers and incidents continue."""
         self.receiver = receiver
-        self._episodes.after_s = receiver.after_s
+        self.alarms.receiver = receiver
         self._rate = TokenBucket(*RATE_LIMITS.get(receiver.format, (-1.0, 0)), self._now())
 
     @property
@@ -89,75 +93,96 @@ class Channel:
         """The last delivery error, as long as this server still has a message to deliver."""
         return self._error if _waiting_incidents([*self._in_memory_incidents(), *self._stored_incidents()]) else ""
 
+    def blocked_critical_incidents(self) -> list[Incident]:
+        """Return the critical incidents whose messages do not get through to this receiver."""
+        incidents = list(self._held_back)
+        if self._error:
+            incidents += [*self._in_memory_incidents(), *self._stored_incidents()]
+        return [
+            incident
+            for incident in incidents
+            if incident.waiting_status == FIRING and incident.problem.severity == CRITICAL
+        ]
+
+    def has_received(self, incident: Incident) -> bool:
+        """Return whether this receiver has been told of the problem in another receiver's incident."""
+        if incident.resolved_at:  # a working receiver's own incident has been deleted by now
+            return not self.error and is_watched(self.receiver, incident.problem.services)
+        return any(
+            own.waiting_status != FIRING and not is_worse(incident.problem.severity, own.problem.severity)
+            for own in (*self._in_memory_incidents(), *self._stored_incidents())
+            if topic_of(own.problem) == topic_of(incident.problem)
+        )
+
     # --- tracking -----------------------------------------------------------------------------------------------------
 
-    def observe(self, detections: Sequence[Detection], findings: Sequence[Finding]) -> None:
-        """Update the notification timers with the current problems."""
-        self._detections = detections
-        open_problems = [incident.problem for incident in self._receiver_incidents() if not incident.resolved_at]
-        unconfirmed_keys = unconfirmed_resolutions(
-            self.receiver, open_problems, detections, findings, self._sender.store
-        )
-        self._episodes.update(
-            problems_for_receiver(self.receiver, detections), open_problems, self._now(), unconfirmed_keys
-        )
+    def observe(self, groups: Mapping[Topic, Sequence[Condition]], all_conditions: Sequence[Condition]) -> None:
+        """Update the timers with the conditions that may be sent. `all_conditions` includes the excused ones."""
+        self._groups = groups
+        incidents = self._open_incidents()
+        problems = [incident.problem for incident in incidents]
+        unproven = unconfirmed_resolutions(self.receiver, problems, all_conditions, self._sender.store)
+        self.alarms.update(groups, incidents, self._now(), unproven)
 
-    def track_write_outage(self, problem: Problem | None, lasted_s: float, *, is_reporter: bool) -> None:
-        """Open or resolve the incident about a cluster that cannot write. `problem` is None while it can."""
-        incident = self.write_outage
-        if problem is None:
-            if incident is not None and not incident.resolved_at:
-                self.write_outage = replace(
-                    incident, resolved_at=self._timestamp_ago(), resolution="The cluster has a working leader again."
-                )
-        elif incident is None and is_reporter and lasted_s >= max(self.receiver.after_s, WRITE_OUTAGE_S_MIN):
+    def report_write_outage(self, problem: Problem, lasted_s: float) -> None:
+        """Open the incident about a cluster that cannot write, once that has lasted long enough."""
+        if self.write_outage is None and lasted_s >= max(self.receiver.after_s, WRITE_OUTAGE_S_MIN):
             self.write_outage = self._new_incident(problem, lasted_s)
 
+    def end_write_outage(self, *, was_cut_off: bool) -> None:
+        """Resolve that incident. `was_cut_off` means that the other servers had a leader without this one."""
+        incident = self.write_outage
+        if incident is None or incident.resolved_at:
+            return
+        if was_cut_off and not incident.delivered_severity and incident.problem.name != COMMITS_STALLED:
+            self.write_outage = None
+        else:
+            resolution = "The cluster has a working leader again."
+            self.write_outage = replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
+
     async def record(self) -> None:
-        """As the leader, open, escalate and resolve incidents. Raises ConsulError."""
+        """As the leader, open, update and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
             for incident in self._receiver_incidents():
-                owned_incident = incident.owned_by(self.receiver)
-                if (
-                    new_incident := owned_incident if incident.resolved_at else self._updated_incident(owned_incident)
-                ) != incident:
-                    await self._table.put(self.receiver, new_incident)
-            open_keys = {incident.problem.key for incident in self._receiver_incidents() if not incident.resolved_at}
-            is_over_limit = False
-            for episode in self._episodes.due():
-                problem = episode.detection.problem
-                if problem.key in open_keys:
-                    continue
-                if len(self._receiver_incidents()) < INCIDENTS_MAX:
-                    await self._table.put(self.receiver, self._new_incident(problem, self._now() - episode.bad_since))
-                else:
-                    is_over_limit = True
-            if is_over_limit and not self._was_over_limit:
-                self._sender.log.warn(
-                    "the receiver has too many open incidents, so new problems are not sent; run `status` to see them",
-                    receiver=self.receiver.label,
-                    limit=INCIDENTS_MAX,
-                )
-            self._was_over_limit = is_over_limit
+                if (updated := self._updated_incident(incident.owned_by(self.receiver))) != incident:
+                    await self._put(updated)
+            await self._open_new_incidents()
+
+    async def _open_new_incidents(self) -> None:
+        open_topics = {topic_of(incident.problem) for incident in self._open_incidents()}
+        new_incidents = [
+            self.alarms.revised(topic, replace(self._new_incident(Problem(), self._now() - began_at), reported={}))
+            for topic, began_at in self.alarms.news().items()
+            if topic not in open_topics
+        ]
+        room = max(INCIDENTS_MAX - len(self._receiver_incidents()), 0)
+        if len(new_incidents) > room and not self._held_back:
+            self._sender.log.warn(
+                "the receiver has too many open incidents, so new problems are not sent; run `status` to see them",
+                receiver=self.receiver.label,
+                limit=INCIDENTS_MAX,
+            )
+        self._held_back = new_incidents[room:]
+        for incident in new_incidents[:room]:
+            await self._put(incident)
 
     def _updated_incident(self, incident: Incident) -> Incident:
-        """Return an open incident as it should be stored now."""
-        stored_problem = incident.problem
-        current = self._episodes.current(stored_problem.key)
-        if current is None:
-            if not self._episodes.is_resolved(stored_problem.key, self._now()):
-                return incident
-            resolution = describe_resolution(stored_problem, self._detections, self._sender.store)
-            return replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
-        if is_worse(current.severity, stored_problem.severity):
-            return replace(incident, problem=current)
-        if stored_problem.down is None:  # 0.4.0 did not store which services were down
-            return replace(incident, problem=replace(stored_problem, down=current.down))
-        if self._episodes.lasting_outages(stored_problem.key) - set(stored_problem.down):
-            return replace(incident, problem=current, updates=incident.updates + 1)
-        if stored_problem.kind == current.kind == SERVICE and not self._episodes.recent_outages(stored_problem.key):
-            return replace(incident, problem=replace(stored_problem, down=()))  # so that its next total outage is sent
-        return incident
+        """Return an incident as it should be stored now. This also rewrites a row of 0.5.0, which 0.4.0 rejects."""
+        if incident.resolved_at:
+            return replace(incident, reported=incident.reported or {})
+        topic = topic_of(incident.problem)
+        incident = self.alarms.revised(topic, incident)
+        if not self.alarms.is_resolved(topic):
+            return incident
+        resolution = describe_resolution(incident.problem, self._groups, self._sender.store)
+        return replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
+
+    async def _put(self, incident: Incident) -> None:
+        await self._table.put(self.receiver, incident)
+        self._updated.notify()
+
+    def _open_incidents(self) -> list[Incident]:
+        return [incident for incident in self._receiver_incidents() if not incident.resolved_at]
 
     def _receiver_incidents(self) -> list[Incident]:
         return self._table.for_receiver(self.receiver)
@@ -173,27 +198,33 @@ class Channel:
 
     # --- delivery -----------------------------------------------------------------------------------------------------
 
-    async def send_test(self, problem: Problem) -> None:
-        """Send a test message. Raises DeliveryError."""
+    async def send_test(self, problem: Problem) -> str:
+        """Send a test message, and return the response. Raises DeliveryError."""
         sender, incident = self._sender, self._new_incident(problem)
         message = render(self.receiver.format, TEST, incident, datacenter=sender.datacenter, sender=sender.name)
-        await sender.post(self.receiver, message)
+        return await sender.post(self.receiver, message)
 
     async def deliver(self) -> None:
         """Deliver pending messages until cancelled.
 
         Recording a delivery requires a commit, so messages about stalled commits are sent from a separate loop.
         """
-        await run_all([self._deliver_from(self._stored_incidents), self._deliver_from(self._in_memory_incidents)])
+        await run_until_first_done(
+            self._deliver_from(self._stored_incidents), self._deliver_from(self._in_memory_incidents)
+        )
 
     async def _deliver_from(self, get_incidents: Callable[[], Sequence[Incident]]) -> None:
         outbox = Outbox()
         while True:
             pending_incidents = _waiting_incidents(get_incidents())
-            if pending_incidents and self._now() >= self._paused_until and self._rate.take(self._now()):
+            if not pending_incidents:
+                await self._updated.after(self._updated.version)
+            elif self._now() < self._paused_until:
+                await sleep(max(self._paused_until - self._now(), RETRY_S))
+            elif self._rate.take(self._now()):
                 await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
-                await sleep(POLL_INTERVAL_S)
+                await sleep(self._rate.wait_s(1))
 
     def _stored_incidents(self) -> Sequence[Incident]:
         return self._receiver_incidents() if self._sender.is_leading() else ()
@@ -203,6 +234,7 @@ class Channel:
 
     async def _deliver(self, outbox: Outbox, pending: Sequence[Incident]) -> None:
         sender = self._sender
+        is_in_memory = pending[0] is self.write_outage
         message, count = render_waiting(self.receiver.format, pending, datacenter=sender.datacenter, sender=sender.name)
         try:
             await sender.post(self.receiver, message)
@@ -217,19 +249,23 @@ class Channel:
         outbox.record_delivery()
         try:
             for incident in pending[:count]:
-                await self._mark_delivered(incident)
+                await self._mark_delivered(incident, is_in_memory=is_in_memory)
         except ConsulError as failure:
             sender.log.warn("failed to record a sent notification, so it will be sent again", error=str(failure))
             await sleep(RECORD_FAILURE_PAUSE_S)
 
-    async def _mark_delivered(self, sent_incident: Incident) -> None:
+    async def _mark_delivered(self, sent_incident: Incident, *, is_in_memory: bool) -> None:
         def delivered(incident: Incident) -> Incident:
             return replace(
                 incident, delivered_severity=sent_incident.problem.severity, delivered_updates=sent_incident.updates
             )
 
-        if self.write_outage is not None and self.write_outage.id == sent_incident.id:
-            self.write_outage = None if sent_incident.waiting_status == RESOLVED else delivered(self.write_outage)
+        if is_in_memory:
+            # A false alarm may have been dropped while its message was on the way. The message has arrived, so the
+            # incident is restored, and will be resolved.
+            current = self.write_outage or sent_incident
+            self.write_outage = None if sent_incident.waiting_status == RESOLVED else delivered(current)
+            self._sender.wake()
             return
         async with self._write_lock:
             if sent_incident.waiting_status == RESOLVED:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Sequence
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from urllib.parse import urlsplit
@@ -16,23 +18,25 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
 from pyconsul_agent.ops.monitoring.notifications.channel import Sender
+from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher
 from pyconsul_agent.ops.monitoring.notifications.heartbeat import Heartbeat
 from pyconsul_agent.ops.monitoring.notifications.last_message import FatalErrorNotifier
 from pyconsul_agent.ops.monitoring.notifications.messages import Message
-from pyconsul_agent.ops.monitoring.notifications.notifier import Notifier, Sources
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.node import ServerNode
-from pyconsul_agent.structs.diagnosis import Finding
-from pyconsul_agent.structs.notifications import Receiver
+from pyconsul_agent.structs.notifications import Receiver, ReceiverResult
 
 DELIVERY_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 1024
-RETRY_AFTER_S_MAX = 3600.0
+RESPONSE_CHARACTERS_SHOWN = 300
+SECRET_CHARACTERS_MIN = 6
+RETRY_AFTER_S_MAX = 300.0
 USER_AGENT = ("User-Agent", "pyconsul")
 
 
 class Notifications:
-    """A server's notifier, heartbeat and last message. They run until `close`."""
+    """A server's dispatcher, heartbeat and last message. They run until `close`."""
 
     def __init__(
         self,
@@ -41,7 +45,6 @@ class Notifications:
         log: Log,
         node: ServerNode[ProblemMonitor],
         client: Client,
-        findings: Callable[[], Sequence[Finding]],
     ) -> None:
         self._env = env
         self._client = client
@@ -55,13 +58,14 @@ class Notifications:
             store=monitor.store,
             is_leading=monitor.is_leading,
             post=self._post_notification,
+            wake=monitor.changed.notify,
         )
-        sources = Sources(problems=monitor.detect, findings=findings, members=node.lan_members)
-        self._notifier = monitor.notifier = Notifier(sender, monitor.raft, sources, options.data_dir)
-        self._heartbeat = Heartbeat(monitor.raft, env.clock, log, self._send_heartbeat)
+        self._dispatcher = Dispatcher(sender, monitor, node.lan_members, options.data_dir)
+        self._heartbeat = Heartbeat(monitor, env.clock, log, self._send_heartbeat, self._dispatcher.is_blocked)
+        monitor.send_test = self._send_test
         self._fatal_error_notifier = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)
-        self._tasks.start(self._heartbeat.run(), "heartbeat")
+        self._tasks.start(monitor.watchdog.run("heartbeat", self._heartbeat.run), "heartbeat")
         self._tasks.start(
             self._fatal_error_notifier.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution"
         )
@@ -69,52 +73,93 @@ class Notifications:
     def apply_options(self, options: Options) -> None:
         """Apply new options."""
         self._receivers = configured_receivers(options)
-        self._notifier.set_receivers(self._receivers)
-        self._heartbeat.url, self._heartbeat.interval_s = options.heartbeat.url, options.heartbeat.interval
+        self._dispatcher.set_receivers(self._receivers)
+        self._heartbeat.configure(options.heartbeat.url, options.heartbeat.interval)
 
     def failing_receivers(self) -> dict[str, str]:
         """Return the error of each receiver that does not accept messages, including the heartbeat's."""
-        errors_by_receiver = self._notifier.failing_receivers()
+        errors_by_receiver = self._dispatcher.failing_receivers()
         if self._heartbeat.error:
-            errors_by_receiver[f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"] = self._heartbeat.error
+            errors_by_receiver[self._heartbeat_label()] = self._heartbeat.error
         return errors_by_receiver
 
     async def close(self, fatal_error: str) -> None:
         """Stop, and then report the fatal error if there is one."""
         await self._tasks.close()
-        await self._notifier.close()
+        await self._dispatcher.close()
         if fatal_error and self._receivers:
             await self._fatal_error_notifier.send(fatal_error)
 
-    async def _post_notification(self, receiver: Receiver, message: Message) -> None:
+    def _heartbeat_label(self) -> str:
+        return f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"
+
+    async def _send_test(self) -> tuple[ReceiverResult, ...]:
+        deliveries = self._dispatcher.test_messages()
+        if self._heartbeat.url:
+            deliveries.append((self._heartbeat_label(), self._send_heartbeat(self._heartbeat.url)))
+        return tuple(await asyncio.gather(*(_test_result(label, delivery) for label, delivery in deliveries)))
+
+    async def _post_notification(self, receiver: Receiver, message: Message) -> str:
         """Send a notification. A redirect is a failure: following it would turn the POST into a GET."""
         headers = {name.lower(): (name, value) for name, value in (USER_AGENT, *message.headers, *receiver.headers)}
-        await self._send(
-            Request(url=receiver.url, method="POST", headers=tuple(headers.values()), body=message.body, follows=False)
+        return await self._send(
+            Request(url=receiver.url, method="POST", headers=tuple(headers.values()), body=message.body, follows=False),
+            receiver.headers,
         )
 
-    async def _send_heartbeat(self, url: str) -> None:
+    async def _send_heartbeat(self, url: str) -> str:
         """Send a heartbeat. A redirect is a failure, because a login page would otherwise count as a success."""
-        await self._send(Request(url=url, headers=(USER_AGENT,), follows=False))
+        return await self._send(Request(url=url, headers=(USER_AGENT,), follows=False))
 
-    async def _send(self, request: Request) -> None:
+    async def _send(self, request: Request, secret_headers: Sequence[tuple[str, str]] = ()) -> str:
+        """Send a request, and return the start of the response's body. Raises DeliveryError."""
+        body = HeadBuffer(RESPONSE_BYTES_MAX)
         try:
-            response = await self._client.ask(request, HeadBuffer(RESPONSE_BYTES_MAX), timeout_s=DELIVERY_TIMEOUT_S)
+            response = await self._client.ask(request, body, timeout_s=DELIVERY_TIMEOUT_S)
         except NetTimeout:
             raise DeliveryError(f"no response within {DELIVERY_TIMEOUT_S:.0f} s") from None
         except NetError as error:
             # Use the cause, because the client's own error message includes the URL.
             reason = str(error.__cause__) if isinstance(error.__cause__, NetError) else "the response is not valid HTTP"
             raise DeliveryError(reason) from None
+        text = response_text(body.data, request.url, secret_headers)
         if not 200 <= response.status < 300:
             wait_s = retry_after_s(response.headers.get("retry-after", ""), self._env.clock.wall_ns() / 1e9)
-            raise DeliveryError(f"status {response.status}", status=response.status, retry_after_s=wait_s)
+            raise DeliveryError(
+                f"status {response.status}", status=response.status, retry_after_s=wait_s, response=text
+            )
+        return text
+
+
+async def _test_result(label: str, delivery: Awaitable[str]) -> ReceiverResult:
+    try:
+        return ReceiverResult(receiver=label, response=await delivery)
+    except DeliveryError as error:
+        return ReceiverResult(receiver=label, error=str(error), response=error.response)
+
+
+def response_text(body: bytes, url: str, secret_headers: Sequence[tuple[str, str]]) -> str:
+    """Return the start of a body as one line. Receivers often quote the request, so its secrets are hidden."""
+    parts = urlsplit(url)
+    secrets = [
+        parts.password or "",
+        *parts.path.split("/"),
+        *(pair.split("=", 1)[-1] for pair in parts.query.split("&")),
+    ]
+    secrets += [word for _, value in secret_headers for word in value.split()]
+    text = body.decode(errors="replace")
+    for secret in sorted(secrets, key=len, reverse=True):
+        if len(secret) >= SECRET_CHARACTERS_MIN:
+            text = text.replace(secret, "(hidden)")
+    return " ".join(text.split())[:RESPONSE_CHARACTERS_SHOWN]
 
 
 def configured_receivers(options: Options) -> list[Receiver]:
     """Return the receivers of validated options."""
-    return [
-        Receiver(
+    receivers = []
+    twins: Counter[tuple[str, str]] = Counter()
+    for number, block in enumerate(options.notifications):
+        receiver = Receiver(
             label=f"{block.name or f'notifications[{number}]'} ({urlsplit(block.url).hostname})",
             name=block.name,
             url=block.url,
@@ -124,8 +169,10 @@ def configured_receivers(options: Options) -> list[Receiver]:
             severity=block.severity,
             services=block.services,
         )
-        for number, block in enumerate(options.notifications)
-    ]
+        identity = (receiver.name, receiver.settings_id)
+        receivers.append(replace(receiver, twin=twins[identity]))
+        twins[identity] += 1
+    return receivers
 
 
 def retry_after_s(header: str, wall_s: float) -> float:

@@ -1,16 +1,17 @@
-"""Calls a monitoring service at regular intervals, so that it can raise the alarm when the whole cluster is down."""
+"""Calls a monitoring service at regular intervals, so that it can raise the alarm when the servers cannot."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DeliveryError
-from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.ops.monitoring.problems.monitor import BATCH_S, ProblemMonitor
 
-POLL_INTERVAL_S = 1.0
 COMMIT_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 10.0
 FIRST_CALL_DELAY_S_MAX = 60.0
@@ -18,32 +19,74 @@ FIRST_CALL_DELAY_S_MAX = 60.0
 
 
 class Heartbeat:
-    """Runs on every server, but only the leader calls. `call` requests a URL, and raises DeliveryError."""
+    """Runs on every server, but only the leader calls.
 
-    def __init__(self, raft: Proposer, clock: Clock, log: Log, call: Callable[[str], Awaitable[None]]) -> None:
-        self._raft = raft
+    `call` requests a URL, and raises DeliveryError. `is_blocked` returns whether a critical message reaches nobody.
+    """
+
+    def __init__(
+        self,
+        monitor: ProblemMonitor,
+        clock: Clock,
+        log: Log,
+        call: Callable[[str], Awaitable[object]],
+        is_blocked: Callable[[], bool],
+    ) -> None:
+        self._monitor = monitor
+        self._raft = monitor.raft
+        self._is_blocked = is_blocked
+        self._pause_reason: str | None = None
         self._now = clock.monotonic
         self._log = log
         self._call = call
         self.url = ""
         """The URL to call, or empty for none."""
-        self.interval_s = FIRST_CALL_DELAY_S_MAX
+        self._interval_s = FIRST_CALL_DELAY_S_MAX
+        self._reconfigured = Notifier()
         self.error = ""
         """Why the last call failed, while this server is the leader."""
 
+    def configure(self, url: str, interval_s: float) -> None:
+        """Apply new settings."""
+        if url != self.url:
+            self.error = ""
+        self.url = url
+        self._interval_s = interval_s
+        self._reconfigured.notify()
+
     async def run(self) -> None:
         """Call the URL after each interval, until cancelled."""
-        called_at, wait_s_max = self._now(), FIRST_CALL_DELAY_S_MAX
+        called_at = self._now()
+        wait_s_max = FIRST_CALL_DELAY_S_MAX
         while True:
-            await sleep(POLL_INTERVAL_S)
-            if not (self.url and self._raft.is_leader):
+            await self._reconfigured.until(lambda: self.url)
+            if not self._raft.is_leader:
                 self.error = ""
-            elif self._now() - called_at >= min(self.interval_s, wait_s_max):
+                await self._monitor.changed.after(self._monitor.changed.version)
+                await sleep(BATCH_S)
+                continue
+            try:
+                async with timeout(called_at + min(self._interval_s, wait_s_max) - self._now()):
+                    await self._reconfigured.after(self._reconfigured.version)
+            except TimeoutError:
                 called_at = self._now()
-                wait_s_max = float("inf") if await self._beat() else RETRY_DELAY_S
+                wait_s_max = math.inf if await self._beat() else RETRY_DELAY_S
+
+    def _is_paused(self) -> bool:
+        reason = None
+        if self._monitor.watchdog.dead_tasks:
+            reason = "a monitoring task has failed"
+        elif self._is_blocked():
+            reason = "a critical message reaches no receiver"
+        if reason and reason != self._pause_reason:
+            self._log.warn("pausing the heartbeat", reason=reason)
+        self._pause_reason = reason
+        return reason is not None
 
     async def _beat(self) -> bool:
         """Commit an entry, and then call the URL. Return whether both succeeded."""
+        if self._is_paused():
+            return False
         try:
             async with timeout(COMMIT_TIMEOUT_S):
                 await self._raft.barrier()

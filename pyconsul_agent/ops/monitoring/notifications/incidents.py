@@ -18,9 +18,11 @@ FILE_CODEC = go_json_codec(LocalIncidents)
 
 def find_receiver(receivers: Sequence[Receiver], name: str, settings_id: str, url_id: str) -> Receiver | None:
     """Return the receiver that once had this identity: by its name, else by all its settings, else by its URL."""
+    same_settings = [receiver for receiver in receivers if receiver.settings_id == settings_id]
     matches = (
         *(receiver for receiver in receivers if name and receiver.name == name),
-        *(receiver for receiver in receivers if receiver.settings_id == settings_id),
+        *(receiver for receiver in same_settings if not receiver.name),
+        *same_settings,
         *(receiver for receiver in receivers if receiver.url_id == url_id),
     )
     return matches[0] if matches else None
@@ -69,9 +71,10 @@ class IncidentTable:
         cache, self._metadata_version = self._decoded_incidents, version
         self._decoded_incidents, self._row_ids, self._by_receiver = {}, {}, {}
         for entry in sorted(INCIDENTS.entries(self._store.tables), key=lambda entry: entry.create_index):
-            incident = self._decoded_incidents[entry.value] = cache.get(entry.value) or INCIDENTS.codec.decode(
-                entry.value
-            )
+            incident = cache.get(entry.value) or INCIDENTS.decode(entry.value)
+            if incident is None:
+                continue
+            self._decoded_incidents[entry.value] = incident
             row_id = self._row_ids[incident.id] = entry.key.removeprefix(INCIDENTS.prefix)
             owner = find_receiver(self._receivers, incident.receiver_name, row_id.partition("/")[0], incident.url_id)
             self._by_receiver.setdefault(owner, []).append(incident)
@@ -91,7 +94,7 @@ class IncidentFile:
         self._saved_incidents: Mapping[str, Incident] = {}
 
     async def load(self) -> Mapping[str, Incident]:
-        """Return the incidents of the previous run, by the `settings_id` of their receivers."""
+        """Return the incidents of the previous run, by their receivers' `settings_id`, a slash, and any name."""
         try:
             content = await self._env.blocking(lambda: self._env.files.read(self._path))
             self._saved_incidents = FILE_CODEC.decode(content.decode(errors="replace")).incidents or {}

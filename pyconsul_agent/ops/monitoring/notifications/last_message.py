@@ -13,11 +13,11 @@ from pyconsul_agent import patterns
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import DeliveryError
+from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.ops.monitoring.notifications.channel import Sender
 from pyconsul_agent.ops.monitoring.notifications.messages import render
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FINDING, FIRING, RESOLVED, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time
 
@@ -82,9 +82,9 @@ class FatalErrorNotifier:
             kind=FINDING,
             name="fatal-error",
             node=name,
-            severity=CRITICAL,
+            severity=KINDS["fatal-error"].severity,
             summary=f"The server {name} has stopped because of a fatal error{suffix}",
-            action="Read its log. Further crashes are not reported until it has run for five minutes.",
+            action=KINDS["fatal-error"].action,
         )
         return Incident(id=incident_id, problem=problem, since=format_time(GoTime(wall_s)))
 

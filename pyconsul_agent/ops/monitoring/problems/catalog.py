@@ -1,13 +1,14 @@
-"""Derives the problems of machines and services from the catalog and from what is expected in it. Does no I/O."""
+"""Derives the conditions of machines and services from the catalog and from what is expected in it. Does no I/O."""
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
+from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.ops.monitoring.problems.check_history import is_unchecked
 from pyconsul_agent.ops.monitoring.problems.expected import SERVERS_SERVICE, ExpectationTracker
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
     FailingInstance,
@@ -22,58 +23,16 @@ from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.notifications import (
-    CLUSTER,
-    CRASH_LOOP,
-    LOST_WHILE_FAILING,
-    LOST_WITH_MACHINE,
-    NODE,
-    SERVICE,
-    MissingService,
-    Problem,
-)
-
-DETAILS_MAX = 10
-MISSING_SUMMARIES = {
-    CRASH_LOOP: "Service {} keeps appearing and disappearing without staying healthy.",
-    LOST_WHILE_FAILING: "Service {} is missing: its last instance was removed while it was failing.",
-    LOST_WITH_MACHINE: "Service {} is missing: its last instance went away with its machine.",
-}
+from pyconsul_agent.structs.notifications import LOST_WITH_MACHINE, MissingService
 
 
-class Detection(Record):
-    """A problem, with the facts that decide when it is sent and who may see it."""
+class CatalogRules:
+    """One evaluation of the catalog. Its dictionaries and sets use lowercase names, except for `_node_checks`."""
 
-    problem: Problem
-    instances: tuple[str, ...] = ()
-    """The failing instances of a service. Each is timed separately, so that a rolling deployment does not add up."""
-    nodes: tuple[str, ...] = ()
-    """The nodes that the details name."""
-    output: str = ""
-    """The output of a service's failing check. A check that has not run yet has none."""
-    explains: tuple[str, ...] = ()
-    cause: str = ""
-    """A problem is not sent to a receiver that hears of one whose `explains` includes this."""
-
-
-class CatalogProblemDetector:
-    """One evaluation of the catalog.
-
-    `required_services` has the services that must always have an instance. `is_member` returns whether gossip knows a
-    node, in any status.
-    """
-
-    def __init__(
-        self,
-        store: Store,
-        expectations: ExpectationTracker,
-        required_services: Sequence[str],
-        is_member: Callable[[str], bool],
-    ) -> None:
+    def __init__(self, store: Store, expectations: ExpectationTracker) -> None:
         self._store = store
         self._expectations = expectations
-        self._required_services = required_services
-        self._is_member = is_member
+        self._listed_services = {name.lower(): name for name in expectations.listed_services}
         self._enrolled_machines = expectations.enrolled_machines()
         self._absent_by_name = expectations.absent_machines()
         self._missing_services = {service.name.lower(): service for service in expectations.missing_services()}
@@ -81,207 +40,206 @@ class CatalogProblemDetector:
         for check in failing_checks(store):
             if not check.service_id:
                 self._node_checks[check.node].append(check)
-        instances = failing_instances(store)
-        self._instances = [instance for instance in instances if instance.state != MAINTENANCE]
-        unusable_counts = Counter(instance.service.lower() for instance in instances if instance.state != WARNING)
-        self._down_services = {
-            name
-            for name in {instance.service.lower() for instance in self._instances if instance.state == CRITICAL}
-            if unusable_counts[name] == instance_count(store, name)
+        self._instances = failing_instances(store)
+        unusable_counts = Counter(instance.service.lower() for instance in self._instances if instance.state != WARNING)
+        self._unusable_services = {
+            name for name, count in unusable_counts.items() if count == instance_count(store, name)
         }
-        self.exempt_machines = {
+        self._ephemeral_machines = {name for name, machine in self._enrolled_machines.items() if machine.retire_after_s}
+        self.excused_machines = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
             *(name for name, machine in self._absent_by_name.items() if machine.was_drained),
-            *(name for name, machine in self._enrolled_machines.items() if machine.retire_after_s),
+            *self._ephemeral_machines,
         }
-        """The lowercase names of the machines that may be away: drained and ephemeral ones."""
+        """The machines that may be away: drained and ephemeral ones."""
 
-    def detect(self) -> list[Detection]:
-        """Return the problems. A machine is reported once, together with the services that it has taken down."""
-        machines = [*self._failing_nodes(), *self._absent_machines()]
-        explained_services = {name.lower() for machine in machines for name in machine.problem.down or ()}
-        services = {
-            detection.problem.name.lower(): detection for detection in self._failing_services(explained_services)
-        }
-        for name, missing_service in self._missing_services.items():
-            if name not in explained_services:
-                services[name] = _missing_service_problem(missing_service, services.get(name))
-        for name in self._required_services:
-            if not instance_count(self._store, name) and name.lower() not in explained_services:
-                services.setdefault(name.lower(), _required_service_problem(name))
-        return [*machines, *services.values(), *self._lost_servers()]
+    def failures(self) -> list[Condition]:
+        """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""
+        conditions = [*self._failing_nodes(), *self._absent_machines()]
+        lost_with_machines = {condition.name.lower() for condition in conditions if condition.is_down}
+        for name, service in self._missing_services.items():
+            if name not in lost_with_machines:
+                conditions += self._missing_service(service)
+        conditions += self._failing_services(lost_with_machines)
+        conditions += self._required_services({condition.name.lower() for condition in conditions if condition.is_down})
+        conditions += self._lost_servers()
+        return list({condition.key: condition for condition in conditions}.values())
 
-    def _failing_nodes(self) -> Iterator[Detection]:
-        by_node: dict[str, set[str]] = defaultdict(set)
-        for instance in self._instances:
-            by_node[instance.node].add(instance.service)
+    def maintenance(self) -> Iterator[Condition]:
+        """Yield the machines that are away in maintenance, and the other services that are completely drained."""
+        away = {machine.name: machine.services for machine in self._absent_by_name.values() if machine.was_drained}
         for node, checks in self._node_checks.items():
-            has_failed, severity = _has_gossip_failure(checks), combined_state(checks)
-            if severity == MAINTENANCE or (has_failed and node.lower() in self.exempt_machines):
-                continue
-            services = sorted(by_node[node])
-            outputs = [f"{check.name or check.check_id}: {output_summary(check)}" for check in checks if not has_failed]
-            problem = Problem(
-                kind=NODE,
-                name=node,
-                severity=severity,
-                summary=f"Node {node} has failed." if has_failed else f"Node {node} has failing checks.",
-                details=(*truncate_lines(outputs), *_service_list_detail(services)),
-                services=tuple(services),
-                down=tuple(name for name in services if severity == CRITICAL and name.lower() in self._down_services),
-                has_checks=True,
-            )
-            yield Detection(problem, nodes=(node,))
+            if combined_state(checks) == MAINTENANCE and _has_gossip_failure(checks):
+                away[node] = _service_names(instance for instance in self._instances if instance.node == node)
+        for node, services in away.items():
+            if node.lower() not in self._ephemeral_machines:
+                yield self._node_condition("node-drained", node, "is away for maintenance", services)
+        drained = [instance for instance in self._instances if instance.state == MAINTENANCE]
+        drained_counts = Counter(instance.service.lower() for instance in drained)
+        for name in _service_names(instance for instance in drained if instance.node not in away):
+            if drained_counts[name.lower()] == instance_count(self._store, name):
+                condition = _service_condition("service-drained", name, "has all its instances in maintenance")
+                yield replace(condition, has_checks=True)
 
-    def _absent_machines(self) -> Iterator[Detection]:
-        missing_by_node: dict[str, list[MissingService]] = defaultdict(list)
+    def _node_condition(self, kind: str, node: str, state: str, services: tuple[str, ...]) -> Condition:
+        is_enrolled = node.lower() in self._enrolled_machines
+        return Condition(kind, node, f"Node {node} {state}.", services=services, is_enrolled=is_enrolled)
+
+    def _failing_nodes(self) -> Iterator[Condition]:
+        instances_by_node: dict[str, list[FailingInstance]] = defaultdict(list)
+        for instance in self._instances:
+            if instance.state != MAINTENANCE:
+                instances_by_node[instance.node].append(instance)
+        for node, checks in self._node_checks.items():
+            has_failed = _has_gossip_failure(checks)
+            state = combined_state(checks)
+            if state == MAINTENANCE or (has_failed and node.lower() in self.excused_machines):
+                continue
+            services = _service_names(instances_by_node[node])
+            if has_failed:
+                yield replace(self._node_condition("node-failed", node, "has failed", services), has_checks=True)
+            else:
+                condition = self._node_condition("node-check-failing", node, "has failing checks", services)
+                for check in checks:
+                    details = (f"{check.name or check.check_id}: {output_summary(check)}",)
+                    yield replace(
+                        condition, subject=check.check_id, level=check.status, details=details, has_checks=True
+                    )
+            if state == CRITICAL:
+                yield from (_service_down(name, node) for name in services if name.lower() in self._unusable_services)
+
+    def _absent_machines(self) -> Iterator[Condition]:
+        names: dict[str, str] = {}
+        lost_services: dict[str, list[str]] = defaultdict(list)
         for service in self._missing_services.values():
             if service.cause == LOST_WITH_MACHINE:
-                missing_by_node[service.node.lower()].append(service)
-        names = {key: services[0].node for key, services in missing_by_node.items()}
-        names |= {
-            key: machine.name
-            for key, machine in self._enrolled_machines.items()
-            if machine.role in ("server", "client")
-        }
+                names[service.node.lower()] = service.node
+                lost_services[service.node.lower()].append(service.name)
+        for key, machine in self._enrolled_machines.items():
+            if machine.role in ("server", "client"):
+                names[key] = machine.name
         names |= {key: machine.name for key, machine in self._absent_by_name.items()}
-        for key, name in names.items():
-            if key in self.exempt_machines or self._expectations.has_agent(name):
-                continue
-            absent_machine, down_services = (
-                self._absent_by_name.get(key),
-                tuple(sorted(service.name for service in missing_by_node[key])),
-            )
-            has_failed = absent_machine is not None and not absent_machine.has_left
-            services = sorted({*down_services, *(absent_machine.services if absent_machine else ())})
-            state = (
-                "has failed" if has_failed else "has left the cluster" if absent_machine else "is not in the cluster"
-            )
-            retire_hint = f", or run `pyconsul cluster retire {shlex.quote(name)}` if it is gone permanently"
-            action = f"Start its agent{retire_hint if key in self._enrolled_machines else ''}."
-            if has_failed and not self._is_member(name):
-                # A restored server has never met the machines in its backup. They may be waiting for the takeover.
-                state = "is not in the cluster"
-                action += " If it is already running, run `pyconsul troubleshoot` on its machine."
-            problem = Problem(
-                kind=NODE,
-                name=name,
-                severity=CRITICAL if has_failed or down_services else WARNING,
-                summary=f"Node {name} {state}.",
-                details=_service_list_detail(services),
-                services=tuple(services),
-                down=down_services,
-                missing=down_services,
-                action=action,
-            )
-            yield Detection(problem, nodes=(name,))
+        for key, node in names.items():
+            if key not in self.excused_machines and not self._expectations.has_agent(node):
+                yield self._absence(node)
+                yield from (replace(_service_down(name, node), is_dismissible=True) for name in lost_services[key])
 
-    def _failing_services(self, explained_services: set[str]) -> Iterator[Detection]:
-        failures_by_service: dict[str, list[tuple[FailingInstance, HealthCheck]]] = defaultdict(list)
+    def _absence(self, node: str) -> Condition:
+        machine = self._absent_by_name.get(node.lower())
+        if machine is None:
+            return self._node_condition("node-left", node, "is not in the cluster", ())
+        if machine.has_left:
+            return self._node_condition("node-left", node, "has left the cluster", machine.services)
+        if self._expectations.is_member(node):
+            return self._node_condition("node-failed", node, "has failed", machine.services)
+        return self._node_condition("node-forgotten", node, "is not in the cluster", machine.services)
+
+    def _missing_service(self, service: MissingService) -> Iterator[Condition]:
+        if self._expectations.is_looping(service):
+            state = "keeps appearing and disappearing without staying healthy"
+            condition = _service_condition("service-unstable", service.name, state)
+            if service.output:
+                condition = replace(condition, level=CRITICAL)
+        else:
+            how = (
+                "went away with its machine"
+                if service.cause == LOST_WITH_MACHINE
+                else "was removed while it was failing"
+            )
+            condition = _service_condition("service-missing", service.name, f"is missing: its last instance {how}")
+        removal = f"{service.instance} on {service.node} was removed"
+        removal += f" while critical: {service.output}" if service.output else "."
+        yield replace(condition, details=(removal,), named_nodes=(service.node,), is_dismissible=True)
+        if condition.severity == CRITICAL:
+            yield _service_down(service.name)
+
+    def _failing_services(self, lost_with_machines: set[str]) -> Iterator[Condition]:
+        failures: dict[str, list[FailingInstance]] = defaultdict(list)
         for instance in self._instances:
+            if instance.state == MAINTENANCE:
+                continue
             name = instance.service.lower()
             own_checks = [check for check in instance.checks if check.service_id]
             if own_checks and not _has_gossip_failure(instance.checks):
-                failures_by_service[name].append((instance, own_checks[0]))  # critical ones come first
-            elif name in self._down_services and name not in explained_services:  # its ephemeral machine has failed
-                failures_by_service[name].append((instance, instance.checks[0]))
-        for key, failures in failures_by_service.items():
-            failures.sort(key=lambda pair: (pair[1].status != CRITICAL, pair[0].node))
-            name, severity = failures[0][0].service, failures[0][1].status
-            details = [
-                f"{instance.service_id} on {instance.node} is {check.status}: {output_summary(check)}"
-                for instance, check in failures
-            ]
-            total = instance_count(self._store, name)
-            problem = Problem(
-                kind=SERVICE,
-                name=name,
-                severity=severity,
-                summary=f"Service {name} is failing on {len(failures)} of {total} instances.",
-                details=truncate_lines(details),
-                services=(name,),
-                down=(name,) if key in self._down_services and severity == CRITICAL else (),
+                failures[name].append(replace(instance, checks=own_checks))
+            elif name in self._unusable_services and name not in lost_with_machines:  # its ephemeral machine has failed
+                failures[name].append(instance)
+        for instances in failures.values():
+            yield from self._failing_service(sorted(instances, key=lambda instance: instance.node))
+
+    def _failing_service(self, instances: Sequence[FailingInstance]) -> Iterator[Condition]:
+        name = instances[0].service
+        state = f"is failing on {len(instances)} of {instance_count(self._store, name)} instances"
+        critical_checks = [check for instance in instances for check in _critical_checks(instance)]
+        is_down = bool(critical_checks) and name.lower() in self._unusable_services
+        has_no_result = all(map(is_unchecked, critical_checks))
+        for instance in instances:
+            check = min(instance.checks, key=lambda check: (check.status != CRITICAL, is_unchecked(check)))
+            if check.status != CRITICAL:
+                condition = replace(_service_condition("instance-failing", name, state), level=WARNING)
+            elif is_down and has_no_result:
+                condition = replace(_service_condition("instance-unchecked", name, state), is_down=True)
+            elif not is_down and all(map(self._expectations.checks.is_starting, _critical_checks(instance))):
+                condition = _service_condition("instance-starting", name, state)
+            else:
+                condition = _service_condition("instance-failing", name, state)
+            yield replace(
+                condition,
+                subject=f"{instance.node}/{instance.service_id}",
+                causes=self._proxied_instances([instance]),
+                details=(f"{instance.service_id} on {instance.node} is {check.status}: {output_summary(check)}",),
+                named_nodes=(instance.node,),
+                output=output_summary(check) if check.output.strip() else "",
                 has_checks=True,
             )
-            yield Detection(
-                problem,
-                instances=tuple(f"{instance.node}/{instance.service_id}" for instance, _ in failures),
-                nodes=tuple(instance.node for instance, _ in failures[:DETAILS_MAX]),
-                output=next((output_summary(check) for _, check in failures if check.output.strip()), ""),
-                explains=(f"service {key}",) if severity == CRITICAL else (),
-                cause=self._proxied_service(failures[0][0]),
-            )
+        if is_down and (not has_no_result or name.lower() in self._listed_services):
+            yield replace(_service_down(name), causes=self._proxied_instances(instances))
 
-    def _proxied_service(self, instance: FailingInstance) -> str:
-        """Return the cause of a failing sidecar, whose alias check fails whenever its service does."""
-        row = self._store.tables.services.get(service_key(instance.node, instance.service_id))
-        if row is None or row.service.kind != "connect-proxy":
-            return ""
-        return f"service {row.service.proxy.destination_service_name.lower()}"
+    def _proxied_instances(self, instances: Sequence[FailingInstance]) -> tuple[str, ...]:
+        """Return the instances behind these sidecars, whose alias checks fail with them. Other services have none."""
+        subjects = []
+        for instance in instances:
+            row = self._store.tables.services.get(service_key(instance.node, instance.service_id))
+            if row is None or row.service.kind != "connect-proxy":
+                return ()
+            proxy = row.service.proxy
+            subjects.append(f"{instance.node}/{proxy.destination_service_id or proxy.destination_service_name}")
+        return tuple(subjects)
 
-    def _lost_servers(self) -> Iterator[Detection]:
+    def _required_services(self, down_services: set[str]) -> Iterator[Condition]:
+        drained_machines = [machine for machine in self._absent_by_name.values() if machine.was_drained]
+        drained_services = {
+            name.lower()
+            for machine in drained_machines
+            if machine.name.lower() not in self._ephemeral_machines
+            for name in machine.services
+        }
+        for key, name in self._listed_services.items():
+            if not (instance_count(self._store, name) or key in down_services or key in drained_services):
+                yield _service_condition("service-required", name, "has no instances")
+                yield _service_down(name)
+
+    def _lost_servers(self) -> Iterator[Condition]:
         if count := self._expectations.lost_server_count():
-            problem = Problem(
-                kind=CLUSTER,
-                name="servers",
-                severity=WARNING,
-                summary=f"The cluster has 1 of its {count} servers left, so it cannot tolerate a server failure.",
-                services=(SERVERS_SERVICE,),
-                action="Add servers, or run `pyconsul notify dismiss -servers` if one is enough.",
-            )
-            yield Detection(problem)
+            summary = f"The cluster has 1 of its {count} servers left, so it cannot tolerate a server failure."
+            yield Condition("servers-lost", "", summary, name="servers", services=(SERVERS_SERVICE,))
 
 
-def describe_problem(problem: Problem) -> Problem:
-    """Return a problem whose texts name the services in `down` and `missing`, which ACLs may have filtered."""
-    summary, action = problem.summary, problem.action
-    if problem.kind == NODE and problem.down:
-        summary += f" No healthy instance is left of {', '.join(truncate_lines(problem.down))}."
-    if problem.missing:
-        name = shlex.quote(problem.missing[0]) if len(problem.missing) == 1 else "SERVICE"
-        action = f"{action} If the service is no longer needed, run `pyconsul notify dismiss {name}`.".lstrip()
-    return replace(problem, summary=summary, action=action)
+def _service_condition(kind: str, name: str, state: str) -> Condition:
+    return Condition(kind, "", f"Service {name} {state}.", name, name=name, services=(name,))
 
 
-def truncate_lines(lines: Sequence[str]) -> tuple[str, ...]:
-    """Return the first lines, and a count of the others."""
-    return *lines[:DETAILS_MAX], *([f"and {len(lines) - DETAILS_MAX} more"] if len(lines) > DETAILS_MAX else [])
+def _service_down(name: str, node: str = "") -> Condition:
+    return replace(_service_condition("service-down", name, "has no healthy instance"), node=node, is_down=True)
 
 
-def _missing_service_problem(service: MissingService, failing_detection: Detection | None) -> Detection:
-    """Return the problem of a missing service. In a crash loop, `failing_detection` describes its current instances."""
-    last_removal_text = f"{service.instance} on {service.node} was removed"
-    last_removal_text += f" while critical: {service.output}" if service.output else "."
-    problem = Problem(
-        kind=SERVICE,
-        name=service.name,
-        severity=CRITICAL,
-        summary=MISSING_SUMMARIES.get(service.cause, "Service {} is missing.").format(service.name),
-        details=failing_detection.problem.details if failing_detection else (last_removal_text,),
-        services=(service.name,),
-        down=(service.name,),
-        missing=(service.name,),
-    )
-    nodes, output = (failing_detection.nodes, failing_detection.output) if failing_detection else ((service.node,), "")
-    return Detection(problem, nodes=nodes, output=output, explains=(f"service {service.name.lower()}",))
+def _service_names(instances: Iterable[FailingInstance]) -> tuple[str, ...]:
+    return tuple(sorted({instance.service for instance in instances}))
 
 
-def _required_service_problem(name: str) -> Detection:
-    problem = Problem(
-        kind=SERVICE,
-        name=name,
-        severity=CRITICAL,
-        summary=f"Service {name} has no instances.",
-        services=(name,),
-        down=(name,),
-        action="Start the service, or remove it from `services` in the servers' `notifications`.",
-    )
-    return Detection(problem)
+def _critical_checks(instance: FailingInstance) -> list[HealthCheck]:
+    return [check for check in instance.checks if check.status == CRITICAL]
 
 
 def _has_gossip_failure(failing: Sequence[HealthCheck]) -> bool:
     return any(check.check_id == SERF_HEALTH for check in failing)
-
-
-def _service_list_detail(services: Sequence[str]) -> tuple[str, ...]:
-    return (f"Its services: {', '.join(truncate_lines(services))}",) if services else ()

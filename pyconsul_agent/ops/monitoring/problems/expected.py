@@ -11,12 +11,13 @@ them again at the next full sync. Neither step says anything about a service, so
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.ops.monitoring.problems.check_history import CheckHistory, is_unchecked
+from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.metadata import CachedReader, MetadataTable
 from pyconsul_agent.server.metadata_tables import (
@@ -36,6 +37,7 @@ from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 from pyconsul_agent.structs.notifications import (
     CRASH_LOOP,
@@ -61,8 +63,10 @@ RESTART_PERIOD_S = 50.0
 """The longest time between the starts of a crash loop. Periodic jobs start at most once a minute."""
 LATE_LEAVE_S = 3.0
 """How long gossip may report a member as failed because its intent to leave arrives after the news that it is gone."""
-DEREGISTER_GRACE_S = 2.0
-"""How long a scheduler may take to deregister an instance after it has stopped its process."""
+LOOP_END_S = RESTART_PERIOD_S + STABLE_RUN_S
+"""The time after a short run by which the next one would have ended, if the loop went on."""
+MISSING_S_MAX = 24 * 3600.0
+"""How long a service stays missing if nobody has declared that it should exist."""
 RESYNC_AFTER_RESTORE_S = 180.0
 """The time after a restore within which every agent has compared its services with the catalog."""
 CRASH_LOOP_RUNS = 3
@@ -107,13 +111,14 @@ class LossTable(Generic[LossT]):
         if entry.key.startswith(self._table.prefix):
             name = entry.key.removeprefix(self._table.prefix)
             unstored_entry = self._unstored_losses.get(name)
-            if unstored_entry and unstored_entry[0].index <= self._table.codec.decode(entry.value).index:
+            stored_loss = self._table.decode(entry.value)
+            if unstored_entry and stored_loss and unstored_entry[0].index <= stored_loss.index:
                 del self._unstored_losses[name]
 
-    def drop_unstored(self, cutoff_time: float) -> None:
-        """Drop the losses in memory that were noted before a time."""
+    def drop_unstored(self, is_outdated: Callable[[float], bool]) -> None:
+        """Drop the losses in memory that were noted at an outdated time."""
         for name, (_, noted_at) in list(self._unstored_losses.items()):
-            if noted_at < cutoff_time:
+            if is_outdated(noted_at):
                 del self._unstored_losses[name]
 
     def discard(self, should_discard: Callable[[LossT], bool]) -> list[str]:
@@ -145,22 +150,24 @@ class LossTable(Generic[LossT]):
 
 
 class ExpectationTracker:
-    """Tracks what should exist, but is not in the catalog. `has_left` returns whether a member left gracefully."""
+    """Tracks what should exist, but is not in the catalog. `member` looks up a node in gossip."""
 
-    def __init__(self, store: Store, now: Callable[[], float], has_left: Callable[[str], bool]) -> None:
+    def __init__(self, store: Store, deadline: Deadline, member: Callable[[str], Member | None]) -> None:
         self._store = store
-        self._now = now
-        self._has_left = has_left
+        self._deadline = deadline
+        self._now = deadline.now
+        self._member = member
+        self.listed_services: Sequence[str] = ()
+        """The services that a receiver lists."""
+        self.checks = CheckHistory(deadline)
         self._enrolled_reader = CachedReader(MACHINES, store)
         self._missing_services = LossTable(MISSING_SERVICES, store)
         self._absent_machines = LossTable(ABSENT_MACHINES, store)
         self._presence_periods: BoundedCache[str, PresencePeriod] = BoundedCache(LOSSES_MAX)
-        self._failed_at: BoundedCache[bytes, float] = BoundedCache(LOSSES_MAX)
-        """When each check last turned critical, by its key."""
         self._ended_loss_indexes: BoundedCache[str, int] = BoundedCache(LOSSES_MAX)
         """The index of each service's latest loss that is over, by lowercase name. Its row may still be stored."""
         self._revived_reader = CachedReader(REVIVED_SERVICES, store)
-        self._started_at = self._restored_at = now()
+        self._started_at = self._restored_at = self._now()
         self._store_generation = store.generation
 
     def enrolled_machines(self) -> dict[str, Machine]:
@@ -168,7 +175,7 @@ class ExpectationTracker:
         return {machine.name.lower(): machine for machine in self._enrolled_reader.values()}
 
     def absent_machines(self) -> dict[str, AbsentMachine]:
-        """Return how each enrolled machine that is not in the catalog has left it, if that is known."""
+        """Return how each enrolled or drained machine that is not in the catalog has left it, if that is known."""
         return {
             name: machine
             for name, machine in self._absent_machines.all().items()
@@ -187,18 +194,26 @@ class ExpectationTracker:
 
     def lost_server_count(self) -> int:
         """Return the number of servers that a cluster with only one server left used to have, or else 0."""
-        return int(SERVER_COUNT.get(self._store.tables) or 0) if self._server_count() == 1 else 0
+        return (SERVER_COUNT.get(self._store.tables) or 0) if self._server_count() == 1 else 0
+
+    def is_looping(self, service: MissingService) -> bool:
+        """Return whether a missing service still keeps appearing and disappearing."""
+        return service.cause == CRASH_LOOP and not self._is_older_than(service, LOOP_END_S)
+
+    def is_member(self, node: str) -> bool:
+        """Return whether gossip knows a node, in any status."""
+        return self._member(node) is not None
 
     def has_agent(self, node: str) -> bool:
         """Return whether the catalog lists a node as a gossip member, alive or failed."""
         return self._store.tables.checks.get(check_key(node, SERF_HEALTH)) is not None
 
     def clean_up(self, *, is_leading: bool) -> None:
-        """Drop what is no longer needed in memory. Call it about once a second while there is a leader."""
+        """Drop what is no longer needed in memory. Call it before each evaluation while there is a leader."""
         self._reset_after_restore()
         if is_leading:
             return
-        self._drop_unstored(self._now() - UNSTORED_RETENTION_S)
+        self._drop_unstored(lambda noted_at: self._deadline.has_passed(noted_at + UNSTORED_RETENTION_S))
         self._missing_services.discard(self._is_service_loss_resolved)  # the leader drops these without a write
         self._absent_machines.discard(self._is_machine_loss_resolved)
         if revival := self._revived_reader.get():  # the leader has decided about these losses
@@ -209,21 +224,24 @@ class ExpectationTracker:
         """Forget the losses from before a restore. Those after it stay: a start restores a snapshot too."""
         if self._store_generation != self._store.generation:
             self._store_generation, self._restored_at = self._store.generation, self._now()
-            self._drop_unstored(math.inf)
+            self._drop_unstored(lambda _: True)
             self._ended_loss_indexes.clear()
 
-    def _drop_unstored(self, cutoff_time: float) -> None:
-        self._missing_services.drop_unstored(cutoff_time)
-        self._absent_machines.drop_unstored(cutoff_time)
+    def _drop_unstored(self, is_outdated: Callable[[float], bool]) -> None:
+        self._missing_services.drop_unstored(is_outdated)
+        self._absent_machines.drop_unstored(is_outdated)
 
     async def store(self, proposer: Proposer) -> None:
         """As the leader, bring the stored rows up to date. Raises RPCError."""
+        for service in self.missing_services():
+            if not service.removed_at_s:  # 0.5.0 has stored it, so its time starts now
+                self._missing_services.add(replace(service, removed_at_s=self._deadline.wall_s()), self._now())
         await self._absent_machines.store(proposer, self._is_machine_loss_resolved)
         await self._missing_services.store(proposer, self._is_service_loss_resolved)
         count = self._server_count()
-        if count >= RECOMMENDED_SERVER_COUNT and SERVER_COUNT.get(self._store.tables) != str(count):
-            await SERVER_COUNT.put(proposer, str(count))
-        if self._now() - self._restored_at >= RESYNC_AFTER_RESTORE_S and self._revived_reader.get():
+        if count >= RECOMMENDED_SERVER_COUNT and SERVER_COUNT.get(self._store.tables) != count:
+            await SERVER_COUNT.put(proposer, count)
+        if self._revived_reader.get() and self._deadline.has_passed(self._restored_at + RESYNC_AFTER_RESTORE_S):
             await REVIVED_SERVICES.delete(proposer)
 
     async def mark_revived(self, proposer: Proposer, previous: Tables, index: int) -> None:
@@ -259,6 +277,7 @@ class ExpectationTracker:
         """Note the losses in a commit, which has just been applied."""
         self._reset_after_restore()
         tables = self._store.tables
+        self.checks.committed(tables, replaced_rows)
         added_counts: dict[str, int] = defaultdict(int)
         removed_rows: list[ServiceRow] = []
         checks: dict[tuple[str, str], list[HealthCheck]] = defaultdict(list)
@@ -269,11 +288,8 @@ class ExpectationTracker:
                     added_counts[row.service.service.lower()] += 1
                 elif old_row is not None and row is None:
                     removed_rows.append(old_row)
-            elif table is tables.checks and old_row is not None:
-                if (check := table.get(key)) is None:
-                    checks[old_row.node.lower(), old_row.service_id].append(old_row)
-                elif check.status == CRITICAL and old_row.status != CRITICAL:
-                    self._failed_at.put(key, self._now())
+            elif table is tables.checks and old_row is not None and table.get(key) is None:
+                checks[old_row.node.lower(), old_row.service_id].append(old_row)
         for name, count in added_counts.items():
             if tables.services.count_by_index("name", fold(name)) == count:
                 self._start_run(name)
@@ -299,7 +315,8 @@ class ExpectationTracker:
         """Note a deleted row. A loss that is deleted before it is over was dismissed, so its runs no longer count."""
         name = entry.key.removeprefix(MISSING_SERVICES.prefix)
         is_tracked = entry.key.startswith(MISSING_SERVICES.prefix) and name in self._presence_periods
-        if is_tracked and not self._is_service_loss_resolved(MISSING_SERVICES.codec.decode(entry.value)):
+        loss = MISSING_SERVICES.decode(entry.value) if is_tracked else None
+        if loss is not None and not self._is_service_loss_resolved(loss):
             del self._presence_periods[name]
 
     def _start_run(self, name: str) -> None:
@@ -316,30 +333,22 @@ class ExpectationTracker:
             return 0
         return self._presence_periods.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
 
-    def _failed_for_s(self, check: HealthCheck) -> float:
-        return self._now() - self._failed_at.get(check_key(check.node, check.check_id), -math.inf)
-
-    def _shows_failure(self, check: HealthCheck) -> bool:
-        """Return whether a removed instance's check shows that it had failed, and was not just being stopped.
-
-        Nomad stops a task and deregisters it concurrently, so a probe can fail in between. That does not apply to a
-        status that a program has reported itself.
-        """
-        is_probe = check.type not in ("", "ttl")
-        return check.status == CRITICAL and not (is_probe and self._failed_for_s(check) < DEREGISTER_GRACE_S)
+    def _has_left(self, node: str) -> bool:
+        member = self._member(node)
+        return member is not None and member.status in (MemberStatus.LEAVING, MemberStatus.LEFT)
 
     def _on_machine_removed(self, index: int, checks: Sequence[HealthCheck], services: Sequence[str]) -> None:
         serf_check = next(check for check in checks if check.check_id == SERF_HEALTH)
-        failed_for_s = self._failed_for_s(serf_check)
+        failed_for_s = self.checks.failed_for_s(serf_check)
         had_failed = serf_check.status == CRITICAL and failed_for_s > LATE_LEAVE_S  # `force-leave` also makes it leave
-        if not self._is_retired(serf_check.node):
-            machine = AbsentMachine(
-                name=serf_check.node,
-                index=index,
-                has_left=not had_failed and self._has_left(serf_check.node),
-                was_drained=combined_state(checks) == MAINTENANCE,
-                services=tuple(services[:SERVICES_LISTED_MAX]),
-            )
+        machine = AbsentMachine(
+            name=serf_check.node,
+            index=index,
+            has_left=not had_failed and self._has_left(serf_check.node),
+            was_drained=combined_state(checks) == MAINTENANCE,
+            services=tuple(services[:SERVICES_LISTED_MAX]),
+        )
+        if not self._is_machine_loss_resolved(machine):
             self._absent_machines.add(machine, self._now())
 
     def _on_instance_removed(self, index: int, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
@@ -351,7 +360,7 @@ class ExpectationTracker:
         if combined_state(checks) == MAINTENANCE:
             self._presence_periods.pop(name.lower(), None)
             return
-        failing_check = next((check for check in checks if check.status == CRITICAL), None)
+        output = next((output_summary(check) for check in checks if self.checks.shows_failure(check)), "")
         existing_loss = self._missing_services.get(name.lower())
         # As in `committed`: a run becomes stable, which ends a crash loop, and stops before the leader's next pass.
         if existing_loss is not None and existing_loss.index < index and self._has_stable_run(name):
@@ -359,25 +368,31 @@ class ExpectationTracker:
         short_runs = self._end_run(name.lower())
         is_crash_looping = short_runs >= CRASH_LOOP_RUNS
         is_lost_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
-        # A scheduler waits longer after each crash, so a loop continues until a run is stable.
         if existing_loss is not None and existing_loss.cause == CRASH_LOOP and not self._has_ended(existing_loss):
-            is_crash_looping |= short_runs > 0
-        if is_lost_with_machine or is_crash_looping or any(map(self._shows_failure, checks)):
-            service = MissingService(
-                name=name,
-                index=index,
-                cause=LOST_WITH_MACHINE
-                if is_lost_with_machine
-                else CRASH_LOOP
-                if is_crash_looping
-                else LOST_WHILE_FAILING,
-                node=row.node,
-                instance=row.service.id,
-                output=output_summary(failing_check) if failing_check else "",
-                was_enrolled=not self._is_retired(row.node)
-                or (is_lost_with_machine and bool(self._enrolled_reader.values())),
-            )
-            self._missing_services.add(service, self._now())
+            # A scheduler waits longer after each crash, so a loop with failed checks continues until a run is stable.
+            is_crash_looping |= short_runs > 0 and bool(existing_loss.output)
+            if is_crash_looping and any(map(is_unchecked, checks)):  # this run does not disprove the last failure
+                output = output or existing_loss.output
+        if is_lost_with_machine:
+            cause = LOST_WITH_MACHINE
+        elif is_crash_looping:
+            cause = CRASH_LOOP
+        elif output:
+            cause = LOST_WHILE_FAILING
+        else:
+            return
+        service = MissingService(
+            name=name,
+            index=index,
+            cause=cause,
+            node=row.node,
+            instance=row.service.id,
+            output=output,
+            was_enrolled=not self._is_retired(row.node)
+            or (is_lost_with_machine and bool(self._enrolled_reader.values())),
+            removed_at_s=self._deadline.wall_s(),
+        )
+        self._missing_services.add(service, self._now())
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
@@ -397,17 +412,35 @@ class ExpectationTracker:
         return MACHINES.entry(self._store.tables, node) is None
 
     def _is_machine_loss_resolved(self, machine: AbsentMachine) -> bool:
-        return self.has_agent(machine.name) or self._is_retired(machine.name)
+        if self.has_agent(machine.name):
+            return True
+        if self._enrolled_reader.values():
+            return self._is_retired(machine.name)
+        return not (machine.was_drained and self.is_member(machine.name))
+
+    def _is_older_than(self, service: MissingService, age_s: float) -> bool:
+        return bool(service.removed_at_s) and self._deadline.has_passed_wall(service.removed_at_s + age_s)
+
+    def _has_expired(self, service: MissingService) -> bool:
+        if service.cause == CRASH_LOOP and not service.output:
+            return not self.is_looping(service)
+        is_listed = service.name.lower() in map(str.lower, self.listed_services)
+        is_with_machine = (
+            service.cause == LOST_WITH_MACHINE and service.was_enrolled and not self.has_agent(service.node)
+        )
+        return not (is_listed or is_with_machine) and self._is_older_than(service, MISSING_S_MAX)
 
     def _has_ended(self, service: MissingService) -> bool:
         return service.index <= self._ended_loss_indexes.get(service.name.lower(), -1)
 
     def _has_stable_run(self, name: str) -> bool:
         run = self._presence_periods.get(name.lower()) or PresencePeriod(self._started_at)
-        return self._now() - run.started_at >= STABLE_RUN_S
+        return self._deadline.has_passed(run.started_at + STABLE_RUN_S)
 
     def _is_service_loss_resolved(self, service: MissingService) -> bool:
-        if self._has_ended(service) or (service.was_enrolled and self._is_retired(service.node)):
+        if self._has_ended(service) or self._has_expired(service):
+            return True
+        if service.was_enrolled and self._is_retired(service.node):
             return True
         if service.cause != CRASH_LOOP:
             return self._has_instance_in_use(service.name)

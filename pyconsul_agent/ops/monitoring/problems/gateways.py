@@ -1,25 +1,27 @@
-"""Derives the problems of API gateways, their routes and their certificates from the config entries. Does no I/O."""
+"""Derives the conditions of API gateways, their routes and their certificates from the config entries. Does no I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
 from pyconsul_agent.env.certificates import Certificate, read_certificate
 from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.ops.monitoring.problems.catalog import Detection, truncate_lines
+from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.record import replace
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import route_services
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayConfigEntry,
-    Condition,
     InlineCertificateConfigEntry,
 )
+from pyconsul_agent.structs.config_api_gateway import (
+    Condition as StatusCondition,
+)
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
-from pyconsul_agent.structs.notifications import Problem
 from pyconsul_agent.wire.go.gotime import format_time
 
 ROUTE_KINDS = ("http-route", "tcp-route")
@@ -27,8 +29,11 @@ EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION = 14 * 86_400.0, 0.2
 """A certificate is reported this long before it expires, or with this share of its lifetime left if that is shorter."""
 
 
-def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
-    """Yield the gateways and routes that are not accepted, and the certificates in use that are about to expire."""
+def gateway_conditions(tables: Tables, has_passed: Callable[[float], bool]) -> Iterator[Condition]:
+    """Yield the gateways and routes that are not accepted, and the certificates in use that are about to expire.
+
+    `has_passed` returns whether a Unix time has passed.
+    """
     gateways_by_cert: dict[str, set[str]] = {}
     for gateway in _entries_of_kind(tables, APIGatewayConfigEntry.KIND):
         for listener in gateway.listeners or ():
@@ -36,45 +41,37 @@ def gateway_problems(tables: Tables, wall_s: float) -> Iterator[Detection]:
                 if reference.kind == InlineCertificateConfigEntry.KIND:
                     gateways_by_cert.setdefault(reference.name, set()).add(gateway.name)
         if unmet_conditions := _unmet_conditions(gateway):
-            problem = _refusal_problem(
-                gateway, f"API gateway {gateway.name}", CRITICAL, unmet_conditions, (gateway.name,)
-            )
-            yield Detection(problem, explains=(f"gateway {gateway.name}",))
+            yield _refusal(gateway, "API gateway", unmet_conditions, (gateway.name,))
     for route in (route for kind in ROUTE_KINDS for route in _entries_of_kind(tables, kind)):
         if unmet_conditions := _unmet_conditions(route):
             is_unused = all(condition.reason == "GatewayNotFound" for condition in unmet_conditions)
             services = tuple(sorted({service.name for service in route_services(route)}))
-            problem = _refusal_problem(
-                route, f"Route {route.name}", WARNING if is_unused else CRITICAL, unmet_conditions, services
+            refusal = _refusal(route, "Route", unmet_conditions, services)
+            gateways = tuple(
+                unmet.resource.name for unmet in unmet_conditions if unmet.type == "Bound" and unmet.resource
             )
-            is_valid = all(condition.type == "Bound" for condition in unmet_conditions)
-            gateway_name = unmet_conditions[0].resource.name if is_valid and unmet_conditions[0].resource else ""
-            yield Detection(problem, cause=f"gateway {gateway_name}")
+            if len(gateways) == len(unmet_conditions):  # the route itself is valid
+                refusal = replace(refusal, causes=gateways)
+            yield replace(refusal, level=WARNING) if is_unused else refusal
     for entry in _entries_of_kind(tables, InlineCertificateConfigEntry.KIND):
         if entry.name in gateways_by_cert and (certificate := _leaf(entry.certificate)):
-            yield from _expiry_problems(entry.name, certificate, tuple(sorted(gateways_by_cert[entry.name])), wall_s)
+            yield from _expiry(entry.name, certificate, tuple(sorted(gateways_by_cert[entry.name])), has_passed)
 
 
 def _entries_of_kind(tables: Tables, kind: str) -> list[Any]:
     return tables.config_entries.scan(entry_key(kind, ""))
 
 
-def _unmet_conditions(entry: Any) -> list[Condition]:
+def _unmet_conditions(entry: Any) -> list[StatusCondition]:
     conditions = entry.status.conditions or ()
     return [condition for condition in conditions if (condition.status == "True") == (condition.type == "Conflicted")]
 
 
-def _refusal_problem(
-    entry: Any, subject: str, severity: str, unmet_conditions: list[Condition], services: tuple[str, ...]
-) -> Problem:
-    return Problem(
-        kind=entry.KIND,
-        name=entry.name,
-        severity=severity,
-        summary=f"{subject} is not served as configured.",
-        details=truncate_lines(list(dict.fromkeys(condition.message for condition in unmet_conditions))),
-        services=services,
-        action="Correct the config entry. `pyconsul config read` shows its status.",
+def _refusal(entry: Any, noun: str, unmet_conditions: list[StatusCondition], services: tuple[str, ...]) -> Condition:
+    summary = f"{noun} {entry.name} is not served as configured."
+    details = tuple(dict.fromkeys(condition.message for condition in unmet_conditions))
+    return Condition(
+        f"{entry.KIND}-refused", "", summary, entry.name, name=entry.name, details=details, services=services
     )
 
 
@@ -86,18 +83,13 @@ def _leaf(pem: str) -> Certificate | None:
         return None
 
 
-def _expiry_problems(
-    name: str, certificate: Certificate, gateways: tuple[str, ...], wall_s: float
-) -> Iterator[Detection]:
-    left_s = certificate.ends - wall_s
-    if left_s < min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (certificate.ends - certificate.begins)):
+def _expiry(
+    name: str, certificate: Certificate, gateways: tuple[str, ...], has_passed: Callable[[float], bool]
+) -> Iterator[Condition]:
+    warning_s = min(EXPIRY_WARNING_S, EXPIRY_WARNING_FRACTION * (certificate.ends - certificate.begins))
+    if has_passed(certificate.ends - warning_s):
+        has_expired = has_passed(certificate.ends)
         expiry_text = format_time(GoTime(int(certificate.ends)))
-        problem = Problem(
-            kind=InlineCertificateConfigEntry.KIND,
-            name=name,
-            severity=WARNING if left_s > 0 else CRITICAL,
-            summary=f"The gateway certificate {name} {'expires' if left_s > 0 else 'expired'} at {expiry_text}.",
-            services=gateways,
-            action="Write a new certificate to the config entry.",
-        )
-        yield Detection(problem)
+        summary = f"The gateway certificate {name} {'expired' if has_expired else 'expires'} at {expiry_text}."
+        level = CRITICAL if has_expired else WARNING
+        yield Condition("gateway-certificate-expiring", "", summary, name, level, name=name, services=gateways)

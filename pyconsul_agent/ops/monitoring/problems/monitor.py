@@ -1,34 +1,46 @@
-"""Keeps a server's model of problems up to date, and serves it to commands, metrics and the notifier."""
+"""Keeps a server's list of conditions up to date, and serves it to commands, metrics and the notifier."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence, Set
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.capabilities import Capability, servers_lacking
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenied
+from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.findings.observations import ServerObserver
-from pyconsul_agent.ops.monitoring.problems.catalog import CatalogProblemDetector, Detection, describe_problem
+from pyconsul_agent.ops.monitoring.problems.catalog import CatalogRules
+from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
-from pyconsul_agent.record import replace
+from pyconsul_agent.ops.monitoring.problems.grouping import by_topic, describe_problem, to_problem
+from pyconsul_agent.ops.monitoring.problems.maintenance import MaintenanceTimes
+from pyconsul_agent.ops.monitoring.watchdog import Watchdog
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.metadata import deleted_entry, written_entry
-from pyconsul_agent.server.metadata_tables import ABSENT_MACHINES, INCIDENTS, MISSING_SERVICES, SERVER_COUNT
+from pyconsul_agent.server.metadata_tables import (
+    ABSENT_MACHINES,
+    INCIDENTS,
+    MAINTENANCE_STARTS,
+    MISSING_SERVICES,
+    REVIVED_SERVICES,
+    SERVER_COUNT,
+)
 from pyconsul_agent.server.service_gauges import REMOVED_SERVICE_SAMPLES, SERVICES_MAX
+from pyconsul_agent.state.failing_instances import MAINTENANCE
 from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN
-from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.notifications import (
     CLUSTER,
@@ -39,14 +51,23 @@ from pyconsul_agent.structs.notifications import (
     NotificationTestRequest,
     Problem,
     ProblemList,
+    ReceiverResult,
 )
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.wire.go.gotypes import quote
 
-if TYPE_CHECKING:
-    from pyconsul_agent.ops.monitoring.notifications.notifier import Notifier
+BATCH_S = 1.0
+"""How long changes are collected before they are evaluated, which bounds the cost in a busy cluster."""
+KEPT_TABLES = (MISSING_SERVICES, ABSENT_MACHINES, SERVER_COUNT, MAINTENANCE_STARTS, INCIDENTS)
+"""The tables that a restore does not rewind."""
 
-POLL_INTERVAL_S = 1.0
+
+class Evaluation(Record):
+    """The conditions that a server derives from its state."""
+
+    conditions: Sequence[Condition]
+    excused_machines: Set[str]
+    """The lowercase names of the machines that may be away."""
 
 
 class ProblemMonitor(RPCService):
@@ -57,44 +78,98 @@ class ProblemMonitor(RPCService):
         self._name = core.config.node_name
         self.store = core.store
         self.raft = core.raft
-        self.observer = ServerObserver(parts)
-        self._clock = core.env.clock
+        self.watchdog = Watchdog()
+        self.observer = ServerObserver(parts, self.watchdog)
+        self.findings: Sequence[Condition] = ()
+        self.changed = Notifier()
+        """Notified when the conditions, the incidents or this server's role may have changed."""
+        self.has_started = False
+        """Whether Raft and gossip are running. Receivers are configured before that, to report a failed start."""
+        self._situation: object = None
+        self._evaluation: Evaluation | None = None
+        self._evaluated_version: object = None
+        self._deadline = Deadline(core.env.clock)
+        self._members = core.lan.members
         self._log = core.log
         self._member = core.lan.member
         self._is_leading = parts.is_leading
         self._introduce = parts.introduce
         self._servers = partial(core.datacenters.servers_in, core.config.datacenter)
-        self._can_store = self._is_restoring = False
-        self._expectations = ExpectationTracker(core.store, core.env.clock.monotonic, self._has_left)
+        self._is_restoring = False
+        self._expectations = ExpectationTracker(core.store, self._deadline, core.lan.member)
+        self._maintenance = MaintenanceTimes(core.store, self._deadline)
         self._write_lock = asyncio.Lock()
         """Keeps a loss from being stored again while it is being dismissed."""
         self._gauge_labels: set[tuple[str, str]] = set()
         self._down_reads_left: dict[str, int] = {}
-        self.notifier: Notifier | None = None
+        self.send_test: Callable[[], Awaitable[tuple[ReceiverResult, ...]]] | None = None
         """Set once notifications are configured."""
         core.store.on_commit = self._on_commit
 
     async def run(self) -> None:
         """Store the losses while this server is the leader, until cancelled."""
+        self.has_started = True
+        self.changed.notify()
+        await self.watchdog.run("problem monitor", self._store_after_changes)
+
+    async def _store_after_changes(self) -> None:
         while True:
-            await sleep(POLL_INTERVAL_S)
-            if self.raft.leader_id:
-                self._expectations.clean_up(is_leading=self.raft.is_leader)
+            await sleep(BATCH_S)
+            seen_version = self.changed.version
             try:
                 async with self._write_lock:
                     await self._store_losses()
             except ConsulError as error:
                 self._log.debug("failed to store the missing services and machines", error=str(error))
+            else:
+                await self.changed.after(seen_version)
 
     async def _store_losses(self) -> None:
         """Bring the stored losses up to date, if this server may. Call it with the write lock. Raises RPCError."""
-        self._can_store = self.raft.is_leader and not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
+        self._clean_up()
         if self.is_leading():
             await self._expectations.store(self.raft)
+            self.evaluate()
+            await self._maintenance.store(self.raft)
+            await self._delete_unreadable_rows()
+
+    async def _delete_unreadable_rows(self) -> None:
+        """Delete monitoring's own unreadable rows. What is still wrong gets a new row."""
+        for key in self.observer.unreadable_rows:
+            for table in (*KEPT_TABLES, REVIVED_SERVICES):
+                row_id = key.removeprefix(table.prefix)
+                if key.startswith(table.prefix) and table.is_unreadable(self.store.tables, row_id):
+                    self._log.warn("deleting a row of monitoring that cannot be read", key=key)
+                    await table.delete(self.raft, row_id)
+
+    def _clean_up(self) -> None:
+        if self.raft.leader_id:
+            self._expectations.clean_up(is_leading=self.raft.is_leader)
 
     def is_leading(self) -> bool:
         """Return whether this server may store losses and incidents, and send the stored ones."""
-        return self._is_leading() and self._can_store and not self._is_restoring
+        if self._is_restoring or not (self.raft.is_leader and self._is_leading()):
+            return False
+        return not servers_lacking(self._servers(), Capability.SYSTEM_METADATA)
+
+    def set_findings(self, findings: Sequence[Condition]) -> None:
+        """Take the result of the agent's regular diagnosis, and look for the changes that no commit announces."""
+        self.findings = findings
+        raft = self.raft
+        situation = (
+            [(finding.key, finding.severity, finding.causes) for finding in findings],
+            (raft.leader_id, raft.term, raft.settled, raft.has_caught_up, self.is_leading()),
+            self.store.generation,
+            len(self._members()),
+        )
+        if self._deadline.take_expired() or situation != self._situation:
+            self._situation = situation
+            self.changed.notify()
+
+    def set_listed_services(self, names: Sequence[str]) -> None:
+        """Declare the services that must always have an instance."""
+        self._expectations.listed_services = names
+        self.changed.notify()
 
     @asynccontextmanager
     async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
@@ -109,6 +184,7 @@ class ProblemMonitor(RPCService):
                 )
             finally:
                 self._is_restoring = False
+                self.changed.notify()
 
     async def _rewrite_after_restore(self, previous: Tables, *, is_own: bool) -> None:
         """Undo a restore's effect on the problems. Only a snapshot of another cluster can add any."""
@@ -117,7 +193,7 @@ class ProblemMonitor(RPCService):
         try:
             if is_own:
                 await self._expectations.mark_revived(self.raft, previous, self.raft.applied_index)
-            for table in (MISSING_SERVICES, ABSENT_MACHINES, SERVER_COUNT, INCIDENTS):
+            for table in KEPT_TABLES:
                 await table.write_back(self.raft, previous, self.store.tables, prune=is_own)
             for name in self._expectations.enrolled_machines():
                 if not self._expectations.has_agent(name):  # it may have joined after the snapshot
@@ -125,24 +201,30 @@ class ProblemMonitor(RPCService):
         except ConsulError as error:  # the restore itself is committed
             self._log.warn("failed to keep the current problems and incidents after a restore", error=str(error))
 
-    def detect(self) -> tuple[list[Detection], set[str]]:
-        """Return the current problems, and the lowercase names of the machines that may be away."""
-        catalog_detector = CatalogProblemDetector(
-            self.store,
-            self._expectations,
-            self.notifier.listed_services() if self.notifier else (),
-            is_member=lambda name: self._member(name) is not None,
-        )
-        detections = list(catalog_detector.detect())
-        if len(self.store.tables.config_entries):
-            from pyconsul_agent.ops.monitoring.problems.gateways import gateway_problems
+    def evaluate(self) -> Evaluation:
+        """Return the conditions of machines, services and gateways. This costs nothing unless something has changed."""
+        if self._deadline.take_expired():
+            self.changed.notify()
+        version = (self.store.generation, self.changed.version)
+        if self._evaluation is None or version != self._evaluated_version:
+            self._clean_up()
+            self._evaluation = self._apply_rules()
+            self._evaluated_version = version
+        return self._evaluation
 
-            detections += gateway_problems(self.store.tables, self._clock.wall_ns() / 1e9)
-        return detections, catalog_detector.exempt_machines
+    def _apply_rules(self) -> Evaluation:
+        rules = CatalogRules(self.store, self._expectations)
+        conditions = rules.failures() + self._maintenance.evaluate(rules.maintenance())
+        if len(self.store.tables.config_entries):
+            from pyconsul_agent.ops.monitoring.problems.gateways import gateway_conditions
+
+            conditions += gateway_conditions(self.store.tables, self._deadline.has_passed_wall)
+        return Evaluation(conditions, rules.excused_machines)
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
-        problems = [detection.problem for detection in self.detect()[0]]
+        conditions = [condition for condition in self.evaluate().conditions if condition.severity != MAINTENANCE]
+        problems = [to_problem(group) for group in by_topic(conditions).values()]
         counts = Counter((problem.kind, problem.severity) for problem in problems)
         self._gauge_labels.update(counts)
         for kind, severity in sorted(self._gauge_labels):
@@ -171,10 +253,20 @@ class ProblemMonitor(RPCService):
         if max(authorizer.nodes.highest, authorizer.services.highest, authorizer.operator, authorizer.mesh) < READ:
             raise PermissionDenied(lacks="node:read")
         is_member = authorizer.node_write(request.node) and self._member(request.node) is not None
-        detections = sorted(self.detect()[0], key=lambda detection: detection.problem.severity != CRITICAL)
-        visible_problems = [_readable_part(detection, authorizer, is_member=is_member) for detection in detections]
-        problems = (*map(describe_problem, filter(None, visible_problems)), *self._staleness_problems())
-        return ProblemList(problems=problems, hidden=visible_problems.count(None))
+        problems = []
+        maintenance = []
+        hidden_count = 0
+        for group in by_topic(self.evaluate().conditions).values():
+            problem = _readable_part(group, authorizer, is_member=is_member)
+            if problem is None:
+                hidden_count += any(condition.severity != MAINTENANCE for condition in group)
+            elif problem.severity == MAINTENANCE:
+                maintenance.append(replace(problem, action=""))
+            else:
+                problems.append(describe_problem(problem))
+        problems.sort(key=lambda problem: problem.severity != CRITICAL)
+        problems += self._staleness_problems()
+        return ProblemList(problems=tuple(problems), hidden=hidden_count, maintenance=tuple(maintenance))
 
     def _staleness_problems(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
@@ -209,29 +301,29 @@ class ProblemMonitor(RPCService):
                 await self._expectations.dismiss_service(self.raft, request.service)
             else:
                 raise NothingToDismiss(f"the service {quote(request.service)} is not reported as missing")
+        self.changed.notify()
         return Empty()
 
     @rpc_handler(methods.NOTIFICATION_TEST)
     async def test(self, request: NotificationTestRequest) -> NotificationTest:
         """Send a test message to every receiver, whatever its filters."""
-        return NotificationTest(sender=self._name, results=await self.notifier.test() if self.notifier else ())
+        return NotificationTest(sender=self._name, results=await self.send_test() if self.send_test else ())
 
     def _on_commit(self, index: int, replaced_rows: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
         if (entry := written_entry(tables, replaced_rows)) is not None:
             self._expectations.on_metadata_stored(entry)
+            self.changed.notify()
         elif (entry := deleted_entry(tables, replaced_rows)) is not None:
             self._expectations.on_metadata_deleted(entry)
+            self.changed.notify()
         for table, _, _ in replaced_rows:
-            if table is tables.services or table is tables.checks:
+            if table is tables.services or table is tables.checks or table is tables.config_entries:
                 # A server that replays its log would revive losses that were dismissed long ago.
                 if self.raft.has_caught_up:
                     self._expectations.committed(index, replaced_rows)
+                self.changed.notify()
                 return
-
-    def _has_left(self, name: str) -> bool:
-        member = self._member(name)
-        return member is not None and member.status in (MemberStatus.LEAVING, MemberStatus.LEFT)
 
 
 def _share_a_member(first: Tables, second: Tables) -> bool:
@@ -240,9 +332,10 @@ def _share_a_member(first: Tables, second: Tables) -> bool:
     return any((node.id, node.create_index) in node_keys for node in second.nodes.scan())
 
 
-def _readable_part(detection: Detection, authorizer: Authorizer, *, is_member: bool) -> Problem | None:
+def _readable_part(conditions: Sequence[Condition], authorizer: Authorizer, *, is_member: bool) -> Problem | None:
     """Return the part of a problem that a token may read, or None. A member already knows all others from gossip."""
-    problem = detection.problem
+    problem = to_problem(conditions)
+    nodes = {node for condition in conditions for node in (condition.node, *condition.named_nodes) if node}
     if problem.kind == NODE:
         is_visible = is_member or authorizer.node_read(problem.name)
     elif problem.kind == SERVICE:
@@ -253,7 +346,7 @@ def _readable_part(detection: Detection, authorizer: Authorizer, *, is_member: b
         is_visible = authorizer.mesh_read() or authorizer.service_read_all()
     if not is_visible:
         return None
-    if all(map(authorizer.node_read, detection.nodes)) and all(map(authorizer.service_read, problem.services)):
+    if all(map(authorizer.node_read, nodes)) and all(map(authorizer.service_read, problem.services)):
         return problem
     return replace(
         problem,

@@ -11,8 +11,11 @@ import re
 import pytest
 
 from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.ops.monitoring.notifications.episodes import Episodes, FailureTimer
+from pyconsul_agent.ops.monitoring.notifications import alarms
+from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms, Timer
+from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher
 from pyconsul_agent.ops.monitoring.notifications.heartbeat import Heartbeat
+from pyconsul_agent.ops.monitoring.problems import check_history
 from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
 from pyconsul_agent.server.evidence import links
 from pyconsul_agent.sim.http_client import NoAnswer
@@ -38,7 +41,7 @@ class Unreported(AssertionError):
 
 
 class FalseAlarm(AssertionError):
-    """Routine work has caused a critical message."""
+    """Routine work has caused a critical message or a lasting problem."""
 
 
 class Oracle:
@@ -48,6 +51,8 @@ class Oracle:
         self._office = office
         self._down_since = {}
         self._reported = set()
+        self._earlier_messages = list(office.messages)
+        """What was sent before an outage does not report it."""
         self.long_outages = set()
 
     async def watch(self, duration_s):
@@ -81,7 +86,8 @@ class Oracle:
         down_s = office.now() - self._down_since.setdefault(subject, office.now())
         if down_s > OUTAGE_S:
             self.long_outages.add(subject)
-        if any(re.search(rf"\b{subject}\b", message["Summary"]) for message in office.open_incidents()):
+        messages = [message for message in office.open_incidents() if message not in self._earlier_messages]
+        if any(re.search(rf"\b{subject}\b", message["Summary"]) for message in messages):
             self._reported.add(subject)
         elif office.now() - max(office.heartbeats, default=0) > 3 * HEARTBEAT_INTERVAL_S:
             return
@@ -100,6 +106,10 @@ async def shut_down_machine(office, draw):
 
 async def cut_power_of_machine(office, draw):
     draw.choice(office.machines).kill(power_loss=True)
+
+
+async def cut_power_of_server(office, draw):
+    draw.choice(office.servers).kill(power_loss=True)
 
 
 async def lose_client_in_power_cut(office, draw):
@@ -161,6 +171,46 @@ OUTAGES = (
     lose_instances_one_by_one,
     lose_quorum,
     hang_disks,
+    cut_power_of_server,
+)
+
+# --- incidents that are open before an outage -------------------------------------------------------------------------
+
+
+async def fail_checks_of_servers(office):
+    for node in office.servers:
+        await office.ok(node, "PUT /v1/agent/check/register", {"Name": "updates", "TTL": "10h"})
+
+
+async def warn_on_all_machines(office):
+    for node in office.machines:
+        await office.ok(node, "PUT /v1/agent/check/register", {"Name": "disk", "TTL": "10h", "Status": "warning"})
+
+
+async def fail_spare_instances(office):
+    for name in SERVICES:
+        await office.register(office.n5, name, service_id=f"{name}-spare")
+        await office.set(office.n5, f"{name}-spare", "fail")
+
+
+async def lose_another_service(office):
+    await office.register(office.n4, "cache")
+    await office.set(office.n4, "cache", "fail")
+    await office.deregister(office.n4, "cache")
+
+
+async def revoke_webhook(office):
+    await office.set(office.n5, "web", "warn")
+    await office.until_sent(1)
+    office.response = "404 Not Found"
+
+
+OPEN_INCIDENTS = (
+    fail_checks_of_servers,
+    warn_on_all_machines,
+    fail_spare_instances,
+    lose_another_service,
+    revoke_webhook,
 )
 
 # --- routine work -----------------------------------------------------------------------------------------------------
@@ -185,6 +235,30 @@ async def run_batch_jobs(office, draw):
         await asyncio.sleep(duration_s)
         await office.deregister(office.n5, "report")
         await asyncio.sleep(58 - duration_s)
+
+
+async def start_slowly(office, draw):
+    await office.register(office.n5, "web", "critical", "web-new")
+    await office.set(office.n5, "web-new", "fail")
+    await asyncio.sleep(draw.uniform(40, 90))
+    await office.set(office.n5, "web-new", "pass")
+    await office.deregister(office.n5, "web-new")
+
+
+async def run_short_jobs(office, draw):
+    for _ in range(5):
+        await office.register(office.n5, "import", draw.choice(["passing", "critical"]))
+        await asyncio.sleep(draw.uniform(2, 8))
+        await office.deregister(office.n5, "import")
+        await asyncio.sleep(draw.uniform(2, 8))
+    await asyncio.sleep(45)  # the warning may last for 90 s, including the pause after each task
+
+
+async def correct_a_name(office, draw):
+    await office.register(office.n5, "stcok", "critical")
+    await asyncio.sleep(draw.uniform(3, 20))
+    await office.deregister(office.n5, "stcok")
+    await office.register(office.n5, "stock")
 
 
 async def scale_to_zero(office, draw):
@@ -224,11 +298,26 @@ async def drain_and_shut_down(office, draw):
     await office.ok(node, "PUT /v1/agent/maintenance?enable=false")
 
 
-ROUTINE_WORK = (deploy, run_batch_jobs, scale_to_zero, reboot_quickly, restart_servers, drain_and_shut_down)
+ROUTINE_WORK = (
+    deploy,
+    start_slowly,
+    run_batch_jobs,
+    run_short_jobs,
+    correct_a_name,
+    scale_to_zero,
+    reboot_quickly,
+    restart_servers,
+    drain_and_shut_down,
+)
 
 
-def run_outage(seed, outage=None):
+def run_outage(seed, outage=None, open_incident=None):
     async def scenario(office):
+        if open_incident:
+            print(open_incident.__name__)
+            await open_incident(office)
+            await office.until_sent(1)
+            await asyncio.sleep(3)
         oracle, draw = Oracle(office), office.site.world.draw("outage")
         cause = outage or OUTAGES[seed % len(OUTAGES)]
         print(cause.__name__)
@@ -249,7 +338,8 @@ def run_routine_work(seed, tasks=None):
             await asyncio.sleep(35)
         if critical := [message["Summary"] for message in office.messages if message["Severity"] == "critical"]:
             raise FalseAlarm(critical)
-        assert await office.problems() == []
+        if problems := await office.problems():
+            raise FalseAlarm(problems)
 
     in_office(scenario, seed)
 
@@ -257,6 +347,12 @@ def run_routine_work(seed, tasks=None):
 @pytest.mark.parametrize("seed", seed_params([2], pytest.mark.heavy, long=140))
 def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
+
+
+@pytest.mark.parametrize("seed", seed_params([10], pytest.mark.heavy, long=55))
+def test_open_incident_hides_no_independent_outage(seed):
+    """Any 55 consecutive seeds draw every pair."""
+    run_outage(seed, open_incident=OPEN_INCIDENTS[seed % len(OPEN_INCIDENTS)])
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
@@ -273,9 +369,12 @@ def test_oracle_detects_unreported_missing_service(monkeypatch):
 
 @pytest.mark.long
 def test_oracle_detects_an_early_resolution(monkeypatch):
-    monkeypatch.setattr(Episodes, "current", lambda self, key: None)
-    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: 30 <= self.failed_s < 32)
-    monkeypatch.setattr(Episodes, "is_resolved", lambda self, key, now: now - self._episodes[key].bad_since > 60)
+    monkeypatch.setattr(Timer, "has_lasted", lambda self, duration_s: 30 <= self.lasted_s < 32)
+    monkeypatch.setattr(
+        Alarms,
+        "is_resolved",
+        lambda self, topic: all(timer.lasted_s > 60 for timer in self._topics[topic].timers.values()),
+    )
     with pytest.raises(Unreported, match="was resolved during its outage"):
         run_outage(1, shut_down_machine)
 
@@ -293,6 +392,35 @@ def test_oracle_detects_heartbeat_sent_without_commit(monkeypatch):
 
 @pytest.mark.long
 def test_oracle_detects_premature_notification(monkeypatch):
-    monkeypatch.setattr(FailureTimer, "has_lasted", lambda self, duration_s: self.is_failing)
+    monkeypatch.setattr(Timer, "has_lasted", lambda self, duration_s: True)
     with pytest.raises(FalseAlarm):
-        run_routine_work(1, [deploy])
+        run_routine_work(1, [correct_a_name])
+
+
+@pytest.mark.long
+def test_oracle_detects_an_incident_that_hides_an_outage(monkeypatch):
+    monkeypatch.setattr(alarms, "is_covered", lambda condition, reported: bool(reported))
+    with pytest.raises(Unreported, match="has been down"):
+        run_outage(1, cut_power_of_server, fail_checks_of_servers)
+
+
+@pytest.mark.long
+def test_oracle_detects_a_heartbeat_that_ignores_delivery(monkeypatch):
+    monkeypatch.setattr(Dispatcher, "is_blocked", lambda self: False)
+    with pytest.raises(Unreported, match="has been down"):
+        run_outage(1, shut_down_machine, revoke_webhook)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("owner", "name", "task"),
+    [
+        (check_history, "is_unchecked", correct_a_name),
+        (check_history.CheckHistory, "is_starting", start_slowly),
+        (ExpectationTracker, "_has_expired", run_short_jobs),
+    ],
+)
+def test_oracle_detects_a_false_alarm_after_routine_work(monkeypatch, owner, name, task):
+    monkeypatch.setattr(owner, name, lambda *_: False)
+    with pytest.raises(FalseAlarm):
+        run_routine_work(1, [task])

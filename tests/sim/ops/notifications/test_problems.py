@@ -115,6 +115,7 @@ def test_incident_keeps_its_id_after_receiver_is_edited():
         await asyncio.sleep(25)
         findings = (await office.ok(office.n5, "GET /v1/status/diagnosis"))["Findings"]
         assert [(finding["Kind"], finding["Node"]) for finding in findings] == [("notifications-differ", follower.name)]
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)  # the heartbeat paused while the first message was refused
         assert {round(after - before) for before, after in pairwise(office.heartbeats[-3:])} <= {
             HEARTBEAT_INTERVAL_S,
             HEARTBEAT_INTERVAL_S + 1,
@@ -215,7 +216,8 @@ def test_immediate_dismissal_of_missing_service_reaches_all_servers():
 
     async def scenario(office):
         for tenths in range(12):
-            await office.register(office.n5, f"job{tenths}", "critical")
+            await office.register(office.n5, f"job{tenths}")
+            await office.set(office.n5, f"job{tenths}", "fail")
             await office.deregister(office.n5, f"job{tenths}")
             await asyncio.sleep(tenths / 10)
             await office.site.ok(f"PUT /v1/operator/notifications/dismiss?service=job{tenths}")
@@ -248,7 +250,8 @@ def test_dismissal_resets_crash_loop_count_on_all_servers():
 @pytest.mark.heavy
 def test_briefly_missing_service_leaves_no_problem_on_followers():
     async def scenario(office):
-        await office.register(office.n5, "job", "critical")
+        await office.register(office.n5, "job")
+        await office.set(office.n5, "job", "fail")
         await office.deregister(office.n5, "job")
         await office.register(office.n5, "job")
         await asyncio.sleep(3)
@@ -291,8 +294,9 @@ def test_check_change_during_leave_does_not_reregister_node():
 def test_restore_keeps_dismissals_missing_services_and_incidents():
     async def scenario(office):
         site = office.site
-        for name, status in (("gone", "critical"), ("failing", "critical"), ("lost", "passing")):
-            await office.register(office.n5, name, status)
+        for name, word in (("gone", "fail"), ("failing", "fail"), ("lost", "pass")):
+            await office.register(office.n5, name)
+            await office.set(office.n5, name, word)
         await office.deregister(office.n5, "gone")
         await office.until_sent(2)
         archive = await site.snapshot()
@@ -336,6 +340,7 @@ def test_restore_into_new_cluster_keeps_missing_service_problems():
         await site.serving(await site.found())
         service = {"Name": "db", "Check": {"TTL": "1h"}}
         await site.ok("PUT /v1/agent/service/register", service)
+        await site.ok("PUT /v1/agent/check/fail/service:db?note=disk+full")
         await site.ok("PUT /v1/agent/service/deregister/db")
         await asyncio.sleep(2)
         archives.append(await site.snapshot())
@@ -470,7 +475,7 @@ def test_probe_failure_during_instance_shutdown_is_not_reported():
         ):
             node = {"Node": "external", "Address": "192.0.2.1"}
             for status in statuses:
-                check = {"Name": name, "ServiceID": name, "Type": kind, "Status": status}
+                check = {"Name": name, "ServiceID": name, "Type": kind, "Status": status, "Output": status}
                 await site.ok("PUT /v1/catalog/register", {**node, "Service": {"Service": name}, "Check": check})
             await asyncio.sleep(delay_s)
             await site.ok("PUT /v1/catalog/deregister", {**node, "ServiceID": name})

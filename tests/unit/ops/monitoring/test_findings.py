@@ -1,14 +1,13 @@
 """The rules of findings, their history, and the reports that carry them."""
 
-import re
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 
-from pyconsul_agent.ops.monitoring.findings.kinds import HOLD_S, KINDS, UNKNOWN_KIND
+from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
 from pyconsul_agent.ops.monitoring.findings.ledger import TEXT_MAX, FindingTracker
+from pyconsul_agent.ops.monitoring.kinds import HOLD_S, KINDS, UNKNOWN_KIND
 from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.observations import (
@@ -19,6 +18,7 @@ from pyconsul_agent.structs.observations import (
     Report,
     ReportedFault,
     ServerObservations,
+    TakeoverStatus,
 )
 from pyconsul_agent.structs.peering import Peering, PeeringState, StreamStatus
 from pyconsul_agent.wire import msgpack
@@ -70,6 +70,9 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
             leader_observations(A, enrolled_servers=("a", "lost")),
             "warning server-missing lost, warning no-failure-tolerance ",
         ),
+        ({**leader_observations(A, B, C, expected_servers=5, replaced_servers={"d"}), "peers": (LEFT_PEER,)}, ""),
+        ({"missing_python": "/usr/bin/python3"}, "warning python-missing a"),
+        (leader_observations(A, unreadable_rows=("row",)), "warning state-unreadable a"),
         ({"has_synced": False}, "unknown not-observed a"),
         ({"unseen": ("its disk",)}, "unknown not-observed a"),
         ({"name_taken_by": "10.0.0.9:8301"}, "critical name-taken a"),
@@ -156,9 +159,38 @@ def test_peer_findings_are_sanitized():
     assert finding.summary.isprintable()
 
 
-def test_every_finding_kind_is_documented():
-    page = (Path(__file__).parents[4] / "docs/guides/troubleshooting.md").read_text()
-    assert KINDS.keys() <= set(re.findall(r"`([a-z-]+)`", page))
+def test_kinds_refer_only_to_declared_kinds():
+    assert {name for kind in KINDS.values() for name in (*kind.covers, *kind.explains, *kind.replaces)} <= KINDS.keys()
+
+
+def test_contested_takeover_replaces_the_advice_to_empty_a_data_directory():
+    leaders = ReportedFault(kind="several-leaders", severity="critical", node="b")
+    tracker = make_tracker(takeover=TakeoverStatus(rival="b"), peers=(make_peer("b", 0, leaders),))
+    assert [finding.kind for finding in tracker.findings] == ["takeover-contested"]
+
+
+@pytest.mark.parametrize(
+    ("history", "count", "missing"),
+    [
+        ("A", 1, ""),
+        ("ABC aBC abC", 3, "ab"),
+        ("abC", 3, "ab"),
+        ("ABCDE ABCde", 5, "de"),
+        ("ABC aBC aBCD", 3, ""),
+        ("ABC ABCD aBCD aBCDE abCDE", 3, ""),
+        ("ABC aBC aBCD abCD", 3, "b"),
+        ("ABC abC C", 1, ""),
+    ],
+)
+def test_server_that_left_is_expected_until_replaced_or_pruned(history, count, missing):
+    """Each word is one view of gossip. Capitals are alive, and the others have left."""
+    expected = ExpectedServers()
+    for view in history.split():
+        expected.observe(
+            {name.lower(): MemberStatus.ALIVE if name.isupper() else MemberStatus.LEFT for name in view}, 0
+        )
+    assert expected.count == count
+    assert set(filter(str.islower, view)) - expected.replaced == set(missing)
 
 
 def exchange():

@@ -24,7 +24,7 @@ def detect(*entries, day=0):
     tables = Store().tables
     for entry in entries:
         tables.config_entries.put(entry_key(entry.KIND, entry.name), entry)
-    return list(gateways.gateway_problems(tables, day * DAY_S))
+    return list(gateways.gateway_conditions(tables, lambda moment: moment <= day * DAY_S))
 
 
 def test_unbound_route_is_attributed_to_rejected_gateway():
@@ -35,8 +35,8 @@ def test_unbound_route_is_attributed_to_rejected_gateway():
         APIGatewayConfigEntry(name="edge", status=Status(conditions=(not_accepted, no_conflict))),
         HTTPRouteConfigEntry(name="shop", status=Status(conditions=(unbound,))),
     )
-    assert (gateway.problem.severity, gateway.problem.details) == ("critical", (not_accepted.message,))
-    assert route.cause in gateway.explains
+    assert (gateway.severity, gateway.details) == ("critical", (not_accepted.message,))
+    assert route.causes == (gateway.subject,) and route.kind in gateway.row.explains
 
 
 @pytest.mark.parametrize(("day", "severities"), [(70, []), (80, ["warning"]), (91, ["critical"])])
@@ -45,4 +45,4 @@ def test_certificate_in_use_is_reported_before_it_expires(monkeypatch, day, seve
     tls = APIGatewayTLSConfiguration(certificates=(ResourceReference(kind="inline-certificate", name="shop"),))
     gateway = APIGatewayConfigEntry(name="edge", listeners=(APIGatewayListener(tls=tls),))
     certificates = [InlineCertificateConfigEntry(name=name) for name in ("shop", "unused")]
-    assert [detection.problem.severity for detection in detect(gateway, *certificates, day=day)] == severities
+    assert [condition.severity for condition in detect(gateway, *certificates, day=day)] == severities

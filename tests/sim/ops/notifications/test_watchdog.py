@@ -1,0 +1,139 @@
+"""The heartbeat vouches for monitoring and delivery, and monitoring sleeps while nothing changes."""
+
+import asyncio
+from unittest.mock import Mock, patch
+
+import pytest
+
+from pyconsul_agent.ops.monitoring.findings import observations
+from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
+from pyconsul_agent.ops.monitoring.notifications.channel import Channel
+from pyconsul_agent.ops.monitoring.problems.catalog import CatalogRules
+from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
+from pyconsul_agent.server import metadata_tables
+from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office, on_one_server
+
+QUICK = {"after": "2s"}
+REVOKED = {**QUICK, "url": f"{URL}/revoked"}
+
+
+async def is_beating(office):
+    await asyncio.sleep(2 * HEARTBEAT_INTERVAL_S)
+    return office.now() - max(office.heartbeats, default=0) <= HEARTBEAT_INTERVAL_S + 1
+
+
+@pytest.mark.parametrize(
+    ("status", "receivers", "beats"),
+    [
+        ("critical", [REVOKED], False),
+        ("warning", [REVOKED], True),
+        ("critical", [REVOKED, QUICK], True),
+        ("critical", [REVOKED, {**QUICK, "services": ["consul"]}], False),
+    ],
+)
+def test_heartbeat_pauses_while_a_critical_message_has_reached_nobody(status, receivers, beats):
+    async def scenario(office):
+        await office.register(office.n1, "db", status)
+        assert await is_beating(office) is beats
+        await office.set(office.n1, "db", "pass")
+        assert await is_beating(office) is beats
+
+    on_one_server(scenario, *receivers)
+
+
+def test_heartbeat_resumes_when_identical_receivers_accept_their_messages():
+    async def scenario(office):
+        office.response = "500 Error"
+        await office.register(office.n1, "db", "critical")
+        assert not await is_beating(office)
+        office.response = "200 OK"
+        assert await is_beating(office)
+        assert office.sent().count(("firing", "service", "db")) == 2
+
+    on_one_server(scenario, QUICK, QUICK)
+
+
+@pytest.mark.parametrize(
+    ("owner", "method"),
+    [
+        (Channel, "observe"),
+        (Channel, "record"),
+        (Channel, "_deliver"),
+        (ExpectationTracker, "store"),
+        (FindingTracker, "evaluate"),
+    ],
+)
+def test_dead_task_is_a_finding_and_pauses_the_heartbeat(owner, method):
+    async def scenario(office):
+        with patch.object(owner, method, side_effect=RuntimeError("a bug")):
+            await office.register(office.n1, "db", "warning")
+            assert not await is_beating(office)
+        findings = (await office.ok(office.n1, "GET /v1/status/diagnosis"))["Findings"]
+        assert [finding["Kind"] for finding in findings] == ["monitoring-stopped"]
+        office.site.cluster.bug_log_lines.clear()
+
+    on_one_server(scenario, QUICK)
+
+
+def test_heartbeat_alone_can_be_tested():
+    async def scenario(office):
+        reply = await office.ok(office.n1, "POST /v1/operator/notifications/test")
+        assert reply["Results"] == [{"Receiver": "heartbeat (10.0.9.9)", "Error": ""}]
+        assert len(office.heartbeats) == 1
+
+    on_one_server(scenario)
+
+
+def test_unreadable_rows_of_monitoring_stop_no_message_and_are_deleted():
+    async def scenario(office):
+        for name in ("INCIDENTS", "MISSING_SERVICES", "ABSENT_MACHINES", "SERVER_COUNT", "MAINTENANCE_STARTS"):
+            table = getattr(metadata_tables, name)
+            writer = metadata_tables.MetadataTable(
+                table.prefix, metadata_tables.TEXT_CODEC, content="", bound="", on_restore=""
+            )
+            await writer.put(office.n1.raft, "{", "db" if table.id_name else "")
+        await office.register(office.n1, "db", "critical")
+        assert await is_beating(office)
+        assert office.sent() == [("firing", "service", "db")]
+        assert (await office.ok(office.n1, "GET /v1/status/diagnosis"))["Findings"] == []
+
+    on_one_server(scenario, {})
+
+
+@pytest.mark.parametrize("status", ["passing", "critical"])
+def test_unchanged_catalog_is_not_evaluated_again(monkeypatch, status):
+    async def scenario(office):
+        await office.register(office.n1, "db", status)
+        await asyncio.sleep(60)
+        work = Mock()
+        monkeypatch.setattr(CatalogRules, "failures", work)
+        monkeypatch.setattr(Channel, "observe", work)
+        monkeypatch.setattr(ExpectationTracker, "clean_up", work)
+        for scan in ("unattended_nodes", "unknown_peers", "unreadable_rows"):
+            monkeypatch.setattr(observations, scan, work)
+        await office.ok(office.n1, "PUT /v1/kv/key")
+        assert await is_beating(office)
+        monkeypatch.undo()
+        work.assert_not_called()
+
+    on_one_server(scenario, QUICK)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("is_real", [False, True])
+def test_undelivered_no_leader_alarm_is_sent_late_only_if_it_was_true(is_real):
+    async def scenario(office):
+        cluster = office.site.cluster
+        office.response = "500 Error"
+        followers = [node for node in office.servers if not node.is_leader]
+        for node in followers if is_real else followers[:1]:
+            cluster.isolate(node)
+        await asyncio.sleep(40)
+        cluster.heal()
+        await cluster.until("a leader", lambda: all(node.raft.leader_id for node in office.servers), 60)
+        await asyncio.sleep(2)
+        office.response = "200 OK"
+        await asyncio.sleep(40)
+        assert (("firing", "finding", "no-leader") in office.sent()) is is_real
+
+    in_office(scenario, after="15s")
