@@ -59,6 +59,9 @@ browse("the overview names a service that was removed while it failed, and none 
   await open(page, "overview");
   await lineOf(page, /^reapedgone.*removed while it was failing/).waitFor();
   assert.equal(await lineOf(page, /^retired/).count(), 0);
+  await open(page, "services?health=trouble");
+  await page.getByRole("link", { name: "reaped" }).waitFor();
+  await open(page, "overview");
   await page.getByRole("button", { name: "Dismiss reaped" }).click();
   await lineOf(page, /^reaped/).waitFor({ state: "detached" });
 });

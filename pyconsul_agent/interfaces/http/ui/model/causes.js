@@ -6,6 +6,7 @@
 import { byHealth } from "./catalog.js";
 import { instanceHealth, WORST_FIRST } from "./health.js";
 import { isFlapping } from "./journal.js";
+import { healthOfProblem, servicesBeyondChecks } from "./problems.js";
 
 /**
  * @typedef {import("./fleet.js").Fleet} Fleet
@@ -28,7 +29,10 @@ const SIDECAR = /-sidecar-proxy$/;
 
 /** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @param {Problem[]} problems @returns {Cause[]} */
 export function causes(fleet, unreachable, journal, problems) {
-  const [gone, denied] = [goneOf(problems, unreachable, journal), deniedOf(unreachable)];
+  const gone = goneOf(problems, unreachable, journal).filter(
+    (cause) => cause.callers.length || !fleet.byName.has(cause.name),
+  );
+  const denied = deniedOf(unreachable);
   const failing = [...failingServices(fleet, gone, denied), ...failingNodes(fleet)];
   const listed = new Set(failing.map((cause) => cause.key));
   const flapping = flappingOf(fleet, journal).filter((cause) => !listed.has(cause.key));
@@ -103,14 +107,7 @@ function deniedOf({ denied }) {
 function goneOf(problems, { absent }, journal) {
   const removals = journal.registrations?.rows.filter((row) => row.Op === "delete") ?? [];
   const last = new Map(removals.map((row) => [row.ServiceName ?? "", row]));
-  const missing = new Map(
-    problems.flatMap((problem) =>
-      (problem.Kind === "service" && !problem.HasChecks ? [problem.Name] : problem.Missing).map((name) => [
-        name,
-        problem,
-      ]),
-    ),
-  );
+  const missing = servicesBeyondChecks(problems);
   const names = new Set([...absent.keys(), ...missing.keys()]);
   return [...names]
     .filter((name) => !SIDECAR.test(name) || !last.has(name.replace(SIDECAR, "")))
@@ -118,7 +115,7 @@ function goneOf(problems, { absent }, journal) {
       kind: "gone",
       key: `gone ${name}`,
       name,
-      health: "critical",
+      health: absent.has(name) ? "critical" : healthOfProblem(missing.get(name)),
       callers: [...(absent.get(name) ?? [])],
       removal: last.get(name),
       problem: missing.get(name),

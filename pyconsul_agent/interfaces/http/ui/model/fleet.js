@@ -110,6 +110,11 @@ export function fleetOf({ data }) {
   return fleet;
 }
 
+/** A service that has no instances. @param {string} name */
+export function emptyService(name) {
+  return serviceOf({ Name: name, Nodes: [], Instances: 0 }, [], new Map());
+}
+
 /**
  * @param {import("./types.js").ServiceRow} row
  * @param {import("./types.js").FailingRow[]} rows

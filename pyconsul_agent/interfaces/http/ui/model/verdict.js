@@ -41,7 +41,8 @@ export function summary(seen) {
   const instances = services.reduce((sum, service) => sum + total(service.tally), 0);
   const healthy = services.reduce((sum, service) => sum + service.tally.passing, 0);
   const nodes = new Set(services.flatMap((service) => service.nodes)).size;
-  const counted = `${number(healthy)} of ${count(instances, "instance")} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}`;
+  const noun = seen.causes.some((cause) => cause.kind === "gone") ? "remaining instance" : "instance";
+  const counted = `${number(healthy)} of ${count(instances, noun)} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}`;
   if (seen.isOld) return `At the last response: ${counted}`;
   const others = beyondChecks(seen.causes);
   return others && others !== headline(seen) ? `${counted}. ${others}.` : counted;

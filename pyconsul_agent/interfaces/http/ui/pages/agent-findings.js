@@ -27,13 +27,15 @@ export function findingsOf({ data, error }, isHome) {
 }
 
 /**
- * The problems that neither a failing check nor a missing service shows: absent machines, and gateways.
+ * The problems that neither a failing check nor a missing service shows: absent machines, gateways, and registered
+ * services that keep restarting or stay in maintenance.
  * @param {import("../model/types.js").Problem[]} problems
+ * @param {import("../model/fleet.js").Fleet} fleet
  * @returns {Finding[]}
  */
-export function asFindings(problems) {
+export function asFindings(problems, fleet) {
   return problems
-    .filter((problem) => !problem.HasChecks && problem.Kind !== "service")
+    .filter((problem) => !problem.HasChecks && (problem.Kind !== "service" || fleet.byName.has(problem.Name)))
     .map(({ Kind, Severity, Summary, Details, Action }) => ({
       Kind,
       Severity,

@@ -6,6 +6,7 @@ import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
 import { Journal } from "../model/journal.js";
 import { MEMBERS } from "../model/members.js";
+import { PROBLEMS } from "../model/problems.js";
 import { isHome, LEADER, SELF } from "../model/self.js";
 import { watchUpstreams } from "../model/upstreams.js";
 import { headline, summary } from "../model/verdict.js";
@@ -32,7 +33,7 @@ export function overviewPage(page) {
   const leader = page.watch(LEADER, OFTEN);
   const journal = new Journal(page, source);
   const diagnosis = page.watch("/v1/status/diagnosis", OFTEN);
-  const listed = page.watch("/v1/status/problems", OFTEN);
+  const listed = page.watch(PROBLEMS, OFTEN);
   const agent = page.watch(SELF, { every: 600_000 });
   const upstreams = watchUpstreams(page, source);
   const side = watchSide(page, leader, journal);
@@ -48,7 +49,8 @@ export function overviewPage(page) {
     const { findings: own, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
     /** @type {import("../model/types.js").Problem[]} */
     const problems = (isOwn && !listed.error && listed.data?.Problems) || [];
-    const findings = [...own, ...asFindings(problems)];
+    const findings = [...own, ...asFindings(problems, fleet)];
+    const away = asFindings((isOwn && !listed.error && listed.data?.Maintenance) || [], fleet);
     const leaderless = leader.data === "";
     /** @type {Seen} */
     const seen = {
@@ -68,7 +70,7 @@ export function overviewPage(page) {
           : headline(seen),
         about: fleet.services.length > 0 && summary(seen),
       }),
-      agentFindingsView(findings),
+      agentFindingsView([...findings, ...away]),
       leaderless && diagnosed && diagnosisView(diagnosed),
       gapView(unknown),
       whenThere(source, () => [
