@@ -31,6 +31,12 @@ PAGES = (
     "docs/guides/checks.md",
     "docs/reference/dns.md",
 )
+HEALTHY_AFTER = {
+    "docs/learn/tutorial.md": ("web.service.consul SRV", "kv put shop/color green"),
+    "docs/reference/dns.md": ("web.nearest",),
+}
+"""Words of the last blocks before a page ends or breaks something on purpose. The Python pages leave no agent."""
+STATUS_S = 120.0
 BLOCK = re.compile(
     r"(?:`(?P<file>[\w./-]+)`:\n\n)?^```(?P<kind>\w+)\n(?P<text>.*?)^```\n(?:\n```text\n(?P<output>.*?)^```$)?",
     re.MULTILINE | re.DOTALL,
@@ -100,9 +106,21 @@ def install(home: Path) -> str:
     return lines["activate"]
 
 
+def until_status_passes(shell: subprocess.Popen[str]) -> None:
+    """Repeat `status` until it exits with 0. Raises AssertionError after two minutes."""
+    deadline = time.monotonic() + STATUS_S
+    while True:
+        succeeded, output = enter(shell, "pyconsul status\n")
+        if succeeded:
+            return
+        assert time.monotonic() <= deadline, output
+        time.sleep(1)
+
+
 def follow(page: str, home: Path, activate: str) -> int:
     """Run a page's command blocks and return their number. Raises AssertionError on the first failure."""
     passed_count, folder = 0, home / Path(page).stem
+    checkpoints = list(HEALTHY_AFTER.get(page, ()))
     with terminal(home) as shell:
         enter(shell, f"{activate} && mkdir {folder.name} && cd {folder.name}\n")
         for block in BLOCK.finditer((ROOT / page).read_text()):
@@ -117,5 +135,9 @@ def follow(page: str, home: Path, activate: str) -> int:
                 message = f"{block['text']}printed:\n{output}expected:\n{block['output'] or ''}"
                 assert time.monotonic() <= deadline and shell.poll() is None, message
                 time.sleep(1)
+            if checkpoints and checkpoints[0] in block["text"]:
+                until_status_passes(shell)
+                del checkpoints[0]
             passed_count += 1
+    assert not checkpoints, f"{page} has no block with {checkpoints}"
     return passed_count

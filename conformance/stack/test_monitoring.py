@@ -77,6 +77,7 @@ def start_prometheus(cluster):
         page.write("/etc/pyconsul.d/ca-copy.hcl", host)
         page.run("restart prometheus", host)
     wait_for(lambda: cluster.api("GET /v1/status/leader", at=host), "the restarted client has found a server")
+    cluster.until_status_passes()
     return Prometheus(host)
 
 

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from conformance.stack.recipes import Recipe, complete_recipe
+from tests.support.processes import ROOT
 from tests.support.programs import program
 from tests.support.waiting import wait_for
 
@@ -48,6 +49,7 @@ def test_dnsmasq_resolves_server_addresses(enrolled):
         output = wait_for(lambda: page.run("getent", client), "dnsmasq answers")
     for server in enrolled.servers:
         assert len(re.findall(rf"^{server.address}\b", output, re.MULTILINE)) == 2, output
+    enrolled.until_status_passes()
 
 
 def test_writes_continue_during_rolling_restart(enrolled):
@@ -58,6 +60,19 @@ def test_writes_continue_during_rolling_restart(enrolled):
         enrolled.restart_servers(page)
     assert len(list_failures(answers)) <= 3, "only the write that is on its way through each server when it stops"
     assert [server.log().count("Consul agent running") for server in enrolled.servers] == [2, 2, 2]
+    enrolled.until_status_passes()
+
+
+def test_machine_that_reboots_in_maintenance_is_listed_but_no_problem(enrolled):
+    server = enrolled.servers[0]
+    page = (ROOT / "docs/guides/notifications.md").read_text()
+    (enable, enabled), (disable, disabled) = re.findall(r"\$ sudo (pyconsul maint .*)\n +(.*)", page)
+    assert enabled in server.run(enable)
+    enrolled.client.run("systemctl stop pyconsul")
+    wait_for(lambda: "Node c1 is away for maintenance." in server.run("pyconsul status"), "c1 is listed", every_s=1)
+    enrolled.client.run("systemctl start pyconsul")
+    assert disabled in wait_for(lambda: server.run(disable), "c1 is back", every_s=1)
+    enrolled.until_status_passes()
 
 
 def test_upgrade_validates_config_as_enrolled_agent(enrolled):
@@ -71,6 +86,7 @@ def test_upgrade_validates_config_as_enrolled_agent(enrolled):
         enrolled.restart_servers(Recipe("operations", "Rolling restart"))
         client.run("systemctl restart pyconsul")
         assert re.search(r"^pyconsul \S+: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
+        enrolled.until_status_passes()
         first.write("/etc/pyconsul.d/old.hcl", "bootstrap_expect = 3")
         with pytest.raises(ValueError, match="bootstrap_expect cannot be combined with enrollment"):
             page.run("validate", first)
@@ -94,6 +110,7 @@ def test_leader_replacement_keeps_writes_and_client_restarts_working(enrolled):
     enrolled.client.run("systemctl restart pyconsul")
     wait_for(lambda: enrolled.client.call("PUT /v1/kv/web/after", b"1", token=token).status == 200, "c1 is back")
     enrolled.until_well()
+    enrolled.until_status_passes()
 
 
 def test_last_server_recovers_data_and_accepts_new_servers(enrolled):

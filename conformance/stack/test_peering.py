@@ -109,3 +109,4 @@ def test_enrolled_peering_handles_failover_outage_and_deletion(lan):
         fail_over(page, shop, client)
         lose_the_connection(page, office, shop, client)
         delete(page, office, shop, client)
+    cluster.until_status_passes()

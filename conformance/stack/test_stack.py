@@ -42,3 +42,4 @@ def test_consul_template_renders_with_application_token(lan):
     with complete_recipe("consul-template") as page:
         page.write("upstream.tpl", cluster.client)
         assert "# Shop\nserver 10.0.0.11:8080;" in page.run("-once", cluster.client)
+    cluster.until_status_passes()

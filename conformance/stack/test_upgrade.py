@@ -22,7 +22,7 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c"}
+RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146"}
 """The commit of each release."""
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
@@ -242,10 +242,51 @@ HTTPServer(("10.0.0.11", 9000), Receiver).serve_forever()
 NOTIFICATIONS = 'notifications = [{ url = "http://10.0.0.11:9000/", after = "1s", services = ["db"] }]'
 
 
-def set_database_status(cluster, status):
-    check = {"Name": "up", "ServiceID": "db", "Status": status}
+def set_service_status(cluster, name, status):
+    check = {"Name": name, "ServiceID": name, "Status": status}
     node = {"Node": "db-host", "Address": "192.0.2.10"}
-    cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": "db", "Port": 5432}, "Check": check})
+    cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": name, "Port": 5432}, "Check": check})
+
+
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+def test_open_incident_and_new_outages_survive_an_upgrade_and_a_rollback(lan, released):
+    cluster = EnrolledCluster(lan, NOTIFICATIONS.replace(', services = ["db"]', ""), package=released)
+    cluster.client.start("receiver", sys.executable, "-c", RECEIVER)
+    cluster.until_well()
+
+    def messages(name):
+        bodies = map(json.loads, cluster.client.log("receiver").splitlines())
+        return list({body["ID"]: body["Status"] for body in bodies if body["Name"] == name}.values())
+
+    def cause_outage(name):
+        set_service_status(cluster, name, "critical")
+        wait_for(lambda: messages(name), f"the outage of {name} is sent")
+
+    def switch(servers, package):
+        for server in servers:
+            server.install(package)
+            server.run("systemctl restart pyconsul")
+            cluster.until_well()
+
+    first, *others = cluster.servers
+    cause_outage("before")
+    switch([first], ROOT)
+    cause_outage("mixed")
+    switch(others, ROOT)
+    cause_outage("upgraded")
+    cause_outage("missing")
+    cluster.api("PUT /v1/catalog/deregister", {"Node": "db-host", "ServiceID": "missing"})
+    switch([first], released)
+    cause_outage("mixed-again")
+    switch(others, released)
+    cause_outage("back")
+
+    names = ("before", "mixed", "upgraded", "mixed-again", "back")
+    for name in names:
+        set_service_status(cluster, name, "passing")
+    wait_for(lambda: all("resolved" in messages(name) for name in names), "every incident is resolved")
+    assert [messages(name) for name in names] == [["firing", "resolved"]] * len(names)
+    assert not any("task failed" in server.log() for server in cluster.servers)
 
 
 def peer_with_shop(office):
@@ -258,7 +299,7 @@ def peer_with_shop(office):
     return shop
 
 
-@pytest.mark.parametrize("release", ["0.4.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     client = cluster.client
@@ -274,7 +315,7 @@ def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
         instances = api(shop, "GET /v1/health/service/db?peer=office")
         return [check["Status"] for instance in instances for check in instance["Checks"]]
 
-    set_database_status(cluster, "critical")
+    set_service_status(cluster, "db", "critical")
     ((incident, _),) = wait_for(messages, "the incident opens")
     wait_for(lambda: status_at_shop() == ["critical"], "the peer imports the service")
     cluster.api("PUT /v1/kv-expiry/lease/long?expire-after=24h", "x")
@@ -294,7 +335,7 @@ def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     assert set(acknowledged_keys) <= set(cluster.api("GET /v1/kv/web/?keys"))
 
     assert messages() == [(incident, "firing")]
-    set_database_status(cluster, "passing")
+    set_service_status(cluster, "db", "passing")
     wait_for(lambda: messages()[1:], "the incident is resolved")
     assert messages() == [(incident, "firing"), (incident, "resolved")]
     wait_for(lambda: status_at_shop() == ["passing"], "the peering carries the change")
