@@ -136,5 +136,6 @@ def test_routine_runbooks_do_not_disrupt_vault_or_nomad_jobs(lived_in):
     use_bulk_commands_on_all_keys(lived_in)
     follow_expiry_guide(lived_in)
     follow_history_guide(lived_in)
+    lived_in.until_status_passes()  # the next guide makes a service fail on purpose
     follow_daily_work_guide(lived_in)
     lived_in.assert_unharmed()

@@ -338,7 +338,7 @@ def test_restore_into_new_cluster_keeps_missing_service_problems():
 
     async def original(site):
         await site.serving(await site.found())
-        service = {"Name": "db", "Check": {"TTL": "1h"}}
+        service = {"Name": "db", "Check": {"TTL": "1h", "Status": "passing"}}
         await site.ok("PUT /v1/agent/service/register", service)
         await site.ok("PUT /v1/agent/check/fail/service:db?note=disk+full")
         await site.ok("PUT /v1/agent/service/deregister/db")
