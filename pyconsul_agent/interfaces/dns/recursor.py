@@ -7,6 +7,7 @@ have not parsed it (RFC 1035 leaves this open). That is safe, because an error o
 
 from __future__ import annotations
 
+from collections import Counter
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -39,6 +40,33 @@ from pyconsul_agent.wire.dns import (
 DNS_PORT = 53
 LENGTH_BYTES = 2
 LOOP_ERROR = "the recursor is this agent itself"
+FORWARDS_MAX = 1024
+HOST_LOOKUPS_MAX = 512
+"""How many forwarded queries, and how many lookups of the catalog's host names, may wait for the recursors.
+
+Together they stay below the server's `QUERIES_MAX`, so that silent recursors leave room for discovery.
+"""
+
+
+class _Slots:
+    """Limits the waiting queries. Each recursor has an equal share, so a silent one does not block the next."""
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._used: Counter[Address] = Counter()
+
+    def available(self, servers: Sequence[Address]) -> Iterator[Address]:
+        """Yield each recursor that has a free slot when its turn comes."""
+        return (server for server in servers if self._used[server] < self._total / len(servers))
+
+    @contextmanager
+    def hold(self, server: Address) -> Iterator[None]:
+        """Occupy one of a recursor's slots."""
+        self._used[server] += 1
+        try:
+            yield
+        finally:
+            self._used[server] -= 1
 
 
 class Recursor:
@@ -52,6 +80,8 @@ class Recursor:
         self._token_bytes = token_bytes
         self._log = log
         self._health = health
+        self._forwards = _Slots(FORWARDS_MAX)
+        self._host_lookups = _Slots(HOST_LOOKUPS_MAX)
         self._in_flight: dict[tuple[bytes, int], Address] = {}
         """The recursor of each query in flight, keyed by query ID and local port."""
 
@@ -68,9 +98,10 @@ class Recursor:
             return None
         question = (query.name or ".", query.type, query.cls)
         size = max(DEFAULT_UDP_BYTES, query.edns.udp_size if query.edns is not None else 0)
-        for server in self._ordered_recursors():
-            reply = await self._exchange(server, data[2:], question, size, tcp=tcp)
-            if reply is None or (reply.rcode not in (NOERROR, NXDOMAIN) and not reply.flags & TC):
+        for server in self._forwards.available(self._ordered_recursors()):
+            with self._forwards.hold(server):
+                reply = await self._exchange(server, data[2:], question, size, tcp=tcp)
+            if reply is None or not _is_usable(reply):
                 continue
             reply.id = query.id
             if not any(record.type == OPT for record in reply.additional):
@@ -82,15 +113,16 @@ class Recursor:
         return None
 
     async def addresses(self, host: str, type_: int) -> Sequence[Record]:
-        """Resolve `host` for this record type, and return the answer records from the first recursor that responds."""
+        """Resolve `host` for this record type, and return the answer records of the first usable reply."""
         try:
             body = pack(Message(0, RD, (host, type_, IN)))[2:]
         except CannotPack as error:
             self._log.debug("cannot build a DNS query for this host name", host=host, error=str(error))
             return ()
-        for server in self._ordered_recursors():
-            reply = await self._exchange(server, body, (host, type_, IN), DEFAULT_UDP_BYTES, tcp=False)
-            if reply is not None:
+        for server in self._host_lookups.available(self._ordered_recursors()):
+            with self._host_lookups.hold(server):
+                reply = await self._exchange(server, body, (host, type_, IN), DEFAULT_UDP_BYTES, tcp=False)
+            if reply is not None and _is_usable(reply):
                 return reply.answers
         return ()
 
@@ -181,6 +213,11 @@ class Recursor:
                     return await reader.readexactly(size)
         finally:
             writer.close()
+
+
+def _is_usable(reply: Message) -> bool:
+    """Return whether a reply ends the search. After any other reply, the next recursor is tried."""
+    return reply.rcode in (NOERROR, NXDOMAIN) or bool(reply.flags & TC)
 
 
 def _matches_query(reply: Message, id_: bytes, question: tuple[str, int, int]) -> bool:
