@@ -6,6 +6,7 @@ own daemon thread, which delays neither other lookups nor process exit.
 
 from __future__ import annotations
 
+from pyconsul_agent.bounded import BoundedCache
 import asyncio
 import contextlib
 import ipaddress
@@ -17,7 +18,11 @@ from pyconsul_agent.errors import NetError
 
 PARSED_HOSTS_MAX = 256
 LOOKUPS_MAX = 128
-"""The maximum number of concurrent lookups per resolver."""
+"""The maximum number of concurrent lookups per resolver.
+
+Names whose last lookup succeeded may use as many again, so that the names of a dead domain do not lock them out.
+"""
+WORKING_NAMES_MAX = 4096
 
 
 class RealResolver:
@@ -25,6 +30,7 @@ class RealResolver:
 
     def __init__(self, *, lookups_max: int = LOOKUPS_MAX) -> None:
         self._lookups_max = lookups_max
+        self._working_names = BoundedCache[str, bool](WORKING_NAMES_MAX)
         self._pending_lookups: dict[str, asyncio.Future[tuple[list[str], str]]] = {}
 
     async def resolve(self, host: str) -> list[str]:
@@ -38,13 +44,19 @@ class RealResolver:
 
     def _start_lookup(self, host: str) -> asyncio.Future[tuple[list[str], str]]:
         """Start a lookup in a new thread. Raises NetError if no more lookups can be started."""
-        if len(self._pending_lookups) >= self._lookups_max:
-            raise NetError(f"lookup {host}: {self._lookups_max} other names are still waiting to be resolved")
+        limit = 2 * self._lookups_max if host in self._working_names else self._lookups_max
+        if len(self._pending_lookups) >= limit:
+            raise NetError(f"lookup {host}: {limit} other names are still waiting to be resolved")
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[list[str], str]] = loop.create_future()
 
         def end(result: tuple[list[str], str]) -> None:
             self._pending_lookups.pop(host, None)
+            addresses, _ = result
+            if addresses:
+                self._working_names.put(host, True)
+            else:
+                self._working_names.pop(host, None)
             if not future.done():
                 future.set_result(result)
 

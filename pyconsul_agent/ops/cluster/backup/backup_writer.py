@@ -33,7 +33,8 @@ class BackupWriter:
         self._folder = folder
         self._retention = retention
         self._log = log.named("backup")
-        self._worker = env.blocking.worker("backups")
+        self.worker = env.blocking.worker("backups")
+        """The thread for every access to the directory, which may be on a share that hangs."""
         self._state_bytes = 0
 
     async def save(self, public_key: bytes | None) -> str:
@@ -42,7 +43,7 @@ class BackupWriter:
         Without a key the file is an ordinary archive. Raises OSError and ConsulError.
         """
         directory, token_bytes = self._folder, self._env.token_bytes
-        time = await self._worker(partial(directory.prepare, self._agreed_time.estimate_s(), self._state_bytes))
+        time = await self.worker(partial(directory.prepare, self._agreed_time.estimate_s(), self._state_bytes))
         source = await self._raft.open_snapshot()
         try:
             self._state_bytes = size = source.meta.size
@@ -55,20 +56,20 @@ class BackupWriter:
             await self.run_on_worker(directory.saving(content, extract_archive, time, size))
         finally:
             with suppress(OSError):  # the next save tries again
-                await self._worker(directory.discard)
+                await self.worker(directory.discard)
             await source.close()
         self._log.info("backup saved and verified", path=directory.path_at(time), index=source.meta.index)
-        for path in await self._worker(partial(directory.prune, time, self._retention, size)):
+        for path in await self.worker(partial(directory.prune, time, self._retention, size)):
             self._log.warn("removed a backup early, because its disk is nearly full", path=path)
         return directory.path_at(time)
 
     async def exists(self, path: str) -> bool:
-        """Return whether a backup exists. This uses the backups' own worker, because their disk may hang."""
-        return await self._worker(partial(self._env.files.exists, path))
+        """Return whether a backup exists."""
+        return await self.worker(partial(self._env.files.exists, path))
 
     async def run_on_worker(self, steps: Iterator[object]) -> None:
         """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
-        while await self._worker(lambda: list(islice(steps, STEPS_PER_BATCH))):
+        while await self.worker(lambda: list(islice(steps, STEPS_PER_BATCH))):
             continue
 
 

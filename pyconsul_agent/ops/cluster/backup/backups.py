@@ -203,7 +203,7 @@ class Backups:
     async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
         now, generation = self._identity_store.now, self._identity_store.trust.generation
-        times = await self._core.env.blocking(lambda: self._folder.times(now))
+        times = await self._writer.worker(lambda: self._folder.times(now))
         if times and times[-1] <= now:
             path = self._folder.path_at(times[-1])
             if await self._is_intact(path):
@@ -217,7 +217,7 @@ class Backups:
     async def _is_intact(self, path: str) -> bool:
         env = self._core.env
         try:
-            if await env.blocking(lambda: env.files.read_parts(path, [(0, len(FORMAT_1))])) == [FORMAT_1]:
+            if await self._writer.worker(lambda: env.files.read_parts(path, [(0, len(FORMAT_1))])) == [FORMAT_1]:
                 return False  # the old format has no checksum to verify
             await self._writer.run_on_worker(without_checksum(read_chunks(env.files, path)))
         except (OSError, DecodeError):
