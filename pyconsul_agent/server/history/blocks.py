@@ -75,8 +75,8 @@ def split_rows(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
     yield run
 
 
-def encode_write(rows: Sequence[Row], size: int, through_index: int) -> list[tuple[Block, Sequence[Row]]]:
-    """Return the blocks of one write, each with its rows.
+def encode_write(rows: Sequence[Row], size: int, through_index: int) -> Iterator[tuple[Block, Sequence[Row]]]:
+    """Yield the blocks of one write, each with its rows.
 
     `rows` are all rows up to index `through_index` that the segment lacks, and `size` is their total `row_size`.
     """
@@ -84,10 +84,9 @@ def encode_write(rows: Sequence[Row], size: int, through_index: int) -> list[tup
     *leading_chunks, last_chunk = [
         run[offset : offset + BLOCK_ROWS] for run in row_runs for offset in range(0, len(run), BLOCK_ROWS)
     ] or [rows]
-    return [
-        *((_build_block(run, run[-1][INDEX], closes_write=False), run) for run in leading_chunks),
-        (_build_block(last_chunk, through_index, closes_write=True), last_chunk),
-    ]
+    for run in leading_chunks:
+        yield _build_block(run, run[-1][INDEX], closes_write=False), run
+    yield _build_block(last_chunk, through_index, closes_write=True), last_chunk
 
 
 def _build_block(rows: Sequence[Row], last_index: int, *, closes_write: bool) -> Block:

@@ -46,6 +46,7 @@ from pyconsul_agent.server.history.row_types import (
 )
 from pyconsul_agent.server.history.rows import KeepPredicate
 
+WRITE_BUFFER_BYTES = 1024 * 1024
 T = TypeVar("T")
 
 PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors", "gaps"
@@ -297,8 +298,6 @@ class JournalFiles:
         """Append rows to a segment, creating it if necessary. See `blocks.encode_write`. May raise SegmentLost."""
 
         def write() -> None:
-            new_blocks = blocks.encode_write(rows, size, through_index)
-            data = blocks.encode(block for block, _ in new_blocks)
             if segment.size:
                 self._require_size(segment, segment.size)
             else:
@@ -306,14 +305,22 @@ class JournalFiles:
                 self._indexes[segment] = GrowingIndex()
             # If the write fails, the index stays removed and is later rebuilt from the file.
             index = self._indexes.pop(segment, None)
-            self._files.append(self._file(segment), data, sync=sync)
-            self._require_size(segment, segment.size + len(data))
+            new_size = segment.size
+            buffer = bytearray()
+            # The deletion of a tree is one write of any size, so only a part of it is encoded at a time.
+            for block, block_rows in blocks.encode_write(rows, size, through_index):
+                buffer += blocks.encode([block])
+                new_size += block.size
+                if isinstance(index, GrowingIndex):
+                    index.add(block, block_rows)
+                if block.closes or len(buffer) >= WRITE_BUFFER_BYTES:
+                    self._files.append(self._file(segment), bytes(buffer), sync=sync and block.closes)
+                    buffer.clear()
+            self._require_size(segment, new_size)
             if sync:
                 self._files.sync_dir(self._path)
-            segment.size += len(data)
+            segment.size = new_size
             if isinstance(index, GrowingIndex):
-                for block, block_rows in new_blocks:
-                    index.add(block, block_rows)
                 self._indexes[segment], segment.value_bytes = index, index.value_bytes
 
         await self._run_in_worker(write)
