@@ -22,6 +22,7 @@ class ErrorCode(enum.StrEnum):
     # pyconsul's own errors
     UNSUPPORTED = "unsupported"
     QUOTA_EXCEEDED = "quota-exceeded"
+    READS_OVERLOADED = "reads-overloaded"
     LIVENESS_UNKNOWN = "liveness-unknown"
     NOTHING_TO_DISMISS = "nothing-to-dismiss"
     UNKNOWN_CHANGE_KIND = "unknown-change-kind"
@@ -89,6 +90,7 @@ _PATTERN_SOURCES = {
     ErrorCode.UNSUPPORTED: "keys cannot expire in this cluster|a server runs an older release",
     ErrorCode.UNKNOWN_TO_0_3_0: 'unknown field "RetireAfter"|only gossip and ca',
     ErrorCode.QUOTA_EXCEEDED: "storage quota exceeded: ",
+    ErrorCode.READS_OVERLOADED: "too many large reads at once: ",
     ErrorCode.LIVENESS_UNKNOWN: "it is not certain yet that the machine is gone",
     ErrorCode.NOTHING_TO_DISMISS: "is not reported as missing|the cluster does not report lost servers",
     ErrorCode.UNKNOWN_CHANGE_KIND: "unknown kind",

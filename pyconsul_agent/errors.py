@@ -18,6 +18,7 @@
     │   │   └── TokenNotFound     "ACL not found", by this agent
     │   ├── Unsupported         an agent or server is Consul or an older release, and lacks the feature
     │   ├── QuotaExceeded       the servers have no room for more data
+    │   ├── ReadsOverloaded     other large reads are using the memory
     │   ├── LivenessUnknown     a machine may still be running
     │   ├── NothingToDismiss    the problem is not reported
     │   ├── ACLsDisabled, UnknownMethod, NotRegistered, LeaderBusy
@@ -146,6 +147,12 @@ class QuotaExceeded(RPCError):
     """The write would add data that a quorum of servers has no room for. It had no effect."""
 
     error_code = ErrorCode.QUOTA_EXCEEDED.value
+
+
+class ReadsOverloaded(RPCError):
+    """Other large reads are using the memory that this one needs. It may succeed later."""
+
+    error_code = ErrorCode.READS_OVERLOADED.value
 
 
 class LivenessUnknown(RPCError):
@@ -283,6 +290,7 @@ _CLASS_BY_CODE: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.LEGACY_ID_REFUSED: LegacyIDRefused,
     ErrorCode.BOOTSTRAP_OVER: BootstrapOver,
     ErrorCode.QUOTA_EXCEEDED: QuotaExceeded,
+    ErrorCode.READS_OVERLOADED: ReadsOverloaded,
     ErrorCode.UNSUPPORTED: Unsupported,
     ErrorCode.LIVENESS_UNKNOWN: LivenessUnknown,
     ErrorCode.NOTHING_TO_DISMISS: NothingToDismiss,

@@ -5,7 +5,6 @@ import pytest
 from conformance.dns import fuzz
 from pyconsul_agent.interfaces.dns import server
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.interfaces.dns.reply_cache import BYTES_MAX
 from tests.support.memory_net import run
 from tests.support.tiers import fresh_seeds, in_full
 
@@ -29,5 +28,5 @@ def test_mutated_messages_keep_invariants_and_leak_no_memory(seed, count, config
     run_ = fuzz.Run(seed, fuzz.filled(), CONFIGS[config], fuzz.recorded_queries())
     growth_bytes = run(fuzz.mutate(run_, count))
     assert run_.problems == []
-    assert run_.server._prepared.cached_bytes <= BYTES_MAX
-    assert growth_bytes <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.cached_bytes
+    assert run_.server._prepared.size <= 32 * 1024 * 1024
+    assert growth_bytes <= fuzz.GROWTH_BYTES_MAX + run_.server._prepared.size

@@ -24,6 +24,7 @@ from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
@@ -143,6 +144,7 @@ class Cache:
         *,
         subscriber: Subscriber | None = None,
         tokens: TokenResolver | None = None,
+        budget: CacheBudget | None = None,
     ) -> None:
         """Create an empty cache. `tokens` is None if ACLs are disabled."""
         self._tokens = tokens
@@ -152,7 +154,7 @@ class Cache:
         self._clock = clock
         self._random = rng
         self._log = log
-        self._table = CacheTable(limits)
+        self._table = CacheTable(limits, budget or CacheBudget())
         self._slots: dict[bytes, _FetchSlot] = {}
         self._closed = False
 

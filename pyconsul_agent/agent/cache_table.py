@@ -14,6 +14,7 @@ from collections.abc import Callable, Hashable, Mapping
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record
@@ -24,7 +25,8 @@ from pyconsul_agent.wire.msgpack import encode
 LAST_GET_TTL_S = 72 * 3600.0
 CACHE_ENTRIES_MAX = 2048
 """The maximum number of entries. Each refreshed entry also holds a blocking query open on a server."""
-CACHE_BYTES_MAX = 48 * 1024 * 1024
+BUDGET_SHARE = 0.75
+"""How much of the cache budget the entries may take. Watches depend on them, so no other cache can evict them."""
 BYTES_PER_ENTRY = 14 * 1024
 """The measured overhead of an entry, excluding its value: its key, its task and its pending RPC."""
 BYTES_PER_ENCODED_BYTE = 4
@@ -36,12 +38,11 @@ BACKOFF_MAX_S = 60.0
 
 
 class CacheLimits(Record):
-    """The `cache` block: each entry's fetch rate and burst, and the size limits of the whole cache."""
+    """The `cache` block: each entry's fetch rate and burst, and the number of entries."""
 
     entry_fetch_rate: float = float("inf")
     entry_fetch_max_burst: int = 2
     entries_max: int = CACHE_ENTRIES_MAX
-    bytes_max: int = CACHE_BYTES_MAX
 
 
 DEFAULT_LIMITS = CacheLimits()
@@ -117,7 +118,8 @@ class CacheEntry(MutableRecord, eq=False):
 class CacheTable:
     """The cache entries by key, least recently used first."""
 
-    def __init__(self, limits: CacheLimits) -> None:
+    def __init__(self, limits: CacheLimits, budget: CacheBudget) -> None:
+        self._budget = budget
         self._limits = limits
         self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
         self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
@@ -133,7 +135,7 @@ class CacheTable:
     def set_rate_limit(self, rate: float, burst: int) -> None:
         """Apply new fetch rate limits after a reload."""
         old_limits = self._limits
-        self._limits = CacheLimits(rate, burst, old_limits.entries_max, old_limits.bytes_max)
+        self._limits = CacheLimits(rate, burst, old_limits.entries_max)
 
     def find(self, key: bytes, now: float) -> CacheEntry | None:
         """Return the entry for `key`, if any, and mark it as recently used."""
@@ -149,7 +151,7 @@ class CacheTable:
         entry = CacheEntry(key, is_refreshed, fetch_limit, now)
         entry.highest_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
-        self.size_bytes += entry.weight
+        self._add_bytes(entry.weight)
         return entry, self._evict_entries(now)
 
     def store_value(self, entry: CacheEntry, value: object, index: int, now: float) -> list[CacheEntry]:
@@ -162,7 +164,7 @@ class CacheTable:
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1
         weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * estimate_encoded_size(value)
         if not entry.gone:
-            self.size_bytes += weight - entry.weight
+            self._add_bytes(weight - entry.weight)
             entry.weight = weight
         return self._evict_entries(now)
 
@@ -177,7 +179,7 @@ class CacheTable:
         """Remove an entry from the table."""
         if not entry.gone:
             entry.gone = True
-            self.size_bytes -= entry.weight
+            self._add_bytes(-entry.weight)
             del self._entries[entry.key]
             if entry.highest_index:
                 self._highest_indexes.put(entry.key, entry.highest_index)
@@ -193,9 +195,13 @@ class CacheTable:
             self.drop(entry)
         return expired_entries
 
+    def _add_bytes(self, size: int) -> None:
+        self.size_bytes += size
+        self._budget.pin(size)
+
     def _evict_entries(self, now: float) -> list[CacheEntry]:
         evicted_entries = self.expire(now)
-        while len(self._entries) > self._limits.entries_max or self.size_bytes > self._limits.bytes_max:
+        while len(self._entries) > self._limits.entries_max or self.size_bytes > BUDGET_SHARE * self._budget.bytes_max:
             oldest_entry = next(iter(self._entries.values()))
             self.drop(oldest_entry)
             evicted_entries.append(oldest_entry)

@@ -41,6 +41,7 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.memory import AgentMemory, read_memory_limit
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
@@ -54,6 +55,7 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
 from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
 from pyconsul_agent.ops.monitoring.findings.driver import Findings, FindingSources
+from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
@@ -85,6 +87,7 @@ class Agent:
             from pyconsul_agent.env.isolation import isolated_env
 
             env = isolated_env(env, (options.resolved.advertise, options.ports.server))
+        env = replace(env, memory=AgentMemory(read_memory_limit(env.files.read)))
         self.options = self._startup_options = options
         self._env = env
         self._issued_certificate: IssuedCertificate | None = None

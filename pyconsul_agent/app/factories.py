@@ -353,6 +353,7 @@ def make_cache(options: Options, env: Env, node: Node, log: Log) -> Cache:
         env.random,
         log.named("cache"),
         CacheLimits(options.cache.entry_fetch_rate, options.cache.entry_fetch_max_burst),
+        budget=env.memory.caches,
         subscriber=node if options.use_streaming_backend and isinstance(node, ClientNode) else None,
         tokens=node.tokens if options.acl.enabled else None,
     )
@@ -384,6 +385,7 @@ def make_pipeline(
         cache_hits=metrics.http.cache_hits,
         now=env.clock.monotonic,
         datacenter=node.reads.datacenter,
+        memory=env.memory,
     )
 
 
@@ -438,6 +440,7 @@ def make_dns(
         meter=metrics.instruments.dns,
         reads=node.reads if has_shortcuts(env.environ) else None,
         rows=None if isinstance(node, ClientNode) else node.rows,
+        budget=env.memory.caches,
     )
 
 

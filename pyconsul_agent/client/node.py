@@ -84,6 +84,7 @@ class ClientNode(LanMember):
             self._dialer,
             env.clock,
             log.named("pool"),
+            memory=env.memory,
             idle_s=CLIENT_IDLE_TIMEOUT_S,
             idle_streams_max=CLIENT_IDLE_STREAMS_MAX,
         )

@@ -21,6 +21,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Protocol, TypeVar
 
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import Record, field
 
@@ -340,6 +341,7 @@ class Env(Record):
     environ: dict[str, str]
     hostname: str
     host: Host = field(default_factory=NoHost)
+    memory: AgentMemory = field(default_factory=AgentMemory)
 
     def uuid(self) -> str:
         """Return a random lowercase UUID from the operating system's random source."""

@@ -10,14 +10,18 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
+from pyconsul_agent.env.cache_budget import CacheBudget
+
 KeyT = TypeVar("KeyT", bound=Hashable)
 ValueT = TypeVar("ValueT")
 
-MIB = 1024 * 1024
 IDLE_S = 60.0
 """An entry expires when it has not been used for between one and two of these intervals."""
 ENTRY_OVERHEAD_BYTES = 1024
 """The approximate overhead of an entry, which is added to the size that its user reports."""
+BUDGET_BYTES_PER_RECENT_KEY = 8192
+RECENT_KEYS_MIN = 16
+"""Remembering that a key was requested takes about 80 bytes, so this adds a hundredth to the budget."""
 TRIAL_ENTRY_BYTES_MAX = 256 * 1024
 UNIQUE_KEYS_MAX = 256
 """Preparing an entry takes time. After this many new keys without a repeat, trials pause until the next repeat."""
@@ -34,24 +38,27 @@ class _Entry(Generic[ValueT]):
 
 
 class ReadCache(Generic[KeyT, ValueT]):
-    """A least-recently-used cache that is bounded in bytes, and that releases idle entries.
+    """A least-recently-used cache that is bounded by a shared budget, and that releases idle entries.
 
     Ask `admits` before adding a key, so that requests that never repeat do not evict those that do. A key that was
-    requested only once is *on trial*. Such entries must be small, take at most `trial_bytes_max`, and evict nothing.
+    requested only once is *on trial*. With `has_trials`, small entries of that kind may use free space, up to a
+    sixteenth of the budget.
     With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once.
     """
 
-    def __init__(self, bytes_max: int, *, trial_bytes_max: int = 0, may_restart: bool = False) -> None:
-        self._bytes_max = bytes_max
-        self._trial_bytes_left = trial_bytes_max
+    def __init__(self, budget: CacheBudget, *, has_trials: bool = False, may_restart: bool = False) -> None:
+        self._budget = budget
+        self._trial_bytes_left = budget.bytes_max // 16 if has_trials else 0
+        self._recent_keys_max = max(budget.bytes_max // BUDGET_BYTES_PER_RECENT_KEY, RECENT_KEYS_MIN)
         self._may_restart = may_restart
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
         self._is_repeated_by_hash: dict[int, bool] = {}
-        """Whether each recent key was repeated, by its hash. It can hold as many as the cache could hold entries."""
+        """Whether each recent key was repeated, by its hash."""
         self._last_new_hash: int | None = None
         self._new_keys_since_repeat = 0
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
+        budget.register(self)
 
     def __len__(self) -> int:
         return len(self._entries)
@@ -74,7 +81,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         fingerprint, repeats_by_hash = hash(key), self._is_repeated_by_hash
         last_new_hash, self._last_new_hash = self._last_new_hash, None
         if fingerprint not in repeats_by_hash:
-            if len(repeats_by_hash) * ENTRY_OVERHEAD_BYTES >= self._bytes_max:
+            if len(repeats_by_hash) >= self._recent_keys_max:
                 repeats_by_hash.clear()
             repeats_by_hash[fingerprint], self._last_new_hash = False, fingerprint
             self._new_keys_since_repeat += 1
@@ -87,8 +94,9 @@ class ReadCache(Generic[KeyT, ValueT]):
         """Record a request for a missing key, and return whether it is worth preparing an entry for it."""
         if self.is_repeated(key):
             return True
-        free_bytes = min(self._trial_bytes_left, self._bytes_max - self.size)
-        return free_bytes >= TRIAL_ENTRY_BYTES_MAX and self._new_keys_since_repeat <= UNIQUE_KEYS_MAX
+        if self._new_keys_since_repeat > UNIQUE_KEYS_MAX:
+            return False
+        return min(self._trial_bytes_left, self._budget.free_bytes) >= TRIAL_ENTRY_BYTES_MAX
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""
@@ -96,18 +104,21 @@ class ReadCache(Generic[KeyT, ValueT]):
             self._remove(key).is_on_trial if key in self._entries else self._is_repeated_by_hash.get(hash(key)) is False
         )
         size += ENTRY_OVERHEAD_BYTES
-        if size > self._bytes_max // 2:
+        if size > self._budget.bytes_max // 2:
             return
         if is_on_trial:
-            if size > min(TRIAL_ENTRY_BYTES_MAX, self._trial_bytes_left, self._bytes_max - self.size):
+            if size > min(TRIAL_ENTRY_BYTES_MAX, self._trial_bytes_left, self._budget.free_bytes):
                 return
             self._trial_bytes_left -= size
         self._entries[key] = _Entry(value, size, is_on_trial)
         self.size += size
-        while self.size > self._bytes_max:
-            self._remove(next(iter(self._entries)))
+        self._budget.trim()
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire_idle)
+
+    def evict(self) -> None:
+        """Remove the least recently used entry."""
+        self._remove(next(iter(self._entries)))
 
     def clear(self) -> None:
         """Remove all entries, and cancel the timer."""
@@ -126,7 +137,7 @@ class ReadCache(Generic[KeyT, ValueT]):
 
     def _expire_idle(self) -> None:
         while self._entries and not next(iter(self._entries.values())).is_used:
-            self._remove(next(iter(self._entries)))
+            self.evict()
         for entry in self._entries.values():
             entry.is_used = False
         self._timer = asyncio.get_running_loop().call_later(IDLE_S, self._expire_idle) if self._entries else None

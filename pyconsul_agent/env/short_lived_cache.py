@@ -7,6 +7,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import Pacer
 
 KeyT = TypeVar("KeyT")
@@ -17,10 +18,10 @@ ENTRIES_MAX = 1024
 
 
 class ShortLivedCache(Generic[KeyT, ValueT]):
-    """A cache that is bounded by time and by size. Its newest entry is kept whatever its size."""
+    """A cache that is bounded by time and by a shared budget. Its older entries get an eighth of that."""
 
-    def __init__(self, size_max: int) -> None:
-        self._size_max = size_max
+    def __init__(self, budget: CacheBudget) -> None:
+        self._budget = budget
         self._entries: OrderedDict[KeyT, tuple[ValueT, int, float]] = OrderedDict()
         """The value, size and expiry time of each entry, oldest first."""
         self._timer: asyncio.TimerHandle | None = None
@@ -28,6 +29,7 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         """The keys whose values are being computed, at most one per caller of `get_or_compute`."""
         self._pacer = Pacer()
         self.size = 0
+        budget.register(self)
 
     def __contains__(self, key: KeyT) -> bool:
         return key in self._entries or key in self._keys_in_progress
@@ -42,10 +44,11 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
         loop = asyncio.get_running_loop()
         if key in self._entries:
             self.size -= self._entries.pop(key)[1]
-        while self._entries and (self.size + size > self._size_max or len(self._entries) >= ENTRIES_MAX):
-            self._drop_oldest()
+        while self._entries and (self.size + size > self._budget.bytes_max // 8 or len(self._entries) >= ENTRIES_MAX):
+            self.evict()
         self._entries[key] = (value, size, loop.time() + TTL_S)
         self.size += size
+        self._budget.trim()
         self._timer = self._timer or loop.call_later(TTL_S, self._expire)
         return value
 
@@ -77,11 +80,12 @@ class ShortLivedCache(Generic[KeyT, ValueT]):
             self._timer.cancel()
             self._timer = None
 
-    def _drop_oldest(self) -> None:
+    def evict(self) -> None:
+        """Remove the oldest entry."""
         self.size -= self._entries.popitem(last=False)[1][1]
 
     def _expire(self) -> None:
         loop = asyncio.get_running_loop()
         while self._entries and next(iter(self._entries.values()))[2] <= loop.time():
-            self._drop_oldest()
+            self.evict()
         self._timer = loop.call_later(TTL_S, self._expire) if self._entries else None

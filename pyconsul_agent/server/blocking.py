@@ -10,8 +10,11 @@ import random
 from collections.abc import Callable
 from typing import TypeVar
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.deadlines import Deadlines
+from pyconsul_agent.env.large_reads import current_reader, reserve
 from pyconsul_agent.env.pacing import WakeQueue, run_paced
+from pyconsul_agent.errors import Retryable
 from pyconsul_agent.record import MutableRecord, Record, set_frozen_fields
 from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
@@ -19,12 +22,15 @@ from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, seconds
-from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryOptions
+from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, IndexedDirEntries, QueryMeta, QueryOptions
 from pyconsul_agent.structs.slices import Steps, count_rows
 
 JITTER_FRACTION = 16
 POST_RESTORE_WINDOW_S = 60.0
 """The period after a restore during which a query for a lost index waits only `LOST_INDEX_WAIT_S`."""
+STORED_ROW_BYTES = 32
+BUILT_ROW_BYTES = 160
+"""The memory of a reply for each row that it shares with the store, and for each name or joined row that it builds."""
 
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
@@ -110,8 +116,9 @@ class BlockingQueries:
         basis: Callable[[str], PermissionBasis] = empty_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,
+        budget: CacheBudget | None = None,
     ) -> None:
-        self.cache = QueryCache(store, is_enabled=caches_replies)
+        self.cache = QueryCache(store, budget or CacheBudget(), is_enabled=caches_replies)
         self._applied_index = applied
         self._post_restore_until = 0.0
         store.on_replaced = self._on_restore
@@ -142,7 +149,10 @@ class BlockingQueries:
         reply: ReplyT | Steps[ReplyT]
         if options.min_query_index <= 0:
             reply = query(WatchSet())
-            return self.finish(reply if isinstance(reply, QueryMeta) else await run_paced(reply))
+            if not isinstance(reply, QueryMeta):
+                reply = await self._compute_in_turn(reply, lambda: query(WatchSet()))
+                _reserve_rows(reply)
+            return self.finish(reply)
         threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
         can_block, basis = True, self._rights_basis(options.token)
@@ -150,8 +160,9 @@ class BlockingQueries:
             generation = self._store.generation
             watch, is_outdated = WatchSet(), False
             reply = query(watch)
+            is_large = not isinstance(reply, QueryMeta)
             if not isinstance(reply, QueryMeta):
-                reply, is_outdated = await self._compute_in_slices(reply, watch)
+                reply, is_outdated = await self._compute_in_slices(reply, query, watch)
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
             if (
@@ -159,6 +170,8 @@ class BlockingQueries:
                 or not can_block
                 or self._rights_basis(options.token) != basis
             ):
+                if is_large:
+                    _reserve_rows(reply)
                 return self.finish(reply)
             if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
@@ -235,11 +248,31 @@ class BlockingQueries:
         await self._consistency.verify_before_read(options)
         return can_block
 
-    async def _compute_in_slices(self, steps: Steps[ReplyT], watch: WatchSet) -> tuple[ReplyT, bool]:
+    async def _compute_in_slices(
+        self, steps: Steps[ReplyT], query: Callable[[WatchSet], ReplyT | Steps[ReplyT]], watch: WatchSet
+    ) -> tuple[ReplyT, bool]:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
         with self._store.watchers.journal() as commits:
-            reply = await run_paced(steps)
+            reply = await self._compute_in_turn(steps, lambda: query(watch))
         return reply, any(changes.touches(watch) for changes in commits)
+
+    async def _compute_in_turn(self, steps: Steps[ReplyT], restart: Callable[[], ReplyT | Steps[ReplyT]]) -> ReplyT:
+        """Run a large query when the request has its turn. Raises Retryable if a restore comes first."""
+        reader = current_reader()
+        if reader is None:
+            return await run_paced(steps)
+        if not reader.must_wait:
+            async with reader.turn():
+                return await run_paced(steps)
+        # The steps hold frozen tables, which the next write has to copy. A queue of such reads would keep one copy
+        # each, so a read that waits drops them and starts again. It may then find the reply in the cache.
+        steps.close()
+        generation = self._store.generation
+        async with reader.turn():
+            if self._store.generation != generation:
+                raise Retryable("a snapshot was restored while the read waited for its turn")
+            reply = restart()
+            return reply if isinstance(reply, QueryMeta) else await run_paced(reply)
 
     def finish(self, reply: ReplyT) -> ReplyT:
         """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""
@@ -251,3 +284,7 @@ class BlockingQueries:
             known_leader=is_leader or bool(self._leadership.leader_address),
         )
         return reply
+
+
+def _reserve_rows(reply: QueryMeta) -> None:
+    reserve(count_rows(reply) * (STORED_ROW_BYTES if isinstance(reply, IndexedDirEntries) else BUILT_ROW_BYTES))

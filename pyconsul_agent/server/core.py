@@ -97,7 +97,9 @@ def make_core(
         policy=SnapshotPolicy(interval_s=config.snapshot_interval_s, threshold=config.snapshot_threshold),
         meter=meters.raft,
     )
-    pool = RPCPool(dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s))
+    pool = RPCPool(
+        dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s), memory=env.memory
+    )
     agreed_time = AgreedTime(env.clock, lambda: server_clock_offsets(lan), log)
 
     async def ask(server_id: str, request: JournalHeadRequest) -> JournalHead:

@@ -17,6 +17,9 @@ from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
 from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.large_reads import reserve, run_in_turn
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import (
@@ -104,6 +107,7 @@ class Dispatcher:
         settled: Callable[[], bool],
         is_caught_up: Callable[[], bool] = lambda: True,
         replies: ReplyDecoder | None = None,
+        budget: CacheBudget | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._leader_local_reads = frozenset(
@@ -124,8 +128,8 @@ class Dispatcher:
         self._is_transferring = is_transferring
         self._is_state_settled = settled
         self._caught_up = is_caught_up
-        self._reply_decoder = replies or ReplyDecoder()
-        self.encoded_replies = EncodedReplies()
+        self._reply_decoder = replies or ReplyDecoder(AgentMemory())
+        self.encoded_replies = EncodedReplies(budget or CacheBudget())
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
@@ -154,12 +158,12 @@ class Dispatcher:
         if isinstance(outcome, _Remote):
             return outcome.body
         if method_name in LIST_METHODS:
-            return await run_paced(self.encoded_replies.encode(endpoint.method, request, outcome))
-        return (
-            await run_paced(encode_in_steps(outcome))
-            if count_rows(outcome) > LARGE_ROW_COUNT
-            else msgpack.encode(outcome)
-        )
+            return await run_in_turn(self.encoded_replies.encode(endpoint.method, request, outcome))
+        if count_rows(outcome) <= LARGE_ROW_COUNT:
+            return msgpack.encode(outcome)
+        if endpoint.method.is_read:
+            return await run_in_turn(encode_in_steps(outcome, reserve))
+        return await run_paced(encode_in_steps(outcome))
 
     async def _authorize_large_call(self, method: Method[Any, Any], body: bytes) -> bytes | None:
         """Authorize a large call before decoding it. Returns None if it may be decoded here.

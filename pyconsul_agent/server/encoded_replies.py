@@ -11,16 +11,16 @@ from typing import Any
 
 from msgpack import Packer
 
-from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.large_reads import reserve
+from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.query_key import query_key
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, Steps, count_rows
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.encoded_list import EncodedList, Rows, is_long_list
+from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR, EncodedList, Rows, is_long_list
 from pyconsul_agent.wire.sliced import encode_in_steps
-
-CACHE_BYTES_MAX = 64 * MIB
 
 
 class _Template:
@@ -39,10 +39,9 @@ class _Template:
 class EncodedReplies:
     """Encodes the replies of one server."""
 
-    def __init__(self) -> None:
-        self._templates = ReadCache[Hashable, _Template](
-            CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4, may_restart=True
-        )
+    def __init__(self, budget: CacheBudget) -> None:
+        self._budget = budget
+        self._templates = ReadCache[Hashable, _Template](budget, has_trials=True, may_restart=True)
         self._packer = Packer(use_bin_type=False)
 
     def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
@@ -56,11 +55,13 @@ class EncodedReplies:
                 self._templates.is_repeated if count_rows(reply) > LARGE_ROW_COUNT else self._templates.admits
             )
             if key is None or not should_cache(key):
-                return (yield from encode_in_steps(reply))
+                return (yield from encode_in_steps(reply, reserve))
         content = replace(reply, index=0, last_contact=0)
         if template is None or template.content != content:
             template = yield from self._build(content, {} if template is None else template.lists)
-            self._templates.put(key, template, sum(map(len, template.parts)))
+            if template is None:
+                return (yield from encode_in_steps(reply, reserve))
+            self._templates.put(key, template, (1 + ROW_MEMORY_FACTOR) * sum(map(len, template.parts)))
         template.content = content  # equal rows may be newer objects, which the next comparison will meet
         parts, gaps, pack = template.parts, template.gaps, self._packer.pack
         parts[gaps["Index"]], parts[gaps["LastContact"]] = pack(reply.index), pack(reply.last_contact)
@@ -70,9 +71,13 @@ class EncodedReplies:
         """Release all entries."""
         self._templates.clear()
 
-    def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template]:
+    def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template | None]:
+        """Return the template, or None if the reply is too large to be cached."""
         template, packer, fields = _Template(content), self._packer, msgpack.to_plain_shallow(content)
         parts, is_large = template.parts, count_rows(content) > LARGE_ROW_COUNT
+        if is_large:
+            yield  # allocate nothing before the request has its turn
+        list_bytes = 0
         parts.append(packer.pack_map_header(len(fields)))
         for name, value in fields.items():
             parts[-1] += packer.pack(name)
@@ -84,15 +89,20 @@ class EncodedReplies:
             elif is_long_list(value):
                 parts[-1] += packer.pack_array_header(len(value))
                 encoded_list = template.lists[name] = previous_lists.get(name) or EncodedList(
-                    _encode_rows, CACHE_BYTES_MAX // 2
+                    _encode_rows, self._budget.list_bytes_max
                 )
                 for batch in encoded_list.batches(value):
                     parts += batch
+                    list_bytes += sum(map(len, batch))
+                    if list_bytes > self._budget.list_bytes_max:
+                        return None
                     if is_large:
                         yield
                 parts.append(b"")
+            elif count_rows(value) * ROW_BYTES > self._budget.list_bytes_max:
+                return None
             elif is_large:
-                parts += (yield from encode_in_steps(value)), b""
+                parts += (yield from encode_in_steps(value, reserve)), b""
             else:
                 parts += msgpack.encode_rows(value), b""
         return template

@@ -104,6 +104,7 @@ def build_endpoints(
         basis=access.basis,
         applied=lambda: raft.applied_index,
         caches_replies=has_shortcuts(env.environ),
+        budget=core.env.memory.caches,
     )
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect_switch = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))

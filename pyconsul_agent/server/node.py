@@ -173,6 +173,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             settled=lambda: core.raft.settled,
             is_caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
             replies=core.pool.decoder,
+            budget=env.memory.caches,
             is_transferring=lambda: core.raft.is_transferring,
         )
         self._bootstrapper = Bootstrapper(
@@ -292,6 +293,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
                 handshake_timeout_s=config.rpc_handshake_timeout_s,
                 connections_per_client_max=config.rpc_connections_per_client,
             ),
+            large_reads=env.memory.large_reads,
             accepted=core.meters.rpc.accepted.add,
             tls=core.tls,
             datacenter=config.datacenter,

@@ -12,7 +12,8 @@ from functools import partial
 from typing import Any, cast
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.server.acl.view import View, filtered_tables, on_frozen_view, sees_same_results
 from pyconsul_agent.state.read_log import ReadLog, RecordingStore
 from pyconsul_agent.state.store import Store
@@ -22,7 +23,6 @@ from pyconsul_agent.structs.query_key import query_key
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import Steps
 
-CACHE_BYTES_MAX = 32 * MIB
 PERMISSION_SETS_MAX = 64
 """How many sets of permissions an entry remembers its visibility for."""
 
@@ -49,12 +49,10 @@ class _CachedResult:
 class QueryCache:
     """The cached replies of one server."""
 
-    def __init__(self, store: Store, *, is_enabled: bool = True) -> None:
+    def __init__(self, store: Store, budget: CacheBudget, *, is_enabled: bool = True) -> None:
         self._store = store
         self._is_enabled = is_enabled
-        self._results = ReadCache[Hashable, _CachedResult](
-            CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4, may_restart=True
-        )
+        self._results = ReadCache[Hashable, _CachedResult](budget, has_trials=True, may_restart=True)
         """Shared results by `query_key`, and the others by that key and the caller's permissions."""
 
     def wrap(

@@ -346,3 +346,8 @@ METHODS: dict[str, Method[Any, Any]] = {
     value.name: value for value in list(globals().values()) if isinstance(value, Method)
 }
 """All methods, keyed by name."""
+
+
+def is_bulk_read(name: str) -> bool:
+    """Return whether a method's reply may be refused for its size. That of a write, or of one key, never is."""
+    return name in METHODS and METHODS[name].is_read and name != KVS_GET.name

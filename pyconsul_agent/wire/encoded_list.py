@@ -12,6 +12,8 @@ from pyconsul_agent.structs.slices import HoldsRows, count_rows
 LIST_ROWS_MIN = 128
 ROWS_PER_RUN = 32
 BATCH_BYTES = 128 * 1024
+ROW_MEMORY_FACTOR = 3
+"""The memory of decoded rows for each byte of their encoding. tests/unit/env/test_cache_budget.py measures it."""
 
 Rows = tuple[Any, ...]
 
@@ -33,20 +35,22 @@ class EncodedList:
         self._runs: dict[Hashable, tuple[Rows, bytes]] = {}
         self.size = 0
 
-    def batches(self, rows: Sequence[Any]) -> Iterator[list[bytes]]:
-        """Yield the encoded runs in order, about `BATCH_BYTES` at a time, and then keep them for the next version."""
+    def batches(self, rows: Sequence[Any], *, keep: bool = True) -> Iterator[list[bytes]]:
+        """Yield the encoded runs in order, about `BATCH_BYTES` at a time, and `keep` them for the next version."""
         runs: dict[Hashable, tuple[Rows, bytes]] = {}
         batch: list[bytes] = []
         size = yielded_bytes = 0
         for run, data in self._split_into_runs(tuple(rows)):
             size += len(data)
-            if size <= self._bytes_max:
+            if keep and size <= self._bytes_max:
                 runs[_run_key(run[0])] = run, data
             batch.append(data)
             if size - yielded_bytes >= BATCH_BYTES:
                 yield batch
                 batch, yielded_bytes = [], size
-        self._runs, self.size = runs, min(size, self._bytes_max)
+        if keep:
+            self._runs = runs
+            self.size = min(size, self._bytes_max)
         if batch:
             yield batch
 

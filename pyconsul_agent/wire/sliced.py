@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO
 from typing import Any, TypeVar
@@ -28,13 +28,18 @@ _ARRAY_MARKERS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
 _ARRAY_32 = b"\xdd"
 
 
-def encode_in_steps(value: object) -> Steps[bytes]:
-    """Encode like `msgpack.encode`, yielding between slices."""
+def encode_in_steps(value: object, on_growth: Callable[[int], None] = lambda size: None) -> Steps[bytes]:
+    """Encode like `msgpack.encode`, yielding between slices. `on_growth` receives the size of each slice."""
     if count_rows(value) <= LARGE_ROW_COUNT:
         return encode(value)
     # This buffer grows in place and returns its bytes without a copy. Copying 50 MB would take a whole slice.
     buffer = BytesIO()
-    yield from _write(value, buffer)
+    reported_bytes = 0
+    yield
+    for _ in _write(value, buffer):
+        on_growth(buffer.tell() - reported_bytes)
+        reported_bytes = buffer.tell()
+        yield
     yield
     return buffer.getvalue()
 

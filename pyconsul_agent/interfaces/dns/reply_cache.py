@@ -32,6 +32,7 @@ from struct import Struct
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_udp_outcome
@@ -56,9 +57,6 @@ QUESTIONS_MAX = 4096
 
 QUESTION_BYTES_MAX = 320
 """The maximum size of a cacheable query. Longer ones (with padding or trailing garbage) are never used as keys."""
-
-BYTES_MAX = 32 * 1024 * 1024
-"""The maximum combined size of cached replies and their keys."""
 
 PERMUTED_INSTANCES_MAX = 4
 PREBUILT_INSTANCES_MAX = 64
@@ -326,7 +324,10 @@ class _Entry:
 class PreparedReplies:
     """A bounded cache of replies by question. Entries that have not been used recently are evicted first."""
 
-    def __init__(self, local: LocalCatalog, rng: random.Random, clock: Clock, meter: DNSMeter) -> None:
+    def __init__(
+        self, local: LocalCatalog, rng: random.Random, clock: Clock, meter: DNSMeter, budget: CacheBudget
+    ) -> None:
+        self._budget = budget
         self._meter = meter
         self._local_catalog = local
         self._catalog_age_s = local.catalog_age_s
@@ -337,7 +338,8 @@ class PreparedReplies:
         self._distance_keys: dict[bytes, None] = {}
         """The keys of the entries that depend on network coordinates."""
         self._entries: OrderedDict[bytes, _Entry] = OrderedDict()
-        self._bytes = 0
+        self.size = 0
+        budget.register(self)
         self._max_stale_s = -1.0
         self._secret = ""
         local.watch_catalog(self.clear)
@@ -345,11 +347,6 @@ class PreparedReplies:
 
     def __len__(self) -> int:
         return len(self._entries)
-
-    @property
-    def cached_bytes(self) -> int:
-        """Return the approximate memory usage."""
-        return self._bytes
 
     def stamp(self, *, by_distance: bool = False) -> ValidityStamp | None:
         """Return the stamp to take before reading the catalog for an entry, or None if the reply must not be cached."""
@@ -369,14 +366,14 @@ class PreparedReplies:
         self._forget_distances()
         if self._entries:
             self._entries.clear()
-            self._bytes = 0
+            self.size = 0
 
     def _forget_distances(self) -> None:
         """Drop only the replies that depend on coordinates, which change every few seconds."""
         self._distance_stamp.valid = False
         self._distance_stamp = ValidityStamp()
         for key in self._distance_keys:
-            self._bytes -= self._entries.pop(key).bytes
+            self.size -= self._entries.pop(key).bytes
         self._distance_keys.clear()
 
     def _is_catalog_fresh(self) -> bool:
@@ -406,10 +403,10 @@ class PreparedReplies:
 
     def _prepare(self, entry: _Entry) -> Reply:
         def on_entry_growth(size: int) -> None:
-            if entry.stamp.valid:
+            if entry.stamp.valid and entry.bytes:  # an evicted entry has no size
                 entry.bytes += size
-                self._bytes += size
-                self._evict()
+                self.size += size
+                self._budget.trim()
 
         entry.reply = prepare_reply(entry.source, entry.query, self._random, self._clock, on_entry_growth)
         return entry.reply
@@ -427,19 +424,21 @@ class PreparedReplies:
             entry.bytes += len(source.body)
         elif isinstance(source, Instances):
             entry.bytes += ROW_BYTES * len(source.rows)
-        self._bytes += entry.bytes
+        self.size += entry.bytes
         self._entries[key] = entry
         if stamp is self._distance_stamp:
             self._distance_keys[key] = None
-        self._evict()
+        if len(self._entries) > QUESTIONS_MAX:
+            self.evict()
+        self._budget.trim()
 
-    def _evict(self) -> None:
-        """Evict the oldest entries that have not been used since they were added or last spared."""
-        while self._entries and (len(self._entries) > QUESTIONS_MAX or self._bytes > BYTES_MAX):
+    def evict(self) -> None:
+        """Evict the oldest entry that has not been used since it was added or last spared."""
+        key, entry = self._entries.popitem(last=False)
+        while entry.used:
+            entry.used = False
+            self._entries[key] = entry
             key, entry = self._entries.popitem(last=False)
-            if entry.used and self._bytes <= BYTES_MAX:
-                entry.used = False
-                self._entries[key] = entry
-            else:
-                self._bytes -= entry.bytes
-                self._distance_keys.pop(key, None)
+        self.size -= entry.bytes
+        entry.bytes = 0
+        self._distance_keys.pop(key, None)

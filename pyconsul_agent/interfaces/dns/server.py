@@ -17,6 +17,7 @@ from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_address, serve_streams
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
@@ -93,12 +94,14 @@ class DNSServer:
         meter: DNSMeter | None = None,
         reads: ReadFastPath | None = None,
         rows: CatalogReader | None = None,
+        budget: CacheBudget | None = None,
     ) -> None:
+        budget = budget or CacheBudget()
         self._net = net
         self._config = config
         self._now = clock.monotonic
         self._meter = meter = meter or Instruments().dns
-        self._prepared = PreparedReplies(local, random, clock, meter) if local is not None else None
+        self._prepared = PreparedReplies(local, random, clock, meter, budget) if local is not None else None
         self._log = log
         self._recursor = Recursor(net, config, token_bytes, log, RecursorHealth(clock.monotonic, log))
         self._lookups = Lookups(
@@ -107,7 +110,7 @@ class DNSServer:
         self._shortcuts: DNSShortcuts | None = None
         if reads is not None:
             self._shortcuts = DNSShortcuts(
-                reads, rows, config, clock, random, log, meter, self._prepared, self._answer_on_general_path
+                reads, rows, config, clock, random, log, meter, self._prepared, self._answer_on_general_path, budget
             )
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []

@@ -20,8 +20,9 @@ from pyconsul_agent.agent.read_shortcuts import (
     decode_outcome,
 )
 from pyconsul_agent.env.base import Address, Clock
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -47,14 +48,13 @@ from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S, DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import CachedReply
 
-CACHE_BYTES_MAX = 64 * MIB
 QUESTIONS_MAX = 16
 """The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
 EAGER_QUESTIONS_MAX = 4
 """This many are prepared without waiting for a repeat. Resolvers that randomize letter case cannot use up the rest."""
 REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
-INSTANCE_BYTES = 2048
+INSTANCE_BYTES = 3072
 """The approximate memory of an instance with its node and its checks."""
 
 Send = Callable[[bytes], None]
@@ -111,6 +111,7 @@ class DNSShortcuts:
         meter: DNSMeter,
         prepared_replies: PreparedReplies | None,
         general_path: Callable[[bytes, Address, Send], None],
+        budget: CacheBudget,
     ) -> None:
         self._reads = fast_path
         self._rows = rows
@@ -120,7 +121,7 @@ class DNSShortcuts:
         self._prepared = prepared_replies
         self._general_path = general_path
         self._lookups = Lookups(SUSPENDING_CALLER, config, clock, rng, _NoRecursion(), log, stale=meter.record_stale)
-        self._known_lookups = ReadCache[Hashable, _KnownLookup](CACHE_BYTES_MAX)
+        self._known_lookups = ReadCache[Hashable, _KnownLookup](budget)
         self.in_flight_count = 0
         self.set_config(config)
 

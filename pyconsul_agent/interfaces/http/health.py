@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from pyconsul_agent.agent import cache
-from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.env.large_reads import run_in_turn
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
 from pyconsul_agent.interfaces.http.catalog import parse_peer, service_json, service_request
@@ -135,7 +135,7 @@ class Health(CachingHandlers):
         passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
         render_row = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
-            rows = await run_paced(only_passing(nodes)) if passing else nodes
+            rows = await run_in_turn(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=render_row)
         render = partial(_instances_json, nodes, passing, pretty, render_row)
         body = rendering.get((bool(nodes), passing, pretty), render)

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from pyconsul_agent.acl.access import ANY_VALID_TOKEN, ANYONE
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.env.large_reads import run_in_turn
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.empty_fields import full_node_info_json
@@ -145,7 +145,7 @@ class InternalUI(ServerHandlers):
         for state in ("critical", "warning"):
             rpc_request = ChecksInStateRequest(**fields, state=state)
             checks_reply = await self._read_with_fallback(methods.HEALTH_CHECKS_IN_STATE, rpc_request)
-            node_checks += await run_paced(map_in_slices(checks_reply.health_checks or (), check_json))
+            node_checks += await run_in_turn(map_in_slices(checks_reply.health_checks or (), check_json))
         document = Ordered(await _cached_summary(request, service_health, reply.nodes or ()))
         document.update(NodeChecks=node_checks, **permissions)
         return self._json(document, request, {**meta_headers(reply), "X-Pyconsul-Rights": current})
@@ -169,7 +169,7 @@ class InternalUI(ServerHandlers):
         ]
         datacenter = request_datacenter(request, self._defaults)
         linked_names = [row.gateway_service.service.name for row in reply.dump or () if row.gateway_service is not None]
-        summaries = await run_paced(
+        summaries = await run_in_turn(
             summarize_services(rows, presented_version=self._defaults.presented, also=linked_names)
         )
         addresses = _gateway_addresses(reply.dump or (), datacenter, self._domains)
@@ -266,8 +266,8 @@ class InternalUI(ServerHandlers):
 async def _cached_summary(request: Request, summarize: Callable[..., Steps[T]], *lists: Sequence[object]) -> T:
     """Return `summarize(*lists)`, from the cache if the lists are unchanged. The result must not be modified."""
     if request.lists is None:
-        return await run_paced(summarize(*lists))
-    return await run_paced(request.lists.summary(request.list_key, summarize, *lists))
+        return await run_in_turn(summarize(*lists))
+    return await run_in_turn(request.lists.summary(request.list_key, summarize, *lists))
 
 
 def node_json(row: NodeInfo) -> NodeInfo:

@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeVar
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, Disconnected, NetError, RPCError, as_rpc_error
@@ -76,6 +77,7 @@ class RPCPool:
         idle_s: float = SERVER_IDLE_TIMEOUT_S,
         idle_streams_max: int = SERVER_IDLE_STREAMS_MAX,
         call_timeout_s: float = CALL_TIMEOUT_S,
+        memory: AgentMemory | None = None,
     ) -> None:
         self._dialer = dialer
         self._clock = clock
@@ -89,7 +91,8 @@ class RPCPool:
         self._pending_dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
         self._reaping = False
-        self.decoder = ReplyDecoder()
+        self._memory = memory or AgentMemory()
+        self.decoder = ReplyDecoder(self._memory)
         self._closed = False
 
     @cached_property
@@ -208,7 +211,7 @@ class RPCPool:
                 FirstByte.YAMUX, server.host, server.port, datacenter=server.datacenter, kind=DirectReader
             )
             connection = MuxConnection(reader, writer, is_client=True, clock=self._clock)
-            session = ServerSession(connection, self._clock, self._idle_streams_max)
+            session = ServerSession(connection, self._clock, self._idle_streams_max, self._memory.large_reads)
             self._sessions[server] = session
             task = self._tasks.start_task(self._run(server, session), f"session {server}")
             task.add_done_callback(lambda _: session.abort())

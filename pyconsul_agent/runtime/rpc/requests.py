@@ -6,13 +6,16 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.large_reads import LargeReads, Reader
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError, as_rpc_error
 from pyconsul_agent.record import Record
+from pyconsul_agent.structs.methods import is_bulk_read
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader
+from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 Read = Callable[[], Awaitable[bytes]]
 
@@ -48,7 +51,8 @@ class RPCLimits(Record):
 class RequestProcessor:
     """The request handling and limits that all connections and streams of a port share."""
 
-    def __init__(self, limits: RPCLimits, log: Log) -> None:
+    def __init__(self, limits: RPCLimits, log: Log, large_reads: LargeReads) -> None:
+        self.large_reads = large_reads
         self.limits = limits
         self.log = log
         self.streams = PeerQuotas(limits.streams_max)
@@ -71,11 +75,14 @@ class RequestProcessor:
             messages.feed(first_bytes)
             while messages.is_mid_message:
                 header, body = messages.next() or await self._read_rest(messages, read)
-                outcome = await self.answer(service, header.method, body, peer)
-                if isinstance(outcome, bytes):
-                    await write(netrpc.encode_response(header, outcome))
-                else:
-                    await write(netrpc.encode_error(header, str(outcome), outcome.error_code))
+                with Reader(self.large_reads) as reader:
+                    outcome = await self.answer(service, header.method, body, peer)
+                    outcome = reserve_reply(reader, header.method, outcome)
+                    if isinstance(outcome, bytes):
+                        await write(netrpc.encode_response(header, outcome))
+                    else:
+                        await write(netrpc.encode_error(header, str(outcome), outcome.error_code))
+                    del outcome  # the connection may now be idle for a long time
             if data:
                 return
 
@@ -107,3 +114,13 @@ class RequestProcessor:
             cause = f"{type(error).__name__}: {error}"
             self.log.error("RPC handler failed", method=method, peer=f"{peer[0]}:{peer[1]}", error=cause)
             return RPCError(f"rpc: internal error in {method}")
+
+
+def reserve_reply(reader: Reader, method: str, outcome: bytes | RPCError) -> bytes | RPCError:
+    """Reserve the memory of a large reply until it is sent. Return the outcome, or the error if it does not fit."""
+    if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES and is_bulk_read(method):
+        try:
+            reader.resize(len(outcome))
+        except RPCError as error:
+            return as_rpc_error(error)
+    return outcome

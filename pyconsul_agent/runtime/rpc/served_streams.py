@@ -8,9 +8,10 @@ from collections.abc import Callable
 
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock
+from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
-from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor
+from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, reserve_reply
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.sliced import LARGE_BYTES
@@ -117,34 +118,43 @@ class _ServedStream:
             return
         if outcome is None:
             self._start_job(request)
+        elif isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
+            self._start_job(request, outcome)
         elif self._stream.answer(netrpc.echo_response(self._echoed_header, outcome)):
             self._stream.tap = self._on_received
         else:
             self._start_job(b"")
 
-    def _start_job(self, data: bytes) -> None:
-        self._job = inline.start(self._session.loop, self._serve(data))
+    def _start_job(self, data: bytes, reply: bytes | None = None) -> None:
+        self._job = inline.start(self._session.loop, self._serve(data, reply))
 
     def _on_lost(self) -> None:
         job, self._job, self._stream.tap = self._job, None, None
         self._session.release_stream(self, job)
 
-    async def _serve(self, data: bytes) -> None:
-        """Serve the requests that have arrived, until the stream is idle or closed."""
+    async def _serve(self, data: bytes, outcome: bytes | RPCError | None) -> None:
+        """Serve the requests that have arrived, until the stream is idle or closed.
+
+        `outcome` is the reply to the request in `data`, if the fast path already has it.
+        """
         session, stream = self._session, self._stream
         request_processor, log = session.requests, session.requests.log
         try:
             call = netrpc.split_request(data) if len(data) <= request_processor.limits.body_bytes_max else None
             # The common case: a small request that arrived in one piece.
             if call is not None and session.scanner.is_complete(call[2]):
-                outcome = await request_processor.answer(session.service, call[1], call[2], session.peer)
-                # Write the header separately, to avoid copying a large body.
-                if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
-                    stream.write(netrpc.echo_response(call[0], b""))
-                    stream.write(outcome)
-                elif stream.answer(netrpc.echo_response(call[0], outcome)):
-                    self._job, stream.tap = None, self._on_received
-                    return
+                header, method, body = call
+                with Reader(request_processor.large_reads) as reader:
+                    if outcome is None:
+                        outcome = await request_processor.answer(session.service, method, body, session.peer)
+                    outcome = reserve_reply(reader, method, outcome)
+                    # Write the header separately, to avoid copying a large body.
+                    if isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
+                        stream.write(netrpc.echo_response(header, b""))
+                        await self._write(outcome)
+                    elif stream.answer(netrpc.echo_response(header, outcome)):
+                        self._job, stream.tap = None, self._on_received
+                        return
                 data = b""
             await stream.drain(request_processor.limits.reply_stall_s)
             while data or not stream.idle:

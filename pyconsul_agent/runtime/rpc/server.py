@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_address, stream_protocol
+from pyconsul_agent.env.large_reads import LargeReads
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
@@ -54,6 +55,7 @@ class RPCServer:
         tls: AgentTLS | None = None,
         datacenter: str = "",
         anonymous: RequestDispatcher | None = None,
+        large_reads: LargeReads | None = None,
     ) -> None:
         """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
         self._on_accepted = accepted
@@ -77,7 +79,7 @@ class RPCServer:
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
-        self._request_processor = RequestProcessor(self._limits, log)
+        self._request_processor = RequestProcessor(self._limits, log, large_reads or LargeReads())
 
     @property
     def connection_count(self) -> int:

@@ -14,10 +14,13 @@ import asyncio
 from collections.abc import Callable, Hashable
 
 from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.large_reads import LargeReads
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError, received_error
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
+from pyconsul_agent.structs.methods import is_bulk_read
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, ResponseHeader
+from pyconsul_agent.wire.sliced import LARGE_BYTES
 
 IN_FLIGHT_PER_SERVER_MAX = 8192
 BATCH_CALLS_MAX = 16
@@ -28,13 +31,14 @@ BURST_S = 2.0
 
 DoneCallback = Callable[[bytes | RPCError], None]
 """Receives the encoded reply or the error, exactly once. It must not raise."""
-Failure = TimeoutError | ConnectionLost | DecodeError
+Failure = TimeoutError | ConnectionLost | DecodeError | RPCError
 
 
 class ServerSession:
     """A connection to one server, with its calls and a stack of idle streams."""
 
-    def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int) -> None:
+    def __init__(self, connection: MuxConnection, clock: Clock, idle_streams_max: int, large_reads: LargeReads) -> None:
+        self.large_reads = large_reads
         self.connection = connection
         self.in_flight = 0
         self.is_backlogged = False
@@ -181,6 +185,8 @@ class ServerSession:
         return None
 
     def _error_of(self, failure: Failure | None) -> RPCError:
+        if isinstance(failure, RPCError):
+            return failure
         if not isinstance(failure, ConnectionLost | DecodeError):
             return RPCError(netrpc.call_error_text("i/o timeout"))
         # compat: Consul reports any broken connection as EOF, and reconnects for the next call. Calls in progress on
@@ -200,10 +206,21 @@ class ServerSession:
 class Call:
     """One request, and the callers that wait for its reply."""
 
-    __slots__ = ("_reply_reader", "_session", "_success_header", "askers", "body", "name", "stream", "timeout_s")
+    __slots__ = (
+        "_counted_bytes",
+        "_reply_reader",
+        "_session",
+        "_success_header",
+        "askers",
+        "body",
+        "name",
+        "stream",
+        "timeout_s",
+    )
 
     def __init__(self, session: ServerSession, name: str, body: bytes, timeout_s: float, on_done: DoneCallback) -> None:
         self._session = session
+        self._counted_bytes = 0
         self._reply_reader: MessageReader[ResponseHeader] | None = None
         self.stream: MuxStream | None = None
         self.name = name
@@ -225,9 +242,18 @@ class Call:
 
     def deliver(self, outcome: bytes | RPCError) -> None:
         """Deliver the outcome to every caller."""
+        self._session.large_reads.received_bytes -= self._counted_bytes
+        self._counted_bytes = 0
+        self._reply_reader = None
         callbacks, self.askers = self.askers, []
         for on_done in callbacks:
             on_done(outcome)
+
+    def _count_received(self, size: int) -> None:
+        """Count a large reply against the agent's memory while it arrives. Raises RPCError."""
+        if size > LARGE_BYTES and is_bulk_read(self.name):
+            self._session.large_reads.receive(size - self._counted_bytes, size)
+            self._counted_bytes = size
 
     def _on_received(self, data: bytes) -> None:
         session, stream = self._session, self.stream
@@ -243,10 +269,11 @@ class Call:
             if not data:
                 raise ConnectionLost("EOF")
             self._reply_reader.feed(data)
+            self._count_received(self._reply_reader.buffered)
             response = self._reply_reader.next()
             if response is not None and self._reply_reader.is_mid_message:
                 raise DecodeError("unexpected bytes after the response")
-        except (ConnectionLost, DecodeError) as error:
+        except (ConnectionLost, DecodeError, RPCError) as error:
             session.fail_call(self, error)
             return
         if response is not None:

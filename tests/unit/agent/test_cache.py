@@ -10,6 +10,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, cache_key
 from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, estimate_encoded_size
+from pyconsul_agent.env.cache_budget import BUDGET_BYTES_MAX, CacheBudget
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
@@ -77,13 +78,15 @@ class Servers:
             self.under_way -= 1
 
 
-def scenario(**limits):
+def scenario(budget_bytes=BUDGET_BYTES_MAX, **limits):
     """A test body with a cache that is closed afterwards, run in virtual time."""
 
     def decorate(body):
         async def whole():
             servers = Servers()
-            cache = Cache(servers, Clock(), random.Random(3), SilentLog(), CacheLimits(**limits))
+            cache = Cache(
+                servers, Clock(), random.Random(3), SilentLog(), CacheLimits(**limits), budget=CacheBudget(budget_bytes)
+            )
             try:
                 await body(cache, servers)
             finally:
@@ -274,7 +277,7 @@ async def test_least_recently_used_entries_are_evicted(cache, servers):
     assert await get_first_node(cache, service_name="s400") == ("n5", MISS)
 
 
-@scenario(bytes_max=200_000)
+@scenario(budget_bytes=200_000 * 4 // 3)
 async def test_size_is_bounded_and_oversized_values_are_not_cached(cache, servers):
     servers.padding = "x" * 7_500
     for number in range(20):

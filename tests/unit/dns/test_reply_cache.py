@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from conformance.dns.cases import Catalog, load, make_dns_config, register
 from conformance.dns.replies import packet
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances
@@ -281,11 +282,11 @@ def test_cache_memory_is_bounded(monkeypatch):
             await harness.ask(popular, number)
             assert harness.quick == before + 1, "what is asked for all the time stays"
         assert len(cache) <= 50
-        monkeypatch.setattr(reply_cache, "BYTES_MAX", 8000)
+        monkeypatch.setattr(cache._budget, "bytes_max", 8000)
         await harness.ask(packet({"name": "web.service.dc1.consul."}), 0)
-        assert 0 < cache.cached_bytes <= 8000
+        assert 0 < cache.size <= 8000
         cache.clear()
-        assert (len(cache), cache.cached_bytes) == (0, 0)
+        assert (len(cache), cache.size) == (0, 0)
 
     asyncio.run(main())
 
@@ -295,15 +296,15 @@ def test_cached_permutations_count_toward_size(monkeypatch):
         harness = await DNSHarness(web(4), DNSConfig(), Local()).open()
         cache, question = harness.server._prepared, packet({"name": "web.service.consul.", "type": "SRV"})
         await harness.ask(question, 0)
-        before = cache.cached_bytes
+        before = cache.size
         for number in range(400):
             await harness.ask(question, number)
-        assert cache.cached_bytes - before > 24 * 100
-        monkeypatch.setattr(reply_cache, "BYTES_MAX", cache.cached_bytes + 100)
+        assert cache.size - before > 24 * 100
+        monkeypatch.setattr(cache._budget, "bytes_max", cache.size + 100)
         for number in range(100):
             await harness.ask(packet({"name": "web.service.consul.", "edns": {"udp_size": 512 + number}}), number)
             await harness.ask(question, number)
-        assert cache.cached_bytes <= reply_cache.BYTES_MAX
+        assert cache.size <= cache._budget.bytes_max
 
     asyncio.run(main())
 
@@ -346,7 +347,7 @@ def _row(table):
 
 def test_reply_with_outdated_state_version_is_not_cached():
     local = Local()
-    replies = PreparedReplies(local, random.Random(1), StoppedClock(), Instruments().dns)
+    replies = PreparedReplies(local, random.Random(1), StoppedClock(), Instruments().dns, CacheBudget())
     replies.set_config(DNSConfig())
     stamp = replies.stamp()
     local.changed()

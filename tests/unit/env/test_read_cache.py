@@ -4,12 +4,13 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, MIB, UNIQUE_KEYS_MAX, ReadCache
+from pyconsul_agent.env.cache_budget import MIB, CacheBudget
+from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, UNIQUE_KEYS_MAX, ReadCache
 from pyconsul_agent.sim.world import World
 
 
 async def test_least_recently_used_entries_are_evicted_by_size():
-    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
+    cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES))
     for key in "abcd":
         cache.put(key, key, ENTRY_OVERHEAD_BYTES)
     cache.get("a")
@@ -20,7 +21,7 @@ async def test_least_recently_used_entries_are_evicted_by_size():
 
 
 async def test_oversized_value_evicts_only_previous_value_of_its_key():
-    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
+    cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES))
     for key, size in (("a", 0), ("b", 0), ("a", 5 * ENTRY_OVERHEAD_BYTES)):
         cache.put(key, key, size)
     assert (cache.get("a"), cache.get("b"), cache.size) == (None, "b", ENTRY_OVERHEAD_BYTES)
@@ -28,18 +29,18 @@ async def test_oversized_value_evicts_only_previous_value_of_its_key():
 
 
 def test_only_recently_repeated_keys_are_admitted():
-    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
+    cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES))
     assert not any(cache.admits(number) for number in range(100))
     assert cache.admits(99) and not cache.admits(0)
 
 
 def test_restarted_request_does_not_count_toward_cache_admission():
-    cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES, may_restart=True)
+    cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES), may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
 
 
 async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
-    cache = ReadCache(4 * MIB, trial_bytes_max=MIB)
+    cache = ReadCache(CacheBudget(16 * MIB), has_trials=True)
     cache.put("useful", "useful", MIB)
     for number in range(100):
         if cache.admits(number):
@@ -52,7 +53,7 @@ async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
 
 @pytest.mark.parametrize("repeated_key", [0, UNIQUE_KEYS_MAX], ids=["on-trial", "not-admitted"])
 async def test_trial_admission_pauses_after_many_unique_keys_until_one_repeats(repeated_key):
-    cache = ReadCache(4 * MIB, trial_bytes_max=MIB)
+    cache = ReadCache(CacheBudget(16 * MIB), has_trials=True)
     assert all(cache.admits(number) for number in range(UNIQUE_KEYS_MAX))
     cache.put(0, "value", 0)
     assert not cache.admits(UNIQUE_KEYS_MAX)
@@ -63,7 +64,7 @@ async def test_trial_admission_pauses_after_many_unique_keys_until_one_repeats(r
 
 def test_idle_entries_expire():
     async def scenario():
-        cache = ReadCache(10 * ENTRY_OVERHEAD_BYTES)
+        cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES))
         for key in ("used", "idle"):
             cache.put(key, key, 0)
         for _ in range(5):

@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.env.short_lived_cache import TTL_S, ShortLivedCache
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
@@ -29,7 +30,7 @@ class Worker:
 @pytest.mark.parametrize(("size", "jobs"), [(ON_LOOP_BYTES_MAX, 0), (ON_LOOP_BYTES_MAX + 1, 1)])
 def test_only_large_bodies_use_worker_with_one_job_for_identical_bodies(size, jobs):
     async def scenario(world):
-        compressor = Compressor(worker := Worker())
+        compressor = Compressor(worker := Worker(), CacheBudget())
         compressed = await asyncio.gather(*(compressor.packed(bytes(size)) for _ in range(10)))
         assert ([gzip.decompress(body) for body in compressed], worker.jobs) == ([bytes(size)] * 10, jobs)
 
@@ -38,7 +39,7 @@ def test_only_large_bodies_use_worker_with_one_job_for_identical_bodies(size, jo
 
 def test_waiters_get_result_after_first_is_cancelled():
     async def scenario(world):
-        compressor = Compressor(worker := Worker())
+        compressor = Compressor(worker := Worker(), CacheBudget())
         first, *waiters = (asyncio.create_task(compressor.packed(LARGE)) for _ in range(4))
         await asyncio.sleep(0.5)
         first.cancel()
@@ -51,7 +52,7 @@ def test_waiters_get_result_after_first_is_cancelled():
 @pytest.mark.parametrize("pieces", [[], [b""], [b"[", LARGE, b"", LARGE, b"]"]], ids=["none", "empty", "several"])
 def test_separately_compressed_chunks_form_one_gzip_stream(pieces):
     async def scenario(world):
-        packer = GzipPieces(Compressor(Worker()))
+        packer = GzipPieces(Compressor(Worker(), CacheBudget()))
         compressed = [await packer.pack(chunk) for chunk in pieces]
         assert gzip.decompress(b"".join(compressed) + packer.finish()) == b"".join(pieces)
 
@@ -60,7 +61,7 @@ def test_separately_compressed_chunks_form_one_gzip_stream(pieces):
 
 def test_cache_is_bounded_by_size_and_age():
     async def scenario(world):
-        recent = ShortLivedCache(10)
+        recent = ShortLivedCache(CacheBudget(80))
         for key in "abca":
             recent.put(key, key.upper(), 4)
         assert ([recent.get(key) for key in "abc"], recent.size) == (["A", None, "C"], 8)

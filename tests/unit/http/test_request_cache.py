@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul_agent.acl.access import ANYONE
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server import request_cache
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
@@ -178,7 +179,7 @@ def test_cached_headers_do_not_bypass_path_validation():
 
 
 def test_header_cache_is_bounded():
-    cache = RequestCache(65536)
+    cache = RequestCache(65536, CacheBudget())
     head = Head()
     head.method, head.hosts = "GET", 1
     for number in range(3 * request_cache.SEEN_HASHES_MAX):
@@ -390,7 +391,7 @@ class Parsing:
             Route("/v1/stream", methods, ANYONE, body_bytes_max=None),
         ]
         self.pipeline = Pipeline(RouteTable(routes), Rules(), SilentLog())
-        self.cache = RequestCache(65536)
+        self.cache = RequestCache(65536, CacheBudget())
         self.heads = []
 
     def read(self, data):
@@ -484,7 +485,7 @@ def test_fast_path_matches_parser(first, second, edits):
 
 def parse_uncached(reader, data):
     """What the parser finds, with the same routes, and without anything being learned."""
-    saved_cache, reader.cache = reader.cache, RequestCache(65536)
+    saved_cache, reader.cache = reader.cache, RequestCache(65536, CacheBudget())
     try:
         return reader.read(data)
     finally:

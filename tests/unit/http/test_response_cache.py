@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.acl.access import ANYONE
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server import request_cache
 from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
@@ -232,7 +233,8 @@ def test_cached_request_inside_body_is_not_matched():
 
 
 def test_entry_count_and_response_size_are_bounded():
-    store = RequestCache(65536)
+    capacity = 32
+    store = RequestCache(65536, CacheBudget(capacity * request_cache.ANSWER_BYTES_MAX))
     for number in range(request_cache.ENTRIES_MAX + 1):
         store.keep(b"%d" % number, Head())
     assert len(store) == 1
@@ -244,7 +246,6 @@ def test_entry_count_and_response_size_are_bounded():
     assert not store.seen_before(b"short")
     assert not store.admits(CachedResponse(1, b"", b"x" * (request_cache.ANSWER_BYTES_MAX + 1)), None)
     large_response = CachedResponse(1, b"", b"x" * request_cache.ANSWER_BYTES_MAX)
-    capacity = request_cache.RESPONSE_BYTES_MAX // request_cache.ANSWER_BYTES_MAX
     assert all(store.admits(large_response, None) for _ in range(capacity))
     assert store.admits(large_response, large_response)
     assert not store.admits(large_response, None)

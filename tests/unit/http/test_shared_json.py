@@ -2,6 +2,7 @@
 
 import pytest
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, SharedJSON
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import count_rows
@@ -10,5 +11,5 @@ from pyconsul_agent.structs.slices import count_rows
 @pytest.mark.parametrize(("value_bytes", "is_shared"), [(100, True), (64 * 1024, False)])
 def test_recursive_kv_json_is_shared_only_within_size_limit(value_bytes, is_shared):
     rows = [DirEntry(key=b"a", value=bytes(value_bytes))] * (ROWS_MAX + 1)
-    stream = SharedJSON().render_tree("tree", rows, count_rows(rows), False, None)
+    stream = SharedJSON(CacheBudget()).render_tree("tree", rows, count_rows(rows), False, None)
     assert (stream is not None) == is_shared

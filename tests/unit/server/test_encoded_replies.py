@@ -2,6 +2,7 @@
 
 import pytest
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.structs.base import Duration
@@ -14,7 +15,7 @@ from pyconsul_agent.wire import msgpack
 
 @pytest.mark.parametrize("row_count", [1, LARGE_ROW_COUNT + 1])
 async def test_cached_encoding_tracks_index_last_contact_and_rows(row_count):
-    replies, request = EncodedReplies(), KeyRequest(key=b"app/")
+    replies, request = EncodedReplies(CacheBudget()), KeyRequest(key=b"app/")
     rows = tuple(DirEntry(key=b"app/%d" % number, value=b"old") for number in range(row_count))
     changed_rows = (DirEntry(key=b"app/0", value=b"new"), *rows[1:])
     for index, entries in ((5, rows), (6, rows), (300, rows), (70_000, changed_rows), (7, changed_rows)):

@@ -4,6 +4,7 @@ import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.rules import parse_rules
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.server.acl.view import VisibleRows
 from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state import kv, tombstone
@@ -19,7 +20,7 @@ class Tree:
     """Lists `app/` through a cache, and counts how often the query runs."""
 
     def __init__(self, store):
-        self.store, self.cache, self.runs = store, QueryCache(store), 0
+        self.store, self.cache, self.runs = store, QueryCache(store, CacheBudget()), 0
 
     def _query(self, store, watch):
         self.runs += 1

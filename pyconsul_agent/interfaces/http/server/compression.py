@@ -7,14 +7,13 @@ import struct
 import zlib
 from collections.abc import Awaitable, Callable
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 
 GZIP_BYTES_MIN = 1400
 """The minimum body size to compress. A shorter body already fits in one packet."""
 ON_LOOP_BYTES_MAX = 32 * 1024
 """The largest body that is compressed on the event loop, which takes up to 1 ms. Larger bodies go to the worker."""
-CACHE_BYTES_MAX = 16 * 1024 * 1024
-"""The size limit of the cache, counting both the bodies and their compressed forms."""
 
 _GZIP_HEADER = b"\x1f\x8b\x08\0\0\0\0\0\x04\xff"
 """The gzip header (RFC 1952): deflate, no file name, no timestamp, fastest compression, unknown OS."""
@@ -39,9 +38,9 @@ def deflate_chunk(chunk: bytes) -> bytes:
 class Compressor:
     """Compresses the responses of one HTTP server. Equal bodies are compressed once, and large ones on `worker`."""
 
-    def __init__(self, worker: RunInWorker | None) -> None:
+    def __init__(self, worker: RunInWorker | None, budget: CacheBudget) -> None:
         self._worker = worker
-        self._compressed_cache = ShortLivedCache[tuple[CompressFunction, bytes], bytes](CACHE_BYTES_MAX)
+        self._compressed_cache = ShortLivedCache[tuple[CompressFunction, bytes], bytes](budget)
 
     async def packed(self, data: bytes, pack: CompressFunction = compress_body) -> bytes:
         """Return `pack(data)`, from the cache if possible."""

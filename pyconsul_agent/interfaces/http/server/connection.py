@@ -16,12 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Hashable
+from collections.abc import AsyncIterator, Callable, Hashable
 from typing import Protocol, cast
 
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import peer_address
 from pyconsul_agent.env.deadlines import Deadlines
+from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError
@@ -410,6 +411,7 @@ class Connection(TimedProtocol):
     async def _respond_to_queue(self) -> None:
         """Respond to the queued requests in order, until the queue is empty."""
         server = self._server
+        reader = Reader(server.pipeline.memory.large_reads).begin()
         try:
             while self._request_queue and not self._closing:
                 self._deadline = NEVER
@@ -447,7 +449,9 @@ class Connection(TimedProtocol):
                     await server.answers.wait_for_flush(self._loop)
                 keep_alive = self._write(item, response, stamp)
                 if response.stream is not None:
-                    await self._send_stream(item, response)
+                    await self._send_stream(item, response, reader)
+                if reader.size:
+                    reader.resize(0)
                 if not self._writable:
                     await self._wait_writable()
                 if not keep_alive:
@@ -468,6 +472,7 @@ class Connection(TimedProtocol):
             self._server.log.error("Response not completed", from_=self._client_address, error=str(error))
             self.end()
         finally:
+            reader.end()
             self._busy, self._job, self._in_progress = False, None, None
             if not self._closing and not self._request_queue:
                 self._set_deadline(self._server.timeouts.idle_s)
@@ -525,18 +530,34 @@ class Connection(TimedProtocol):
                 item.answer = cached_response
         return keep_alive
 
-    async def _send_stream(self, item: Head | Response, response: Response) -> None:
+    async def _send_stream(self, item: Head | Response, response: Response, reader: Reader) -> None:
         if self._transport is None or self._closing:
             await close_stream(response)
             return
         accept_encoding = item.headers.get("accept-encoding", "") if isinstance(item, Head) else ""
         async with contextlib.aclosing(encode_chunks(response, accept_encoding, self._server.compressor)) as chunks:
+            if response.is_large:
+                while await self._send_for_one_turn(self._transport, chunks):
+                    with reader.waiting_for_client(self.end):
+                        await self._wait_writable()
+                return
             async for chunk in chunks:
                 if chunk:
                     self._transport.write(chunk)
                 await self._wait_writable()
                 if self._closing:
                     return
+
+    async def _send_for_one_turn(self, transport: asyncio.Transport, chunks: AsyncIterator[bytes]) -> bool:
+        """Send chunks for as long as the client keeps up, and return whether there may be more to send."""
+        async with self._server.pipeline.memory.large_reads.sending:
+            async for chunk in chunks:
+                if self._closing:
+                    break
+                transport.write(chunk)
+                if not self._writable:
+                    return True
+        return False
 
     async def _wait_writable(self) -> None:
         if not self._writable:

@@ -22,7 +22,7 @@ from pyconsul_agent.agent.read_shortcuts import (
     decode_outcome,
 )
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.env.read_cache import MIB, ReadCache
+from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, request_secret
@@ -41,10 +41,9 @@ HandlerFactory = Callable[[Caller], Mapping[str, Handler]]
 """Creates the GET handlers of the routes with plain reads, by pattern, for a caller."""
 
 SUPPORTED_PARAMETERS = CACHED_PARAMETERS | {"consistent"}
-CACHE_BYTES_MAX = 48 * MIB
-REQUEST_BYTES = 2048
+REQUEST_BYTES = 3072
 """The approximate memory of a parsed request and its RPC."""
-REPLY_BYTES_MAX = 512 * 1024
+REPLY_BYTES_MAX = 256 * 1024
 GZIP_BYTES_MAX = 256 * 1024
 """The largest reply that is decoded, and the largest body that is compressed, without yielding to the event loop."""
 
@@ -137,7 +136,7 @@ class ForwardedReads:
         self._cache = cache
         self._date_header = date_header
         self._clients = BoundedCache[bytes, _HeaderBlock](HEADER_BLOCKS_MAX)
-        self._queries = ReadCache[Hashable, _CachedQuery](CACHE_BYTES_MAX, trial_bytes_max=CACHE_BYTES_MAX // 4)
+        self._queries = ReadCache[Hashable, _CachedQuery](pipeline.memory.caches, has_trials=True)
 
     def clear(self) -> None:
         """Release all cached responses."""

@@ -12,7 +12,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.error_codes import CODE_HEADER, ErrorCode
 from pyconsul_agent.errors import truncate_message
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
-from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, ROWS_MIN, SharedJSON
+from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MIN, SharedJSON
 from pyconsul_agent.record import MutableRecord, Record, field
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, count_rows
 from pyconsul_agent.wire.encoded_list import LIST_ROWS_MIN, is_long_list
@@ -179,6 +179,8 @@ class Response(MutableRecord):
     stream: AsyncIterator[bytes] | None = None
     finite: bool = False
     """Whether the stream is one document that is useless without its end, as opposed to a feed of events."""
+    is_large: bool = False
+    """Whether the stream renders rows that are in memory, and so takes turns with the other large reads."""
     close: bool = False
     bare: bool = False
     """Omit the Date and use the body as the reason phrase, as Go does when the request is not valid HTTP."""
@@ -250,15 +252,15 @@ def json_response(
     if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(payload):
         chunks = request.lists.pieces(request.list_key, payload, each)
     if request.shared is not None and index and size >= ROWS_MIN and isinstance(payload, list | tuple):
-        render = request.shared.render if size <= ROWS_MAX else request.shared.render_tree
+        render = request.shared.render if request.shared.can_cache(payload) else request.shared.render_tree
         body = render((request.path, request.query.get("dc"), index), payload, size, pretty, each, chunks)
         if isinstance(body, bytes):
             return Response(status, body, JSON, headers)
         if body is not None:
-            return Response(status, b"", JSON, headers, body, finite=True)
+            return Response(status, b"", JSON, headers, body, finite=True, is_large=True)
     if size > LARGE_ROW_COUNT:
         chunks = chunks or gojson.encode_chunks(payload, pretty=pretty, each=each)
-        return Response(status, b"", JSON, headers, _yield_between(chunks), finite=True)
+        return Response(status, b"", JSON, headers, _yield_between(chunks), finite=True, is_large=True)
     if chunks is not None:
         return Response(status, b"".join(chunks), JSON, headers)
     return Response(

@@ -18,13 +18,16 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import is_large_json
 from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.env.large_reads import current_reader, reserve
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.error_codes import CODE_HEADER, sent_code
 from pyconsul_agent.errors import (
     ConsulError,
     LeaderBusy,
     PermissionDenied,
     QuotaExceeded,
+    ReadsOverloaded,
     Refused,
     TokenNotFound,
     TooManyCalls,
@@ -79,6 +82,8 @@ DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes from before Consul 1.4, whose paths end with a secret."""
 SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
+STREAM_BYTES = 1536 * 1024
+"""The memory for sending a large response: one slice as JSON, as a chunk, and in the socket's buffer."""
 
 MetricsCallback = Callable[[str, str, int, float], None]
 """A metrics callback that receives the route pattern, method, status and duration in seconds."""
@@ -119,6 +124,7 @@ class Pipeline:
         observe: MetricsCallback | None = None,
         now: Callable[[], float] = lambda: 0.0,
         cache_hits: dict[str, int] | None = None,
+        memory: AgentMemory | None = None,
     ) -> None:
         """Create a pipeline. `gate` is None if ACLs are disabled.
 
@@ -139,8 +145,9 @@ class Pipeline:
         self._v1 = self._v1_headers()
         self._datacenter = datacenter
         self.reloads = 0
-        self.shared = SharedJSON()
-        self.lists = RenderedLists()
+        self.memory = memory or AgentMemory()
+        self.shared = SharedJSON(self.memory.caches)
+        self.lists = RenderedLists(self.memory.caches)
 
     def set_response_headers(self, headers: Mapping[str, str]) -> None:
         """Send these headers with every response from now on. Used on reload."""
@@ -287,6 +294,9 @@ class Pipeline:
                 response = await self._acl_gate.run_handler(target.route, request, handler)
             else:
                 response = await handler(request)
+            if response.is_large and request.method == "GET" and (reader := current_reader()) is not None:
+                async with reader.admitted():
+                    reserve(STREAM_BYTES)
         except (PermissionDenied, TokenNotFound) as error:
             if self._acl_gate is not None:
                 self._acl_gate.report_denial(target.route, request)
@@ -358,7 +368,7 @@ def status_for_error(error: ConsulError) -> int:
     rpc_error = as_rpc_error(error)
     if isinstance(rpc_error, Refused):
         return 403
-    if isinstance(rpc_error, TooManyCalls):
+    if isinstance(rpc_error, TooManyCalls | ReadsOverloaded):
         return 429
     if isinstance(rpc_error, QuotaExceeded):
         return 507

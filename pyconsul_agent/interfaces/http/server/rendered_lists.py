@@ -9,24 +9,27 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.read_cache import MIB, ReadCache
-from pyconsul_agent.structs.slices import Steps
-from pyconsul_agent.wire.encoded_list import EncodedList, Rows
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.read_cache import ReadCache
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
+from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR, EncodedList, Rows
 from pyconsul_agent.wire.go import gojson
 
 T = TypeVar("T")
 
-CACHE_BYTES_MAX = 64 * MIB
-LIST_BYTES_MAX = 12 * MIB
-SUMMARIZED_ROW_BYTES = 2048
+RECORDINGS_MAX = 2
+"""How many responses may collect their runs at a time. The budget counts those only when they are complete."""
+SUMMARIZED_ROW_BYTES = 3072
 """The approximate memory of an instance with its node and its checks."""
 
 
 class RenderedLists:
     """One pipeline's rendered lists and summaries. A key only says where to look, and need not be unique."""
 
-    def __init__(self) -> None:
-        self._cache = ReadCache[Hashable, Any](CACHE_BYTES_MAX)
+    def __init__(self, budget: CacheBudget) -> None:
+        self._budget = budget
+        self._recordings = 0
+        self._cache = ReadCache[Hashable, Any](budget)
 
     def pieces(self, key: Hashable, rows: Sequence[Any], convert: gojson.Render | None) -> Iterator[bytes]:
         """Return the compact JSON of a list that is not empty, in pieces. `convert` must be a pure function."""
@@ -35,15 +38,21 @@ class RenderedLists:
         if encoded_list is None and not self._cache.admits(key):
             return gojson.encode_chunks(rows, each=convert)
         return self._render_pieces(
-            key, encoded_list or EncodedList(partial(_render_rows, convert), LIST_BYTES_MAX), rows
+            key, encoded_list or EncodedList(partial(_render_rows, convert), self._budget.list_bytes_max), rows
         )
 
     def _render_pieces(self, key: Hashable, encoded_list: EncodedList, rows: Sequence[Any]) -> Iterator[bytes]:
         separator = b"["
-        for batch in encoded_list.batches(rows):
-            yield separator + b",".join(batch)
-            separator = b","
-        self._cache.put(key, encoded_list, 2 * encoded_list.size)  # it keeps the rows alive too
+        is_recording = self._recordings < RECORDINGS_MAX or count_rows(rows) <= LARGE_ROW_COUNT
+        self._recordings += is_recording
+        try:
+            for batch in encoded_list.batches(rows, keep=is_recording):
+                yield separator + b",".join(batch)
+                separator = b","
+        finally:
+            self._recordings -= is_recording
+        if is_recording:
+            self._cache.put(key, encoded_list, (1 + ROW_MEMORY_FACTOR) * encoded_list.size)
         yield b"]"
 
     def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:

@@ -24,6 +24,7 @@ import re
 from collections.abc import Mapping
 
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
 
@@ -37,7 +38,6 @@ REQUEST_BYTES_MAX = 1024
 """The size limit for a whole request, or for the head of a request with a body."""
 BODY_BYTES_MAX = 8 * 1024
 ANSWER_BYTES_MAX = 256 * 1024
-RESPONSE_BYTES_MAX = 8 * 1024 * 1024
 
 _REQUEST_LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
 _HEAD_END = b"\r\n\r\n"
@@ -48,14 +48,16 @@ _UNCACHEABLE_HEADERS = ("cookie", "transfer-encoding", "expect", "upgrade")
 class RequestCache:
     """Caches the requests of all connections of one server."""
 
-    def __init__(self, head_bytes_max: int) -> None:
+    def __init__(self, head_bytes_max: int, budget: CacheBudget) -> None:
+        self._budget = budget
         self.bytes_max = min(REQUEST_BYTES_MAX, head_bytes_max)
         self._requests: dict[bytes, Head] = {}
         self._header_blocks = BoundedCache[bytes, tuple[Mapping[str, str], bool]](HEADER_BLOCKS_MAX)
         """The parsed headers of each block, and whether the connection is kept alive."""
         self._headers_with_length = BoundedCache[bytes, tuple[Mapping[str, str], int | None]](HEADER_BLOCKS_MAX)
         self._seen: set[int] = set()
-        self._response_bytes = 0
+        self.size = 0
+        budget.register(self)
         self.find = self._requests.get
         """Returns the parsed request for these bytes, or None."""
 
@@ -88,22 +90,21 @@ class RequestCache:
     def keep(self, data: bytes, head: Head) -> None:
         """Cache a whole parsed request under its bytes."""
         if len(self._requests) >= ENTRIES_MAX:
-            self._drop_requests()
+            self.evict()
         self._requests[data] = head
 
     def admits(self, response: CachedResponse, previous: CachedResponse | None) -> bool:
         """Reserve room for a response that replaces `previous`. Returns False if it does not fit."""
         if len(response.after) > ANSWER_BYTES_MAX:
             return False
-        self._response_bytes += response.size - (0 if previous is None else previous.size)
-        if self._response_bytes > RESPONSE_BYTES_MAX:
-            self._drop_requests()
-            return False
-        return True
+        self.size += response.size - (0 if previous is None else previous.size)
+        self._budget.trim()
+        return self.size > 0
 
-    def _drop_requests(self) -> None:
+    def evict(self) -> None:
+        """Remove all whole requests, with their responses."""
         self._requests.clear()
-        self._response_bytes = 0
+        self.size = 0
 
     # --- header blocks --------------------------------------------------------------------------------------------
 

@@ -9,22 +9,20 @@ from __future__ import annotations
 import itertools
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
+from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, weight_of
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
 """The minimum number of rows to cache, as counted by `structs.slices.count_rows`. Fewer rows are faster to render."""
 ROWS_MAX = 16_384
-"""The limit on all rows that stay cached after their responses are sent."""
-TREE_ROWS_MAX = 262_144
-"""The total row limit for responses above ROWS_MAX, which are shared only while they are being sent.
-
-Each KiB of values counts as an additional row.
-"""
+"""The largest response that stays cached after it is sent. Larger ones are shared only while they are being sent."""
+CACHED_ROW_BYTES = 3072
+"""The memory of a row with its JSON. Each KiB of values counts as an additional row."""
 RESULTS_PER_QUERY_MAX = 4
 """The maximum number of equally long results cached per query. Different tokens may see different rows."""
 
@@ -57,12 +55,11 @@ class _SharedPieces:
 
 
 class _LargeResponse(_SharedPieces):
-    """A response with more than ROWS_MAX rows, together with the rows that it was rendered from."""
+    """A response that is too large to stay cached, together with the rows that it was rendered from."""
 
-    def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...], size: int) -> None:
+    def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...]) -> None:
         super().__init__(source)
         self.rows = rows
-        self.size = size
 
 
 _RenderedRows = tuple[tuple[Any, ...], bytes | _SharedPieces]
@@ -71,10 +68,15 @@ _RenderedRows = tuple[tuple[Any, ...], bytes | _SharedPieces]
 class SharedJSON:
     """One pipeline's cache of rendered JSON, keyed by the rows that it was rendered from."""
 
-    def __init__(self) -> None:
-        self._rendered_by_query = ShortLivedCache[Hashable, tuple[_RenderedRows, ...]](ROWS_MAX)
+    def __init__(self, budget: CacheBudget) -> None:
+        self._budget = budget
+        self._rendered_by_query = ShortLivedCache[Hashable, tuple[_RenderedRows, ...]](budget)
         self._large_responses = WeakValueDictionary[Hashable, _LargeResponse]()
         self._pacer = Pacer()
+
+    def can_cache(self, rows: Sequence[Any]) -> bool:
+        """Return whether the rows are few enough for `render`. Others go to `render_tree`."""
+        return weight_of(rows) <= min(ROWS_MAX, self._budget.bytes_max // 4 // CACHED_ROW_BYTES)
 
     def render(
         self,
@@ -100,7 +102,7 @@ class SharedJSON:
             else:
                 rendering = gojson.encode(rows if render_row is None else list(map(render_row, rows)), pretty=pretty)
             cached_results = ((rows, rendering), *cached_results)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
-            self._rendered_by_query.put(key, cached_results, size * len(cached_results))
+            self._rendered_by_query.put(key, cached_results, CACHED_ROW_BYTES * weight_of(rows) * len(cached_results))
         return rendering if isinstance(rendering, bytes) else self._stream(rendering)
 
     def render_tree(
@@ -112,16 +114,18 @@ class SharedJSON:
         render_row: Callable[[Any], object] | None,
         pieces: Iterator[bytes] | None = None,
     ) -> AsyncIterator[bytes] | None:
-        """Return a stream of the JSON of more than ROWS_MAX rows, or None if it cannot be shared."""
+        """Return a stream of the JSON of many rows, or None if it cannot be shared."""
         key, rows = (question, size, pretty, render_row), tuple(rows)
         large_response = self._large_responses.get(key)
         if large_response is None:
-            weight = weight_of(rows)
-            if weight + sum(other.size for other in self._large_responses.values()) > TREE_ROWS_MAX:
+            json_bytes = ROW_BYTES * weight_of(rows)
+            if self._budget.pinned_bytes + json_bytes > self._budget.bytes_max:
                 return None
             large_response = self._large_responses[key] = _LargeResponse(
-                pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows, weight
+                pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows
             )
+            self._budget.pin(json_bytes)
+            finalize(large_response, self._budget.pin, -json_bytes)
         return self._stream(large_response) if large_response.rows == rows else None
 
     def clear(self) -> None:

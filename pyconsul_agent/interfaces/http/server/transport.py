@@ -56,7 +56,7 @@ class HTTPServer:
 
         `worker` compresses large responses. Without one, that happens on the event loop.
         """
-        self.compressor = Compressor(worker)
+        self.compressor = Compressor(worker, pipeline.memory.caches)
         self.pipeline = pipeline
         self.recorder: Recorder | None = None
         self.request_log: RequestLog | None = None
@@ -74,7 +74,7 @@ class HTTPServer:
         self._connections: dict[Connection, None] = {}  # an ordered set, so that simulations are deterministic
         self.stopped = False
         self._cached_date = (0, b"")
-        self.cache = RequestCache(self.head_bytes_max)
+        self.cache = RequestCache(self.head_bytes_max, pipeline.memory.caches)
         self.deadlines = Deadlines()
         self.answers = response_batch = ResponseBatch(log)
         self.shortcuts = (

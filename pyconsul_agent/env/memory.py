@@ -1,0 +1,85 @@
+"""Finds an agent's memory limit, and divides it between the state, the caches and large reads."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Callable, Iterator
+
+from pyconsul_agent.env.cache_budget import BUDGET_BYTES_MAX, BUDGET_BYTES_MIN, MIB, CacheBudget
+from pyconsul_agent.env.large_reads import LargeReads
+
+CGROUP_ROOT = "/sys/fs/cgroup"
+PLAUSIBLE_LIMITS = range(16 * MIB, 2**60)
+"""No agent runs in less, and cgroup v1 reports the absence of a limit as almost 2**63."""
+PROCESS_BYTES = 112 * MIB
+"""The memory of a busy server without data: its code, its connections, and the newest part of the Raft log."""
+
+ReadFile = Callable[[str], bytes]
+
+
+class AgentMemory:
+    """The shares of one agent's memory. If its limit is unknown, only the caches are bounded."""
+
+    def __init__(self, limit_bytes: int | None = None) -> None:
+        self.caches = CacheBudget()
+        self.large_reads = LargeReads()
+        self.limit_bytes = limit_bytes
+        self.divide(state_bytes=0)
+
+    def divide(self, state_bytes: int) -> None:
+        """Give the caches their share, and large reads what a state of this size leaves free."""
+        if self.limit_bytes is None:
+            return
+        self.caches.bytes_max = min(max(self.limit_bytes // 16, BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
+        free_bytes = self.limit_bytes - PROCESS_BYTES - self.caches.bytes_max - state_bytes
+        self.large_reads.bytes_max = max(free_bytes, self.limit_bytes // 6)
+
+    @property
+    def state_bytes_max(self) -> int | None:
+        """The default limit of the storage quota. Its share of the memory grows from an eighth to three fifths."""
+        if self.limit_bytes is None:
+            return None
+        return max((self.limit_bytes - PROCESS_BYTES - BUDGET_BYTES_MIN) * 3 // 5, self.limit_bytes // 8)
+
+
+def read_memory_limit(read: ReadFile) -> int | None:
+    """Return the lowest of the machine's memory and this process's cgroup limits, or None if none is known."""
+    limits = [_read_size(read, "/proc/meminfo", "MemTotal:")]
+    for line in _read_text(read, "/proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            limits += _cgroup_limits(read, CGROUP_ROOT, path, "memory.max")
+        elif "memory" in controllers.split(","):
+            limits += _cgroup_limits(read, f"{CGROUP_ROOT}/memory", path, "memory.limit_in_bytes")
+    return min((limit for limit in limits if limit in PLAUSIBLE_LIMITS), default=None)
+
+
+def read_anonymous_bytes(read: ReadFile) -> int:
+    """Return this process's resident memory that no file backs, or 0 if it is unknown."""
+    return _read_size(read, "/proc/self/status", "RssAnon:")
+
+
+def _cgroup_limits(read: ReadFile, root: str, path: str, file_name: str) -> Iterator[int]:
+    """Yield the limits of a cgroup and its ancestors. In a container, only the root may exist."""
+    while True:
+        limit = _read_text(read, f"{root}{path.rstrip('/')}/{file_name}").strip()
+        if limit.isdecimal():
+            yield int(limit)
+        if posixpath.dirname(path) == path:
+            return
+        path = posixpath.dirname(path)
+
+
+def _read_size(read: ReadFile, path: str, label: str) -> int:
+    for line in _read_text(read, path).splitlines():
+        match line.split():
+            case [name, number, "kB"] if name == label and number.isdecimal():
+                return int(number) * 1024
+    return 0
+
+
+def _read_text(read: ReadFile, path: str) -> str:
+    try:
+        return read(path).decode(errors="replace")
+    except OSError:  # this system does not report the value
+        return ""
