@@ -82,7 +82,7 @@ def test_small_servers_accept_rewrites_but_refuse_unbounded_growth(lan, limit_me
 
         refusal = leak(lambda number: put(f"/v1/kv/leak/{number}", os.urandom(VALUE_BYTES)))
         print(len(cluster.api("GET /v1/kv/leak/?keys")), "keys:", refusal.body.decode())
-        assert f"running out of {resource}".encode() in refusal.body
+        assert resource.encode() in refusal.body
         padding = "x" * 100_000
         leak(lambda number: put("/v1/session/create", {"Name": padding}))
         leak(lambda number: put("/v1/acl/token", {"Description": padding}))

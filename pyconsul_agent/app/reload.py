@@ -41,6 +41,7 @@ def apply_node_limits(node: Node, new_options: Options) -> None:
         node.set_call_timeout(new_options.limits.rpc_client_timeout)
     else:
         node.set_request_rates(request_rates(new_options))
+        node.set_state_limit(new_options.limits.state_max_bytes)
         node.set_limits(
             trailing_logs=new_options.raft_trailing_logs,
             snapshot_threshold=new_options.raft_snapshot_threshold,

@@ -226,6 +226,7 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
         wan_serf=_serf_config(options, "wan"),
         leave_drain_s=options.performance.leave_drain_time,
         rpc_handshake_timeout_s=options.limits.rpc_handshake_timeout,
+        state_max_bytes=options.limits.state_max_bytes,
         rpc_connections_per_client=options.limits.rpc_max_conns_per_client,
         enable_streaming=options.rpc.enable_streaming,
         has_ca=bool(options.tls.internal_rpc.ca_file or options.tls.internal_rpc.ca_path or options.enrolled),

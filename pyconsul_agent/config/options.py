@@ -215,6 +215,7 @@ class Limits(Record, kw_only=True):
     rpc_max_conns_per_client: int = integer(100, debug="RPCMaxConnsPerClient", reloads=True)
     kv_max_value_size: int = integer(524288, debug="KVMaxValueSize")
     txn_max_req_len: int = integer(524288, debug="TxnMaxReqLen")
+    state_max_bytes: int = integer(0, reloads=True)
 
 
 class ACLTokens(Record, kw_only=True):

@@ -367,6 +367,8 @@ def _validate_numbers(options: Options) -> None:
     for name in ("entry_fetch_max_burst", "entry_fetch_rate"):
         if not (value := getattr(options.cache, name)) > 0:
             raise ConfigError(f"cache.{name} must be strictly positive, was: {value:g}")
+    if options.limits.state_max_bytes < -1:
+        raise ConfigError("limits.state_max_bytes must be a size in bytes, 0 for the default, or -1 for no quota")
     if options.history.max_age < 1:
         raise ConfigError("history.max_age must be at least 1s; history.enabled = false disables the journal")
     if options.history.max_value_bytes and options.history.max_value_bytes < 65536:

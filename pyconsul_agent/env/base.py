@@ -187,8 +187,8 @@ class Files(Protocol):
     def remove_tree(self, path: str) -> None: ...
     def sync_dir(self, path: str) -> None: ...
     def size(self, path: str) -> int: ...
-    def space(self, path: str) -> tuple[int, int]:
-        """Return the available and total bytes of the file system that contains `path`."""
+    def space(self, path: str) -> tuple[int, int] | None:
+        """Return the available and total bytes of the file system at `path`, or None if it does not report them."""
 
 
 class ProcessResult(Record):

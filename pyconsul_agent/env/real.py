@@ -7,6 +7,7 @@ Works under asyncio's loop and uvloop. Sockets are in `real_net`, name resolutio
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import random
@@ -137,10 +138,25 @@ class RealFiles:
     def size(self, path: str) -> int:
         return os.stat(path).st_size
 
-    def space(self, path: str) -> tuple[int, int]:
+    def space(self, path: str) -> tuple[int, int] | None:
+        # A count that a file system does not define is 0 or -1: FUSE may have no blocks, Btrfs has no inodes, and
+        # CephFS has -1 free ones. Python returns -1 either as it is, or as the largest unsigned number.
         disk = os.statvfs(path)
-        has_inodes = disk.f_favail > 0 or not disk.f_files  # some file systems do not report inodes
-        return disk.f_bavail * disk.f_frsize if has_inodes else 0, disk.f_blocks * disk.f_frsize
+        total_bytes = disk.f_blocks * disk.f_frsize
+        if not (0 < total_bytes < 2**64 and 0 <= disk.f_bavail <= disk.f_blocks):
+            return None
+        if 0 < disk.f_files < 2**63 and disk.f_favail == 0 and not _can_create_file(path):
+            return 0, total_bytes
+        return disk.f_bavail * disk.f_frsize, total_bytes
+
+
+def _can_create_file(directory: str) -> bool:
+    """Return False if there is no room for a new file. A count of 0 free inodes can also mean "undefined"."""
+    try:
+        tempfile.TemporaryFile(dir=directory).close()
+    except OSError as error:
+        return error.errno not in (errno.ENOSPC, errno.EDQUOT)
+    return True
 
 
 class RealBlocking:

@@ -73,6 +73,7 @@ class ServerConfig(MemberConfig, kw_only=True):
 
     leave_drain_s: float = 5.0
     rpc_handshake_timeout_s: float = 5.0
+    state_max_bytes: int = 0
     rpc_connections_per_client: int = 100
     request_rates: RequestRates = field(default_factory=RequestRates)
     enable_streaming: bool = True

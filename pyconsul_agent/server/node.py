@@ -198,7 +198,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
                 lambda: len(session_timers),
                 datacenter=config.datacenter,
                 journal=core.history.journal,
-                extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges()),
+                extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges(), *quota.gauges()),
             ),
             LeaderWatch(
                 lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
@@ -224,9 +224,11 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     # --- parts ------------------------------------------------------------------------------------------------
 
-    def _note_resources(self, headroom: Headroom, disk_free_bytes: int) -> None:
+    def _note_resources(self, headroom: Headroom | None, disk_free_bytes: int | None) -> None:
         core = self._core
         core.evidence.headroom = headroom
+        if disk_free_bytes is None:
+            return
         core.raft.note_free_space(disk_free_bytes)
         if core.history.journal is not None:
             core.history.journal.segments.disk_free_bytes = disk_free_bytes
@@ -317,6 +319,10 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
     def set_request_rates(self, rates: RequestRates) -> None:
         """Apply new `limits.request_limits` after a reload."""
         self._service.limiter.set_rates(rates)
+
+    def set_state_limit(self, state_max_bytes: int) -> None:
+        """Apply a new `limits.state_max_bytes` after a reload."""
+        self._quota.configure(state_max_bytes)
 
     def set_limits(
         self, *, trailing_logs: int, snapshot_threshold: int, snapshot_interval_s: float, connections_per_client: int

@@ -12,6 +12,7 @@ from pyconsul_agent.state.keys import (
     row_id,
     service_key,
 )
+from pyconsul_agent.state.row_sizes import key_size
 from pyconsul_agent.state.table import Table, fold, join
 from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX
 from pyconsul_agent.structs.catalog import GatewayService, Node, NodeService
@@ -126,7 +127,7 @@ class Tables:
     """
 
     def __init__(self) -> None:
-        self.index: Table[int] = Table(INDEX_TABLE)
+        self.index: Table[int] = Table(INDEX_TABLE, size_of=None)
         """The Raft index of the last change to each table, or to a part of one such as `service.web`.
 
         Blocking queries get their index from this table. `state.dropped_data` also stores its records here.
@@ -179,15 +180,18 @@ class Tables:
                 "node_service": lambda row: (peer_key(row.peer_name, row.node, row.service_id),),
             },
         )
-        self.kvs: Table[DirEntry] = Table("kvs", {"session": lambda row: (row_id(row.session),) if row.session else ()})
+        self.kvs: Table[DirEntry] = Table(
+            "kvs", {"session": lambda row: (row_id(row.session),) if row.session else ()}, size_of=key_size
+        )
         """KV entries, keyed by the raw key bytes.
 
         `session` is the holder of the lock, or empty. A write that changes nothing keeps the row's `modify_index`.
         """
-        self.tombstones: Table[Tombstone] = Table("tombstones")
+        self.tombstones: Table[Tombstone] = Table("tombstones", size_of=None)
         """Tombstones, keyed by the deleted key or prefix.
 
-        A tombstone remains until it is reaped, even if the key is set again.
+        A tombstone remains until it is reaped, even if the key is set again. An operator cannot delete it, so it
+        does not count toward the quota.
         """
         self.sessions: Table[Session] = Table(
             "sessions", {"node": lambda row: (fold(row.node),), "check": session_check_keys}
@@ -260,6 +264,11 @@ class Tables:
             "opaque", {"alias": lambda row: row.aliases, "what": lambda row: (exact_key(row.what),) if row.what else ()}
         )
         """Snapshot records that are stored undecoded."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the state, as `row_sizes` defines it."""
+        return sum([table.size_bytes for table in vars(self).values()])
 
     def all(self) -> list[Table[Any]]:
         """Return all tables, starting with the index table."""

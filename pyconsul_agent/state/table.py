@@ -13,6 +13,7 @@ from typing import Generic, TypeAlias, TypeVar
 
 from sortedcontainers import SortedList
 
+from pyconsul_agent.state.row_sizes import row_size
 from pyconsul_agent.structs.slices import Steps, in_slices
 
 RowT = TypeVar("RowT")
@@ -46,10 +47,30 @@ def prefix_end(prefix: bytes) -> bytes | None:
 class Table(Generic[RowT]):
     """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
-    __slots__ = ("__weakref__", "_frozen_view", "_index_functions", "_indexes", "_key_order", "name", "rows", "version")
+    __slots__ = (
+        "__weakref__",
+        "_frozen_view",
+        "_index_functions",
+        "_indexes",
+        "_key_order",
+        "_size_of",
+        "name",
+        "rows",
+        "size_bytes",
+        "version",
+    )
 
-    def __init__(self, name: str, indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        indexes: Mapping[str, Callable[[RowT], Iterable[bytes]]] | None = None,
+        *,
+        size_of: Callable[[RowT], int] | None = row_size,
+    ) -> None:
         self.name = name
+        self._size_of = size_of
+        self.size_bytes = 0
+        """The total of `size_of` over all rows, or 0 if the table does not count toward the size of the state."""
         self.rows: dict[bytes, RowT] = {}
         """The rows by primary key.
 
@@ -180,6 +201,10 @@ class Table(Generic[RowT]):
         if old_row is None:
             self._key_order.add(key)
         self.rows[key] = row
+        if (size_of := self._size_of) is not None:
+            self.size_bytes += size_of(row)
+            if old_row is not None:
+                self.size_bytes -= size_of(old_row)
         for index, function in self._index_functions.items():
             old_index_keys, new_index_keys = () if old_row is None else function(old_row), function(row)
             if old_index_keys == new_index_keys:
@@ -195,6 +220,7 @@ class Table(Generic[RowT]):
         self.version += 1
         self.rows.update(zip(keys, rows, strict=True))
         self._key_order.update(keys)
+        self.size_bytes += self._total_size(rows)
         for index, function in self._index_functions.items():
             for key, row in zip(keys, rows, strict=True):
                 if index_keys := function(row):
@@ -208,6 +234,7 @@ class Table(Generic[RowT]):
         if old_row is not None:
             self.version += 1
             self._key_order.remove(key)
+            self.size_bytes -= self._total_size((old_row,))
             for index, function in self._index_functions.items():
                 _remove_from_index(self._indexes[index], key, function(old_row))
         return old_row
@@ -218,6 +245,7 @@ class Table(Generic[RowT]):
         self.version += 1
         keys = self.keys(prefix)
         rows = list(map(self.rows.pop, keys))
+        self.size_bytes -= self._total_size(rows)
         start = self._key_order.bisect_left(prefix)
         self._key_order = SortedList(self._key_order[:start] + self._key_order[start + len(keys) :])
         for entries in self._indexes.values():
@@ -230,6 +258,9 @@ class Table(Generic[RowT]):
                     del entries[index_key]
         self.rows = dict(self.rows)  # a dict does not shrink automatically
         return keys, rows
+
+    def _total_size(self, rows: Iterable[RowT]) -> int:
+        return 0 if self._size_of is None else sum(map(self._size_of, rows))
 
 
 def _add_to_index(entries: Index, key: bytes, index_keys: Iterable[bytes]) -> None:

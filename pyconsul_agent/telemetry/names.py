@@ -48,6 +48,8 @@ GAUGES = _declare_all(
     ("history.reach", "age of the oldest change in the journal, in seconds; reported by servers"),
     ("history.value_bytes", "size of the values in the journal; reported by servers"),
     ("memberlist.health.score", "this agent's gossip health score in the LAN pool; 0 is best"),
+    ("quota.limit_bytes", "size of the state at which new data is refused, or 0 without a quota; reported by servers"),
+    ("quota.state_bytes", "size of the state, as the storage quota counts it; reported by servers"),
     ("raft.applied_index", "index of the last applied Raft log entry"),
     ("raft.commitNumLogs", "number of Raft log entries committed since the previous interval"),
     ("raft.last_index", "index of the last Raft log entry"),

@@ -6,40 +6,58 @@ that run Consul or an older release apply exactly the same entries.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.cache_budget import MIB
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.memory import read_anonymous_bytes, read_memory_limit
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import QuotaExceeded, RaftError, Retryable, StorageError
 from pyconsul_agent.raft.quorum import quorum_size
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.gauges import Gauge
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
-from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, lock_key
-from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, read_memory
+from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, election_keys
+from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, Measurement, headroom_of
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom
 
-POLL_S, NEAR_LIMIT_POLL_S = 2.0, 0.5
+POLL_S = 2.0
+"""How often the disk is measured. Other programs can fill it at any time."""
+WARNING_SHARE = 0.8
+MEMORY_POLL_S = 30.0
+MEMORY_WARNING_SHARE = 0.9
 NEAR_LIMIT_HEADROOM_BYTES = 256 * MIB
 """Writes are examined only below this headroom. It is more than a cluster can write between two measurements."""
-REPORT_DELAY_S = 10.0
-"""How long admitted growth is subtracted from a headroom that was measured before it, at most."""
-WARNING_BYTES_MIN = 8 * MIB
+PENDING_WRITE_S = 10.0
+"""How long an admitted write counts toward the state's size without having been applied, at most."""
 SNAPSHOT_INTERVAL_S = 10.0
 SNAPSHOT_MARGIN_BYTES = 8 * MIB
 DESCRIPTION_INTERVAL_S = 10.0
 REFUSAL_RETENTION_S = 10.0
+
+
+class _ServerLimit(Record):
+    name: str
+    headroom: Headroom
+
+
+class _PendingWrite(Record):
+    admitted_at: float
+    preceding_index: int
+    size: int
 
 
 class Quota:
@@ -56,7 +74,7 @@ class Quota:
         raft: RaftNode,
         log: Log,
         server_states: Callable[[], Mapping[str, ServerState]],
-        on_measured: Callable[[Headroom, int], None],
+        on_measured: Callable[[Headroom | None, int | None], None],
     ) -> None:
         self._config = config
         self._env = env
@@ -67,14 +85,18 @@ class Quota:
         self._server_states = server_states
         self._on_measured = on_measured
         self._own_headroom: Headroom | None = None
-        self._disk_free_bytes = 0
-        self._limiting_server: tuple[str, Headroom] | None = None
-        """The name and the headroom of the tightest server in the roomiest quorum, as far as this server knows."""
+        self._configured_bytes = config.state_max_bytes
+        self._measurement = Measurement()
+        self._worker = env.blocking.worker("quota")  # a hung disk must not block the shared thread
+        self._is_memory_low = False
+        self._has_finding = asyncio.Event()
+        self._is_disk_low = asyncio.Event()
+        self._limiting_server: _ServerLimit | None = None
+        """The tightest server in the roomiest quorum, as far as this server knows."""
         self.is_near_limit = False
         """Whether writes have to pass `admit`."""
-        self._admitted_writes: deque[tuple[float, int, int]] = deque()
-        """The time, the preceding log index and the size of each recent write that adds data."""
-        self._admitted_bytes = 0
+        self._pending_writes: deque[_PendingWrite] = deque()
+        self._pending_bytes = 0
         self._refused_at = -REFUSAL_RETENTION_S
         self._lock_reserve = LockReserve()
         self._usage = Usage()
@@ -94,7 +116,7 @@ class Quota:
         return replace(endpoint, run=checked)
 
     def admit(self, method_name: str, request: Any, actor: str) -> None:
-        """Count a write against the headroom.
+        """Count a write against the limit.
 
         Raises QuotaExceeded if it does not fit, or Retryable if that is not known yet.
         """
@@ -104,129 +126,193 @@ class Quota:
             size += added_bytes
         if not size or self._limiting_server is None:
             return
-        if self._own_headroom is None or not self._was_state_loaded(self._own_headroom):
-            raise Retryable("the leader has just started, and has not measured its free disk space and memory yet")
-        if size > self._remaining_bytes() and not self._reserve_lock_key(request):
+        if not self._was_state_loaded(self._raft.applied_index):
+            raise Retryable("the leader has just started, and does not know the size of its state yet")
+        if not self._was_state_loaded(self._measurement.index):
+            self._note_data(self._measurement.disk)
+        if not self._fits(size) and not self._reserve_election_keys(request):
             if not self._is_refusing():
                 self._log.warn("refusing writes that add data", reason=self._cause())
             self._refused_at = self._now()
+            self._has_finding.set()
             raise QuotaExceeded(
-                f"storage quota exceeded: {self._cause()}. Reads, deletions and updates of existing data still work. "
-                "Delete data or give the servers more room; `troubleshoot` on the leader names the largest data"
+                f"storage quota exceeded: {self._cause()}. Reads, deletions and small updates still work. "
+                f"Delete data, give the servers more room, or set {QUOTA_KEY} (-1 turns the quota off); "
+                "`troubleshoot` on the leader names the largest data"
             )
-        self._admitted_writes.append((self._now(), self._raft.last_index, size))
-        self._admitted_bytes += size
+        self._pending_writes.append(_PendingWrite(self._now(), self._raft.last_index, size))
+        self._pending_bytes += size
 
-    def _was_state_loaded(self, headroom: Headroom) -> bool:
-        """Return whether a server had loaded its snapshot and replayed its log when it measured this headroom.
+    def _was_state_loaded(self, index: int) -> bool:
+        """Return whether a server had loaded its snapshot and replayed its log at this applied index.
 
-        A restarted server can be elected before that, and its memory and its log then still look empty.
+        A restarted server can be elected before that, and its state then still looks empty.
         """
-        return 0 < self._raft.caught_up_index <= headroom.index
+        return 0 < self._raft.caught_up_index <= index
 
-    def _reserve_lock_key(self, request: object) -> bool:
-        key = lock_key(request)
-        return key is not None and self._lock_reserve.try_reserve(self._store.tables, key, self._now())
+    def _fits(self, size: int) -> bool:
+        oldest = self._now() - PENDING_WRITE_S
+        writes = self._pending_writes
+        while writes and (writes[0].admitted_at < oldest or writes[0].preceding_index < self._raft.applied_index):
+            self._pending_bytes -= writes.popleft().size
+        if self._limiting_server is None:
+            return True
+        return self._store.tables.size_bytes + self._pending_bytes + size <= self._limiting_server.headroom.limit_bytes
+
+    def _reserve_election_keys(self, request: object) -> bool:
+        tables = self._store.tables
+        keys = election_keys(tables, request)
+        return bool(keys) and all(self._lock_reserve.try_reserve(tables, key, self._now()) for key in keys)
+
+    def configure(self, state_max_bytes: int) -> None:
+        """Apply a new value of `limits.state_max_bytes`."""
+        if state_max_bytes != self._configured_bytes:
+            self._configured_bytes = state_max_bytes
+            self._refused_at = -REFUSAL_RETENTION_S
+            self._note_data(self._measurement.disk)
+
+    def gauges(self) -> Iterator[Gauge]:
+        """Yield the size of the state and its limit."""
+        yield "quota.state_bytes", self._store.tables.size_bytes, {}
+        yield "quota.limit_bytes", self._limiting_server.headroom.limit_bytes if self._limiting_server else 0, {}
 
     def status(self) -> QuotaStatus | None:
         """Return the state of the quota for the leader's findings, or None if there is enough room."""
         if self._limiting_server is None or not self._raft.is_leader:
             return None
-        if not (self._is_headroom_low(self._limiting_server[1]) or self._is_refusing()):
+        used_share = self._store.tables.size_bytes / self._limiting_server.headroom.limit_bytes
+        is_exceeded = used_share >= 1 or self._is_refusing()
+        if used_share < WARNING_SHARE and not is_exceeded:
             return None
-        is_exceeded = self._limiting_server[1].growth_bytes <= 0 or self._is_refusing()
         return QuotaStatus(is_exceeded=is_exceeded, cause=self._cause(), usage=self._usage_description)
 
     def _is_refusing(self) -> bool:
         return self._now() - self._refused_at < REFUSAL_RETENTION_S
 
-    def _is_headroom_low(self, headroom: Headroom) -> bool:
-        return headroom.growth_bytes < max(WARNING_BYTES_MIN, self._raft.snapshot_bytes // 2)
-
     def _cause(self) -> str:
         assert self._limiting_server is not None
-        name, headroom = self._limiting_server
-        return f"server {name} is running out of {headroom.resource} ({size_text(max(headroom.free_bytes, 0))} free)"
+        name = self._limiting_server.name
+        headroom = self._limiting_server.headroom
+        if headroom.resource == DISK:
+            origin = f"because server {name} is running out of disk space ({size_text(headroom.free_bytes)} free)"
+        elif headroom.resource == CONFIGURED:
+            origin = f"as configured on server {name}"
+        else:
+            origin = f"the default for the memory of server {name}"
+        size = size_text(self._store.tables.size_bytes)
+        return f"the state takes {size}, and its limit is {size_text(headroom.limit_bytes)}, {origin}"
 
-    def _remaining_bytes(self) -> int:
-        assert self._limiting_server is not None
-        headroom, admitted_writes, oldest = (
-            self._limiting_server[1],
-            self._admitted_writes,
-            self._now() - REPORT_DELAY_S,
+    def update_limit(self) -> None:
+        """Find the limit that a quorum can hold. A voter that reports none counts as unlimited if it responds.
+
+        A follower has no reports, and uses its own limit. If it is elected, that limit applies from its first write
+        until the other servers have reported.
+        """
+        self._limiting_server = server = self._find_limiting_server()
+        self.is_near_limit = (
+            server is not None
+            and server.headroom.limit_bytes - self._store.tables.size_bytes < NEAR_LIMIT_HEADROOM_BYTES
         )
-        while admitted_writes and (admitted_writes[0][0] < oldest or admitted_writes[0][1] < headroom.index):
-            self._admitted_bytes -= admitted_writes.popleft()[2]
-        return headroom.growth_bytes - self._admitted_bytes
+        if self.status() is not None:
+            self._has_finding.set()
+
+    def _find_limiting_server(self) -> _ServerLimit | None:
+        if self._own_headroom is None:
+            return None
+        limits = [_ServerLimit(self._config.node_name, self._own_headroom)]
+        if not self._raft.is_leader:
+            return limits[0]
+        voters = [state for state in self._server_states().values() if state.has_vote]
+        needed_count = quorum_size(max(len(voters), 1))
+        for state in voters:
+            if state.no_response_reason or state.id == self._config.node_id:
+                continue
+            if state.headroom is None or not state.headroom.limit_bytes:
+                needed_count -= 1
+            elif self._was_state_loaded(state.headroom.index):
+                limits.append(_ServerLimit(state.name, state.headroom))
+        if needed_count <= 0:
+            return None
+        limits.sort(key=lambda server: -server.headroom.limit_bytes)
+        return limits[:needed_count][-1]
 
     async def run(self) -> None:
-        """Measure until cancelled. A server without a data directory has no quota."""
+        """Measure until cancelled. A server without a data directory has only the limit that is configured."""
+        self._note_data(None)
+        duties = [self._describe_usage()]
         if self._config.data_dir:
-            await run_until_first_done(self._measure_headroom_loop(), self._describe_usage(), self._snapshot_early())
+            duties += self._watch_disk(), self._snapshot_early()
+        if self._config.data_dir and self._env.memory.limit_bytes is not None:
+            duties.append(self._watch_memory())
+        await run_until_first_done(*duties)
 
-    async def _measure_headroom_loop(self) -> None:
-        files, estimate = self._env.files, HeadroomEstimate()
-        worker = self._env.blocking.worker("quota")  # a hung disk must not block the shared thread
+    async def _watch_disk(self) -> None:
         while True:
-            index = self._raft.applied_index
             try:
-                (free_bytes, _), memory = await worker(lambda: (files.space(self._config.data_dir), read_memory(files)))
+                disk = await self._worker(lambda: self._env.files.space(self._config.data_dir))
             except OSError as error:  # the disk probe reports it
                 self._log.debug("cannot measure the free disk space", error=str(error))
-            else:
-                headroom = estimate.update(free_bytes, memory, self._raft.snapshot_bytes, self._raft.log_bytes)
-                self._own_headroom = replace(headroom, index=index)
-                self._disk_free_bytes = free_bytes
-                self._on_measured(self._own_headroom, free_bytes)
-                self.update_limit()
-            await sleep(
-                NEAR_LIMIT_POLL_S
-                if self._own_headroom and self._own_headroom.growth_bytes < NEAR_LIMIT_HEADROOM_BYTES
-                else POLL_S
-            )
+                disk = None
+            self._note_data(disk)
+            await sleep(POLL_S)
+
+    def _note_data(self, disk: tuple[int, int] | None) -> None:
+        """Compute this server's limit from its current data and this disk space."""
+        state_bytes = self._store.tables.size_bytes
+        self._measurement = Measurement(
+            index=self._raft.applied_index,
+            state_bytes=state_bytes,
+            stored_bytes=self._raft.snapshot_bytes + self._raft.log_bytes,
+            disk=disk,
+        )
+        self._env.memory.divide(state_bytes)
+        default_bytes = self._env.memory.state_bytes_max if self._config.data_dir else None
+        self._own_headroom = headroom = headroom_of(self._measurement, self._configured_bytes, default_bytes)
+        self._on_measured(headroom, None if disk is None else disk[0])
+        self.update_limit()
+        low_bytes = max(SNAPSHOT_MARGIN_BYTES, self._raft.snapshot_bytes // 2)
+        if headroom is not None and headroom.resource == DISK and headroom.growth_bytes < low_bytes:
+            self._is_disk_low.set()
+        else:
+            self._is_disk_low.clear()
+
+    async def _watch_memory(self) -> None:
+        """Follow changes of the memory limit, and warn when the process is close to it."""
+        read = self._env.files.read
+        while True:
+            await sleep(MEMORY_POLL_S)
+            limit_bytes = await self._worker(lambda: read_memory_limit(read))
+            if limit_bytes is None:
+                continue
+            used_bytes = await self._worker(lambda: read_anonymous_bytes(read))
+            self._env.memory.limit_bytes = limit_bytes
+            is_low = used_bytes > MEMORY_WARNING_SHARE * limit_bytes
+            if is_low and not self._is_memory_low:
+                self._log.warn(
+                    "this server is close to its memory limit; give it more memory",
+                    used=size_text(used_bytes),
+                    limit=size_text(limit_bytes),
+                )
+            self._is_memory_low = is_low
 
     async def _describe_usage(self) -> None:
         """Keep the description of the largest data current while a finding needs it."""
+        described_bytes = None
         while True:
-            if self.status() is None:
-                await sleep(POLL_S)
-            else:
+            await self._has_finding.wait()
+            self._has_finding.clear()
+            if described_bytes != self._store.tables.size_bytes:
+                described_bytes = self._store.tables.size_bytes
                 self._usage_description = await run_paced(self._usage.describe(self._store.tables))
-                await sleep(DESCRIPTION_INTERVAL_S)
-
-    def update_limit(self) -> None:
-        """Find the headroom that a quorum has. A voter that reports none counts as unlimited if it responds.
-
-        A follower has no reports, and uses its own headroom. If it is elected, that limit applies from its first write
-        until the other servers have reported.
-        """
-        if self._own_headroom is None:
-            return
-        headrooms, unlimited_count = [(self._config.node_name, self._own_headroom)], 0
-        for state in self._server_states().values() if self._raft.is_leader else ():
-            if state.has_vote and not state.no_response_reason and state.id != self._config.node_id:
-                if state.headroom is None:
-                    unlimited_count += 1
-                elif (
-                    self._was_state_loaded(state.headroom)
-                    or state.headroom.growth_bytes < self._own_headroom.growth_bytes
-                ):
-                    headrooms.append((state.name, state.headroom))
-        voters = sum(state.has_vote for state in self._server_states().values())
-        needed_count = quorum_size(max(voters, 1)) - unlimited_count
-        if needed_count <= 0:
-            self._limiting_server, self.is_near_limit = None, False
-            return
-        self._limiting_server = sorted(headrooms, key=lambda server: -server[1].growth_bytes)[:needed_count][-1]
-        self.is_near_limit = self._limiting_server[1].growth_bytes < NEAR_LIMIT_HEADROOM_BYTES
+            await sleep(DESCRIPTION_INTERVAL_S)
 
     async def _snapshot_early(self) -> None:
-        """While room is low, take snapshots early. They show what deletions have freed, and free it on the disk."""
+        """While disk space is low, take snapshots early. They free the space of deleted data."""
         while True:
+            await self._is_disk_low.wait()
             await sleep(SNAPSHOT_INTERVAL_S)
-            if self._own_headroom is None or not self._is_headroom_low(self._own_headroom):
-                continue
-            if self._disk_free_bytes < self._raft.snapshot_bytes + self._raft.log_bytes + SNAPSHOT_MARGIN_BYTES:
+            disk = self._measurement.disk
+            if disk is None or disk[0] < self._measurement.next_snapshot_bytes + SNAPSHOT_MARGIN_BYTES:
                 continue  # a snapshot that fills the disk would make the next commit fail
             try:
                 await self._raft.take_snapshot()

@@ -1,16 +1,19 @@
 """Estimates how many bytes a write would add to the state.
 
-A write that replaces a row with one of about the same size adds nothing. That covers health updates, and the key of a
-lock that already exists. Methods that are not listed in `GROWTH_ESTIMATORS` are never refused.
+Three rules keep running programs alive at the quota: a small value may vary, a small table takes small rows, and the
+small keys of elections have a reserve. Other changes of existing rows, and methods that are not listed in
+`GROWTH_ESTIMATORS`, are never refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.row_sizes import key_size, row_size
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.catalog import NodeService
@@ -18,19 +21,16 @@ from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest, TxnRequest
-from pyconsul_agent.wire.msgpack import encode
 
-ROW_OVERHEAD_BYTES = 512
-"""What a row and its index entries cost in addition to its content."""
-SMALL_ROW_BYTES = 4096
+SMALL_ROW_BYTES = 8192
 SMALL_TABLE_ROWS = 1000
 """A small row in a small table is never refused, so that one leak does not stop logins, locks and deployments."""
-SMALL_VALUE_BYTES = 1024
-"""An existing key may always grow to this size, so that a lock can change its holder."""
-SMALL_DIRECTORY_KEYS = 256
-"""A directory with a held lock may always grow to this many small keys, so that an election can be completed."""
-RESERVED_LOCKS, RESERVED_LOCKS_PER_DIRECTORY = 1000, 250
-"""How many lock keys may be created beyond the quota: in total, and under one top-level directory."""
+VARIATION_BYTES = 1024
+"""How much one write may add to a small value, as when a lease is renewed or a lock changes its holder."""
+NEIGHBORS_EXAMINED = 256
+RESERVED_LOCKS = 1000
+RESERVED_LOCKS_PER_DIRECTORY = 250
+"""How many keys of elections may be created beyond the quota: in total, and under one top-level directory."""
 LOCK_RESERVATION_S = 10.0
 """How long an admitted lock key keeps its place in the reserve without being in the state."""
 WRITING_VERBS = ("set", "cas", "lock", "unlock")
@@ -40,13 +40,13 @@ Growth = Iterator[tuple[bytes | str, int]]
 
 
 def _new_row_growth(table: Table[Any], content: object) -> Growth:
-    size = len(encode(content))
+    size = row_size(content)
     if size > SMALL_ROW_BYTES or len(table) >= SMALL_TABLE_ROWS:
-        yield table.name, size + ROW_OVERHEAD_BYTES
+        yield table.name, size
 
 
 def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
-    """Return whether the key's directory, or the one above it, is small and contains a held lock.
+    """Return whether the key's directory, or the one above it, directly contains a held lock.
 
     The winner of an election often has to publish a new key before it serves anything. Vault locks `vault/core/lock`,
     and stays a standby that refuses all reads until it has written `vault/core/leader/<random ID>`.
@@ -54,42 +54,47 @@ def _is_near_held_lock(tables: Tables, key: bytes) -> bool:
     directory = key
     for _ in range(2):
         directory = directory.rpartition(b"/")[0]
-        if not directory or tables.kvs.count(directory + b"/") >= SMALL_DIRECTORY_KEYS:
+        if not directory:
             return False
-        if any(neighbor.session for neighbor in tables.kvs.scan(directory + b"/")):
-            return True
+        for neighbor in islice(tables.kvs.keys_from(b"", directory + b"/"), NEIGHBORS_EXAMINED):
+            if tables.kvs.rows[neighbor].session and neighbor.rpartition(b"/")[0] == directory:
+                return True
     return False
 
 
 def _key_growth(tables: Tables, verb: str, entry: DirEntry) -> Growth:
     if verb not in WRITING_VERBS:
         return
-    size, existing_entry = len(entry.value or b""), tables.kvs.get(entry.key)
-    if len(entry.key) + size <= SMALL_ROW_BYTES and _is_near_held_lock(tables, entry.key):
+    size = key_size(entry)
+    existing_entry = tables.kvs.get(entry.key)
+    if existing_entry is None:
+        yield entry.key, size
         return
-    if existing_entry is not None:
-        if size > max(len(existing_entry.value or b""), SMALL_VALUE_BYTES):
-            yield entry.key, size - len(existing_entry.value or b"")
-    else:
-        yield entry.key, len(entry.key) + size + ROW_OVERHEAD_BYTES
+    added_bytes = size - key_size(existing_entry)
+    if added_bytes > (VARIATION_BYTES if size <= SMALL_ROW_BYTES else 0):
+        yield entry.key, added_bytes
 
 
-def lock_key(request: object) -> bytes | None:
-    """Return the key if the only data that a request can add is one small key that it locks."""
+def election_keys(tables: Tables, request: object) -> list[bytes]:
+    """Return the keys by which a request adds data, but only if all are small, and locked or next to a held lock."""
     if isinstance(request, KVSRequest):
         writes = [(request.op, request.dir_ent)]
     elif isinstance(request, TxnRequest) and not any(op.node or op.service or op.check for op in request.ops or ()):
         writes = [(op.kv.verb, op.kv.dir_ent) for op in request.ops or () if op.kv and op.kv.verb in WRITING_VERBS]
     else:
-        return None
-    match writes:
-        case [("lock", entry)] if len(entry.key) + len(entry.value or b"") <= SMALL_ROW_BYTES:
-            return entry.key
-    return None
+        return []
+    keys = []
+    for verb, entry in writes:
+        if not any(_key_growth(tables, verb, entry)):
+            continue
+        if key_size(entry) > SMALL_ROW_BYTES or not (verb == "lock" or _is_near_held_lock(tables, entry.key)):
+            return []
+        keys.append(entry.key)
+    return keys
 
 
 class LockReserve:
-    """Admits a limited number of lock keys beyond the quota.
+    """Admits a limited number of `election_keys` beyond the quota.
 
     Many programs delete a lock's key when they release it, or let their session delete it, so each failover creates the
     key again. A key takes up its place until it is deleted, which stops a program that leaks lock keys.

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter
 
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.server.quota.growth import ROW_OVERHEAD_BYTES, SMALL_TABLE_ROWS
+from pyconsul_agent.server.quota.growth import SMALL_TABLE_ROWS
+from pyconsul_agent.state.row_sizes import key_size
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 
@@ -41,7 +42,7 @@ class Usage:
         """Return a sentence that names the largest prefixes and the large tables, with their writers."""
         sizes: Counter[str] = Counter()
         for count, entry in enumerate(list(tables.kvs.rows.values()), 1):
-            sizes[prefix_of(entry.key)] += len(entry.key) + len(entry.value or b"") + ROW_OVERHEAD_BYTES
+            sizes[prefix_of(entry.key)] += key_size(entry)
             if count % SLICE_ROWS == 0:
                 yield
         parts = [
@@ -49,9 +50,10 @@ class Usage:
             for prefix, size in sizes.most_common(LISTED_PREFIXES_MAX)
         ]
         parts += [
-            f"{table.name} ({len(table):,} rows{self._describe_writer(False, table.name)})"
+            f"{table.name} ({len(table):,} rows, {size_text(table.size_bytes)}"
+            f"{self._describe_writer(False, table.name)})"
             for table in (tables.nodes, tables.services, tables.checks, tables.sessions, tables.acl_tokens)
-            if len(table) >= SMALL_TABLE_ROWS
+            if len(table) >= SMALL_TABLE_ROWS or table.size_bytes >= 2**20
         ]
         return f"The largest data: {', '.join(parts)}." if parts else "The cluster stores little data."
 

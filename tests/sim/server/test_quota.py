@@ -86,7 +86,7 @@ def test_full_server_accepts_small_sessions_locks_and_tokens():
 
 
 def test_full_server_allows_few_small_keys_next_to_held_lock(monkeypatch):
-    monkeypatch.setattr(growth, "SMALL_DIRECTORY_KEYS", 4)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS_PER_DIRECTORY", 3)
 
     async def scenario(site):
         api = await site.server()
@@ -135,6 +135,36 @@ def test_leaked_lock_keys_do_not_block_failover_of_deleted_lock(monkeypatch):
     simulate(scenario)
 
 
+def test_configured_limit_is_reported_and_a_deletion_ends_the_refusal_at_once():
+    async def scenario(site):
+        api = await site.server(limits={"state_max_bytes": MIB})
+        replies = [await api.ask(f"PUT /v1/kv/leak/{number}", LARGE) for number in range(11)]
+        assert [reply.status for reply in replies] == [200] * 10 + [507]
+        cause = "the state takes 1.0 MiB, and its limit is 1.0 MiB, as configured on server server"
+        assert cause.encode() in replies[-1].body and b"limits.state_max_bytes" in replies[-1].body
+        await asyncio.sleep(5)
+        assert cause in (await findings_by_kind(api))["quota-exceeded"]["Summary"]
+        await asyncio.sleep(20)
+        gauges = (await api.ok("GET /v1/agent/metrics"))["Gauges"]
+        sizes = {gauge["Name"].partition(".quota.")[2]: gauge["Value"] for gauge in gauges}
+        assert 1_000_000 < sizes["state_bytes"] < sizes["limit_bytes"] == MIB
+        await api.ok("DELETE /v1/kv/leak/0")
+        assert await api.ok("PUT /v1/kv/new", LARGE) is True
+
+    simulate(scenario)
+
+
+def test_small_values_may_vary_at_the_quota():
+    async def scenario(site):
+        api = await site.server()
+        await api.ok("PUT /v1/kv/lease", "x" * 5000)
+        await set_free_space(api, 20 * MIB)
+        statuses = [await request_status(api, "PUT /v1/kv/lease", "x" * size) for size in (5010, 4990, 5500, 7500)]
+        assert statuses == [200, 200, 200, 507]
+
+    simulate(scenario)
+
+
 def test_acl_denial_takes_precedence_over_quota_error():
     async def scenario(site):
         api = await site.server()
@@ -167,10 +197,9 @@ def test_restore_beyond_the_quota_succeeds_and_is_reported():
 
 def test_early_quota_finding_names_largest_prefix_and_writer():
     async def scenario(site):
-        api = await site.server()
+        api = await site.server(limits={"state_max_bytes": 1_200_000})
         token = await api.token(rule("key_prefix", "", "write"))
         accessor = (await api.ok("GET /v1/acl/token/self", token=token))["AccessorID"]
-        await set_free_space(api, 60 * MIB)
         await api.ok("PUT /v1/kv/web/color", "blue")
         for number in range(10):
             await api.ok(f"PUT /v1/kv/jobs/results/{number}/log", LARGE, token=token)

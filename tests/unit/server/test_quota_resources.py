@@ -1,10 +1,14 @@
 """Reading memory limits, and converting free resources into headroom."""
 
+import errno
+import os
 from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.server.quota.resources import MIB, HeadroomEstimate, MemoryUsage, read_memory
+from pyconsul_agent.env.memory import AgentMemory, read_memory_limit
+from pyconsul_agent.env.real import RealFiles
+from pyconsul_agent.server.quota.resources import MIB, Measurement, headroom_of
 
 HOST = {"/proc/meminfo": "MemTotal: 4194304 kB\nMemAvailable: 3145728 kB\nSwapTotal: 0 kB\nSwapFree: 0 kB\n"}
 V2 = "/sys/fs/cgroup"
@@ -17,44 +21,90 @@ def fake_files(texts):
             raise FileNotFoundError(path)
         return str(texts[path]).encode()
 
-    return SimpleNamespace(read=read)
+    return read
 
 
 @pytest.mark.parametrize(
     ("texts", "expected"),
     [
         pytest.param({}, None, id="no /proc"),
-        pytest.param(HOST, MemoryUsage(4096 * MIB, 1024 * MIB), id="host"),
+        pytest.param(
+            {"/proc/self/cgroup": "4:memory:/", f"{V1}/memory.limit_in_bytes": 2**63 - 4096}, None, id="no limit"
+        ),
+        pytest.param(HOST, 4096 * MIB, id="host"),
         pytest.param(
             HOST
             | {"/proc/self/cgroup": "0::/system.slice/pyconsul.service\n"}
             | {f"{V2}/system.slice/pyconsul.service/memory.max": "max\n"}
             | {f"{V2}/system.slice/memory.max": 220 * MIB, f"{V2}/system.slice/memory.current": 200 * MIB}
             | {f"{V2}/system.slice/memory.stat": f"anon 1\nactive_file {20 * MIB}\ninactive_file {80 * MIB}\n"},
-            MemoryUsage(220 * MIB, 100 * MIB),
-            id="limit of a parent cgroup, without the page cache",
+            220 * MIB,
+            id="limit of a parent cgroup, whatever is in use",
         ),
         pytest.param(
             HOST
             | {"/proc/self/cgroup": "5:cpu:/docker/ab\n4:memory:/docker/ab\n"}
             | {f"{V1}/memory.limit_in_bytes": 220 * MIB, f"{V1}/memory.usage_in_bytes": 90 * MIB},
-            MemoryUsage(220 * MIB, 90 * MIB),
+            220 * MIB,
             id="cgroup v1 in a container",
         ),
     ],
 )
 def test_tightest_memory_limit_is_found(texts, expected):
-    assert read_memory(fake_files(texts)) == expected
+    assert read_memory_limit(fake_files(texts)) == expected
 
 
 def test_disk_headroom_leaves_room_for_two_snapshots():
-    headroom = HeadroomEstimate().update(132 * MIB, None, snapshot_bytes=20 * MIB, log_bytes=10 * MIB)
-    assert (headroom.resource, headroom.growth_bytes) == ("disk space", 10 * MIB)
+    measurement = Measurement(state_bytes=40 * MIB, stored_bytes=30 * MIB, disk=(132 * MIB, 1024 * MIB))
+    headroom = headroom_of(measurement, 0, None)
+    assert (headroom.resource, headroom.growth_bytes, headroom.limit_bytes) == ("disk space", 10 * MIB, 50 * MIB)
 
 
-def test_deletion_restores_headroom_even_if_process_memory_is_unchanged():
-    estimate, full = HeadroomEstimate(), MemoryUsage(200 * MIB, 160 * MIB)
-    assert estimate.update(2**40, full, snapshot_bytes=80 * MIB, log_bytes=0).growth_bytes == 0
-    assert estimate.update(2**40, full, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 10 * MIB
-    fragmented_usage = MemoryUsage(200 * MIB, 180 * MIB)
-    assert estimate.update(2**40, fragmented_usage, snapshot_bytes=MIB, log_bytes=0).growth_bytes == 0
+@pytest.mark.parametrize("total_bytes", [8 * MIB, 32 * MIB, 64 * MIB])
+def test_small_state_can_grow_on_a_small_disk_despite_a_long_log(total_bytes):
+    measurement = Measurement(state_bytes=10_000, stored_bytes=total_bytes // 3, disk=(total_bytes // 2, total_bytes))
+    assert headroom_of(measurement, 0, None).growth_bytes > total_bytes // 20
+
+
+def test_configured_limit_replaces_the_default_and_off_ignores_the_disk():
+    assert headroom_of(Measurement(), 0, 50 * MIB).limit_bytes == 50 * MIB
+    assert headroom_of(Measurement(), 90 * MIB, 50 * MIB).limit_bytes == 90 * MIB
+    assert headroom_of(Measurement(disk=(0, MIB)), -1, 50 * MIB) is None
+    assert headroom_of(Measurement(), 0, None) is None
+
+
+def test_default_share_grows_with_the_memory():
+    limits = [AgentMemory(size * MIB).state_bytes_max // MIB for size in (128, 220, 256, 512, 1024, 4096)]
+    assert limits == [16, 55, 76, 230, 537, 2380]
+
+
+def report_disk(monkeypatch, **counts):
+    usual = {"f_frsize": 10, "f_blocks": 100, "f_bavail": 50, "f_files": 9, "f_favail": 9}
+    monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(**usual | counts))
+
+
+@pytest.mark.parametrize(
+    ("counts", "expected"),
+    [
+        ({"f_favail": -1}, (500, 1000)),
+        ({"f_favail": 0}, (500, 1000)),
+        ({"f_files": 0, "f_favail": 0}, (500, 1000)),
+        ({"f_bavail": 0}, (0, 1000)),
+        ({"f_blocks": 0, "f_bavail": 0}, None),
+        ({"f_frsize": 0}, None),
+        ({"f_bavail": -1}, None),
+        ({"f_blocks": 2**64 - 1, "f_bavail": 0}, None),
+    ],
+)
+def test_undefined_counts_do_not_mean_a_full_disk(monkeypatch, tmp_path, counts, expected):
+    report_disk(monkeypatch, **counts)
+    assert RealFiles().space(str(tmp_path)) == expected
+
+
+def test_disk_that_has_run_out_of_inodes_is_full(monkeypatch, tmp_path):
+    def refuse(**options):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    report_disk(monkeypatch, f_favail=0)
+    monkeypatch.setattr("tempfile.TemporaryFile", refuse)
+    assert RealFiles().space(str(tmp_path)) == (0, 1000)

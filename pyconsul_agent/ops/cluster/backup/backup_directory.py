@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from datetime import UTC, datetime
 
@@ -109,7 +110,9 @@ class BackupDirectory:
         return deleted_paths
 
     def _spare_bytes(self, state_bytes: int) -> int:
-        free_bytes, total = self._files.space(self._path)
+        if (space := self._files.space(self._path)) is None:
+            return sys.maxsize
+        free_bytes, total = space
         return free_bytes - min(self._reserve_bytes, total // 4) - 2 * state_bytes
 
     def _require_space(self, state_bytes: int) -> None:
