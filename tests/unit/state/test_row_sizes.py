@@ -37,7 +37,6 @@ def test_size_is_close_to_real_allocations(name, make_row):
             row_key = row.key if name == "kvs" else b"%016d" % number
             table.put(row_key, ServiceRow("n1", row) if name == "services" else row)
         ratio = table.size_bytes / allocated_bytes()
-    print(name, ratio)
     assert 0.9 < ratio < 1.4
 
 

@@ -450,10 +450,11 @@ class Connection(TimedProtocol):
                 keep_alive = self._write(item, response, stamp)
                 if response.stream is not None:
                     await self._send_stream(item, response, reader)
+                if not self._writable:
+                    with reader.waiting_for_client(self.end):
+                        await self._wait_writable()
                 if reader.size:
                     reader.resize(0)
-                if not self._writable:
-                    await self._wait_writable()
                 if not keep_alive:
                     self._linger()
                     return

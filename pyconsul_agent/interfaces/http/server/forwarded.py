@@ -25,6 +25,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
+from pyconsul_agent.interfaces.http.server.large_responses import LARGE_BODY_BYTES
 from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, request_secret
 from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import render_response, should_gzip
@@ -262,8 +263,10 @@ class ForwardedReads:
             return None
         except Exception as error:  # as in `Pipeline.answer`
             response = self._pipeline.error_response(Head.for_get(query.target, {}).request(query.target, ""), error)
-        if response.stream is not None or (
-            len(response.body) > GZIP_BYTES_MAX and should_gzip(response, query.accepts)
+        if (
+            response.stream is not None
+            or len(response.body) > LARGE_BODY_BYTES
+            or (len(response.body) > GZIP_BYTES_MAX and should_gzip(response, query.accepts))
         ):
             self._lower_limits(query, rows * 9 // 10, reply_bytes)
             return None

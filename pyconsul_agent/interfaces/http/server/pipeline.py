@@ -18,7 +18,6 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import is_large_json
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.env.large_reads import current_reader, reserve
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.error_codes import CODE_HEADER, sent_code
@@ -34,6 +33,7 @@ from pyconsul_agent.errors import (
     as_rpc_error,
 )
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
+from pyconsul_agent.interfaces.http.server.large_responses import LARGE_BODY_BYTES, reserve_for_sending
 from pyconsul_agent.interfaces.http.server.message import (
     TEXT,
     BadQuery,
@@ -82,8 +82,6 @@ DATACENTER_PARAMETERS = frozenset({"dc", "datacenter"})
 SECRET_PATHS = ("/v1/acl/info/", "/v1/acl/clone/", "/v1/acl/destroy/")
 """Routes from before Consul 1.4, whose paths end with a secret."""
 SECRET_PARAMETERS = frozenset({"token", "secret", "code"})
-STREAM_BYTES = 1536 * 1024
-"""The memory for sending a large response: one slice as JSON, as a chunk, and in the socket's buffer."""
 
 MetricsCallback = Callable[[str, str, int, float], None]
 """A metrics callback that receives the route pattern, method, status and duration in seconds."""
@@ -294,9 +292,8 @@ class Pipeline:
                 response = await self._acl_gate.run_handler(target.route, request, handler)
             else:
                 response = await handler(request)
-            if response.is_large and request.method == "GET" and (reader := current_reader()) is not None:
-                async with reader.admitted():
-                    reserve(STREAM_BYTES)
+            if (response.is_large or len(response.body) > LARGE_BODY_BYTES) and request.method == "GET":
+                await reserve_for_sending(response)
         except (PermissionDenied, TokenNotFound) as error:
             if self._acl_gate is not None:
                 self._acl_gate.report_denial(target.route, request)

@@ -12,11 +12,13 @@ from typing import Any, TypeVar
 from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
-from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR, EncodedList, Rows
+from pyconsul_agent.wire.encoded_list import EncodedList, Rows
 from pyconsul_agent.wire.go import gojson
 
 T = TypeVar("T")
 
+LIST_MEMORY_FACTOR = 5
+"""The measured memory of a list and of the rows that it keeps alive, for each byte of its JSON."""
 RECORDINGS_MAX = 2
 """How many responses may collect their runs at a time. The budget counts those only when they are complete."""
 SUMMARIZED_ROW_BYTES = 3072
@@ -52,7 +54,7 @@ class RenderedLists:
         finally:
             self._recordings -= is_recording
         if is_recording:
-            self._cache.put(key, encoded_list, (1 + ROW_MEMORY_FACTOR) * encoded_list.size)
+            self._cache.put(key, encoded_list, LIST_MEMORY_FACTOR * encoded_list.size)
         yield b"]"
 
     def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:

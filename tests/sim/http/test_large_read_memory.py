@@ -1,0 +1,71 @@
+"""Agents with little memory stream, queue or refuse large reads, and always get the memory back."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.large_reads import SENDING_MAX
+from tests.support.acl_cluster import HTTP_PORT, ROOT, simulate
+
+MIB = 2**20
+TREE = "GET /v1/kv/tree/?recurse"
+
+
+async def server_with_tree(site):
+    server = await site.server()
+    for number in range(12):
+        await server.ok(f"PUT /v1/kv/tree/{number}", "x" * 200_000)
+    return server
+
+
+def limit_reads(api, bytes_max):
+    reads = api.node.agent._env.memory.large_reads
+    reads.bytes_max = bytes_max
+    return reads
+
+
+@pytest.mark.parametrize("small_agent", ["server", "client"])
+def test_reply_that_cannot_fit_is_refused_over_rpc_and_streamed_by_a_server(small_agent):
+    async def scenario(site):
+        server = await server_with_tree(site)
+        client = await site.client(server)
+        reads = limit_reads(server if small_agent == "server" else client, 2 * MIB)
+        for _ in range(3):
+            status, text = await client.said(TREE)
+            assert status == 500 and "too large for an agent's memory limit, which leaves 2 MiB" in text
+        assert len(await server.ok(TREE)) == 12
+        assert len(await client.ok("GET /v1/kv/tree/0")) == 1
+        assert reads.free_bytes == 2 * MIB
+
+    simulate(scenario)
+
+
+def test_some_reads_finish_at_an_overloaded_client_and_the_others_may_retry():
+    async def scenario(site):
+        client = await site.client(await server_with_tree(site))
+        reads = limit_reads(client, 12 * MIB)
+        replies = await asyncio.gather(*(client.ask(f"{TREE}&wait={number}s") for number in range(1, 9)))
+        assert {reply.status for reply in replies} == {200, 429}
+        assert reads.free_bytes == 12 * MIB
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("bytes_max", [8 * MIB, 1024 * MIB])
+def test_clients_that_stop_reading_do_not_block_another_read(bytes_max):
+    async def scenario(site):
+        server = await server_with_tree(site)
+        reads = limit_reads(server, bytes_max)
+        links = [await open_stream(site.env.net, server.node.ip, HTTP_PORT) for _ in range(SENDING_MAX + 1)]
+        for _, writer in links:
+            writer.write(f"{TREE}&token={ROOT} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+        await asyncio.sleep(1)
+        assert reads.stalled
+        assert (await server.ask(TREE, timeout_s=12)).status == 200
+        for _, writer in links:
+            writer.transport.abort()
+        await asyncio.sleep(1)
+        assert reads.free_bytes == bytes_max
+
+    simulate(scenario)
