@@ -297,3 +297,15 @@ def test_reload_resyncs_only_changed_services():
         assert [write.services for write in state.plan()] == [("old",)]
 
     run(scenario)
+
+
+def test_reload_sets_the_quota_and_turns_it_off():
+    async def scenario(harness):
+        while (await http(harness.env, "GET", "/v1/status/leader"))[2] == b'""':
+            await asyncio.sleep(0.1)
+        for limit, status in ((1, 507), (-1, 200), (1, 507), (100_000, 200)):
+            harness.write({**SERVER, "limits": {"state_max_bytes": limit}})
+            await harness.agent.reload()
+            assert (await http(harness.env, "PUT", f"/v1/kv/{limit}"))[0] == status
+
+    run(scenario, SERVER)

@@ -6,6 +6,7 @@ import pytest
 
 from conformance.dns.cases import Catalog
 from conformance.dns.replies import packet
+from pyconsul_agent.interfaces.dns import recursor, server
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_THRESHOLD, FAILURE_TTL_S, RecursorHealth
 from pyconsul_agent.record import replace
@@ -137,3 +138,35 @@ def test_truncated_response_keeps_opt_record_and_size_limit(type_, udp_size):
         assert [record.type for record in response.additional].count(dns.OPT) == 1
 
     recursive(work, catalog=catalog)
+
+
+@pytest.mark.parametrize("rcode", [dns.REFUSED, dns.SERVFAIL])
+def test_host_name_is_resolved_by_the_next_recursor_after_an_error(rcode):
+    catalog = Catalog()
+    catalog.register({"Node": "n", "Address": "www.example.com", "Service": {"Service": "db"}})
+    errors = [rcode]
+
+    def fail_once(reply):
+        return [dns.Message(reply.id, dns.QR | errors.pop(), reply.question) if errors else reply]
+
+    async def work(setup, upstream):
+        assert [record.type for record in (await setup.ask("db.service.consul.")).answers] == [dns.CNAME, dns.A]
+
+    recursive(work, replace(RECURSING, recursors=RECURSING.recursors * 2), catalog, mangle=fail_once)
+
+
+@pytest.mark.parametrize("name", ["www.example.com.", "db.service.consul."])
+def test_silent_recursor_leaves_room_for_discovery(monkeypatch, name):
+    for module, limit in ((server, "QUERIES_MAX"), (recursor, "FORWARDS_MAX"), (recursor, "HOST_LOOKUPS_MAX")):
+        monkeypatch.setattr(module, limit, getattr(module, limit) // 256)
+    catalog = Catalog()
+    catalog.register({"Node": "n", "Address": "www.example.com", "Service": {"Service": "db"}})
+    catalog.register({"Node": "m", "Address": "10.3.0.1", "Service": {"Service": "web"}})
+
+    async def work(setup, upstream):
+        flood = asyncio.gather(*(setup.ask(name) for _ in range(20)))
+        await asyncio.sleep(0.5)
+        assert len((await setup.ask("web.service.consul.")).answers) == 1
+        await flood
+
+    recursive(work, catalog=catalog, mangle=lambda reply: [])

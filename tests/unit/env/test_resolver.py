@@ -56,6 +56,19 @@ def test_hung_lookups_do_not_block_others(silent, uvloop):
     assert time.monotonic() - started_at < 10 * SLOWNESS, "and the loop ends without them"
 
 
+def test_name_that_worked_is_resolved_while_hung_names_fill_the_limit(silent):
+    async def scenario():
+        names = RealResolver(lookups_max=1)
+        await names.resolve("quick")
+        lookup = asyncio.create_task(names.resolve("silent"))
+        await asyncio.sleep(0)
+        assert await names.resolve("quick") == ["192.0.2.1"]
+        wait_for(lambda: "silent" in silent, what="the thread of the look-up")
+        lookup.cancel()
+
+    run_async(scenario())
+
+
 def test_lookups_are_bounded_and_retryable(silent):
     async def scenario():
         names = RealResolver(lookups_max=1)
