@@ -4,6 +4,7 @@ import asyncio
 import os
 import stat
 import tarfile
+import tracemalloc
 from pathlib import Path
 
 import msgpack
@@ -17,12 +18,12 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history import journal as module
-from pyconsul_agent.server.history.folder import JournalFiles
+from pyconsul_agent.server.history.folder import JournalFiles, Segment
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.pages import Page, Reader
 from pyconsul_agent.server.history.recorder import JournalRecorder
 from pyconsul_agent.server.history.row_types import KEY_SET, KEYS_DELETED, as_keys_deleted
-from pyconsul_agent.server.history.rows import CommitRowBuilder, deleted_version
+from pyconsul_agent.server.history.rows import CommitRowBuilder, deleted_version, value_bytes_of
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.world import World
@@ -415,3 +416,20 @@ def test_commits_beyond_value_budget_warn_once(prefix, size, warning_count):
         await server.journal.stop()
 
     run_with_disk(scenario)
+
+
+async def test_large_deletion_is_written_without_a_copy_of_its_values(tmp_path):
+    store = Store()
+    entries = [DirEntry(key=b"k%05d" % number, value=bytes(2000)) for number in range(7000)]
+    builder = CommitRowBuilder(1, NOW_NS, (b"",), 2**24, "", store.tables)
+    rows = builder.derive([], [(store.tables.kvs, [entry.key for entry in entries], entries, 0)])
+    segment = Segment(0, NOW_NS, 0)
+    tracemalloc.start()
+    try:
+        await JournalFiles(RealFiles(), str(tmp_path), soon).append(segment, rows, builder.size, 1, sync=False)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < segment.size / 2
+    stored_rows = [row for block in blocks.decode((tmp_path / segment.name).read_bytes()) for row in block.rows()]
+    assert value_bytes_of(stored_rows) == 7000 * 2000

@@ -39,6 +39,7 @@ class RecoveryService:
         self._log = core.log.named("recovery")
         self._identity_store = identity_store
         self._backups = backups
+        self._backup_worker = core.env.blocking.worker("backup reads")  # their share may hang
         self._confirmation = confirmation
         self._awaited_names = awaited_names
         self._fatal = on_fatal
@@ -75,7 +76,7 @@ class RecoveryService:
             machines = await self._confirmation.machines() if raft.is_leader else ()
             return replace(report, machines=machines, awaited=self._awaited_names())
         log_data = await recoverable_data.inspect_open_storage(raft.storage, raft.log_state)
-        backup, problem = await self._env.blocking(self._newest_backup)
+        backup, problem = await self._backup_worker(self._newest_backup)
         return replace(
             report,
             is_complete=log_data.is_complete,
@@ -121,7 +122,7 @@ class RecoveryService:
             raise RPCError("the server's data has changed since the plan was made")
         if source.is_backup:
             # A backup has only committed entries of this log. It supersedes a shorter log like a leader's snapshot.
-            archive = await self._env.blocking(partial(self._open, source.path))
+            archive = await self._backup_worker(partial(self._open, source.path))
             await self._raft.storage.create_snapshot(archive.meta, archive.state)
         request_recovery(self._env, self._config.data_dir, {report.id: report.address})
         self._log.warn("an operator has requested a recovery from this server's data", source=source.path)

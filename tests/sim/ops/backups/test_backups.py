@@ -9,6 +9,8 @@ import pytest
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.ops.cluster.backup.backup_directory import RESERVE_BYTES_MAX
 from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.disk import SimFiles
+from pyconsul_agent.sim.env import SimBlocking
 from pyconsul_agent.wire.backup import encode_keys, public_key_of
 from tests.sim.backup_support import FOLDER, list_backups, node_findings, read_backup_state
 from tests.sim.enrollment_support import ROUTES, simulate
@@ -41,6 +43,32 @@ def test_first_backup_is_encrypted_and_retaken_on_restart_only_if_damaged():
         assert seed in read_backup_state(site, node, list_backups(site, node)[1])
 
     simulate(scenario)
+
+
+def test_shared_thread_never_lists_the_backup_directory(monkeypatch):
+    listed = []
+    listed_on_shared_thread = []
+    list_dir = SimFiles.list_dir
+    run_shared = SimBlocking.__call__
+
+    def watched(function):
+        count = len(listed)
+        result = function()
+        listed_on_shared_thread.extend(listed[count:])
+        return result
+
+    monkeypatch.setattr(SimFiles, "list_dir", lambda files, path: listed.append(path) or list_dir(files, path))
+    monkeypatch.setattr(SimBlocking, "__call__", lambda self, function: run_shared(self, lambda: watched(function)))
+
+    async def scenario(site):
+        node = await site.found()
+        await asyncio.sleep(6)
+        node.kill()
+        node.start()
+        await asyncio.sleep(6)
+
+    simulate(scenario)
+    assert FOLDER in listed and FOLDER not in listed_on_shared_thread
 
 
 def test_damaged_key_file_is_preserved():
