@@ -82,7 +82,8 @@ _SIDECAR_FAILURES = (*_INSTANCE_FAILURES, "service-down")
 _SERVICE_FAILURES = (*_INSTANCE_FAILURES, "service-missing", "service-required", "service-unstable")
 
 _FREE_SPACE_ADVICE = (
-    "Stop the application that leaks data and delete that data, or give the servers more disk space or memory."
+    "Stop the application that leaks data and delete that data, give the servers more disk space or memory, "
+    "or set limits.state_max_bytes."
 )
 _NEW_CERTIFICATE_ADVICE = "Give the agent a new certificate and reload it."
 _NEW_CA_ADVICE = "Create a new CA, give every agent the CA file and a certificate signed by it, and reload the agents."
