@@ -68,7 +68,7 @@ class ReplyDecoder:
             async with reader.turn():
                 row_bytes = ROW_MEMORY_FACTOR * len(data)
                 self._large_reads.require(row_bytes, row_bytes + len(data))
-                reader.resize(reader.size + row_bytes)
+                reader.resize(max(reader.size, row_bytes))  # a request that reads in a loop drops its earlier rows
                 return await self._decode_in_slices(method, request, data)
 
     @contextmanager

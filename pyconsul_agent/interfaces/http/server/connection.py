@@ -546,6 +546,7 @@ class Connection(TimedProtocol):
                 if chunk:
                     self._transport.write(chunk)
                 await self._wait_writable()
+                reader.resize(0)  # a feed of events may stay open for days after a large page
                 if self._closing:
                     return
 
