@@ -20,6 +20,9 @@ SLOW_GC_S = 0.015
 MAINTENANCE_INTERVAL_S = 10.0
 UNFREEZE_EVERY_ROUNDS = 360
 """The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
+LARGE_BUFFER_BYTES = 4 * 1024 * 1024
 
 
 class HeapTuner:
@@ -38,6 +41,7 @@ class HeapTuner:
         try:
             await wait_for_restore()
             gc.freeze()
+            _map_large_buffers()
             await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
@@ -60,6 +64,19 @@ class HeapTuner:
         elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_GC_S:
             gc.freeze()
             self._has_frozen = True
+
+
+def _map_large_buffers() -> None:
+    """Give each large buffer its own mapping, which grows without a copy and returns to the system when it is freed.
+
+    By default, glibc raises this threshold to 32 MiB as buffers are freed, and then keeps up to 64 MiB of free memory.
+    The buffers of finished reads would still count against the memory limit.
+    """
+    import ctypes
+
+    if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        mallopt(M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES)
+        mallopt(M_TRIM_THRESHOLD, 2 * LARGE_BUFFER_BYTES)
 
 
 def _release_freed_memory() -> None:

@@ -13,7 +13,16 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows, Steps, batches, count_rows
+from pyconsul_agent.structs.slices import (
+    LARGE_ROW_COUNT,
+    ROW_BYTES,
+    SLICE_ROWS,
+    HoldsRows,
+    Steps,
+    batches,
+    count_rows,
+    weight_of,
+)
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, to_plain_shallow
 
 T = TypeVar("T")
@@ -29,19 +38,27 @@ _ARRAY_32 = b"\xdd"
 
 
 def encode_in_steps(value: object, on_growth: Callable[[int], None] = lambda size: None) -> Steps[bytes]:
-    """Encode like `msgpack.encode`, yielding between slices. `on_growth` receives the size of each slice."""
+    """Encode like `msgpack.encode`, yielding between slices. `on_growth` receives each increase in size."""
     if count_rows(value) <= LARGE_ROW_COUNT:
         return encode(value)
     # This buffer grows in place and returns its bytes without a copy. Copying 50 MB would take a whole slice.
-    buffer = BytesIO()
-    reported_bytes = 0
-    yield
-    for _ in _write(value, buffer):
-        on_growth(buffer.tell() - reported_bytes)
-        reported_bytes = buffer.tell()
+    with BytesIO() as buffer:
         yield
-    yield
-    return buffer.getvalue()
+        reported_bytes = _value_bytes(value)
+        on_growth(reported_bytes)
+        for _ in _write(value, buffer):
+            if buffer.tell() > reported_bytes:
+                on_growth(buffer.tell() - reported_bytes)
+                reported_bytes = buffer.tell()
+            yield
+        yield
+        return buffer.getvalue()
+
+
+def _value_bytes(reply: object) -> int:
+    """Return the size of the values in a list of keys. It is known before anything is encoded."""
+    entries = getattr(reply, "entries", None) or ()
+    return (weight_of(entries) - len(entries)) * ROW_BYTES
 
 
 def _write(value: object, out: BytesIO) -> Steps[None]:
