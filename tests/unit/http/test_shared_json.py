@@ -1,5 +1,7 @@
 """A shared tree stays in memory while it is being sent, so its limit must count bytes as well as rows."""
 
+import json
+
 import pytest
 
 from pyconsul_agent.env.cache_budget import CacheBudget
@@ -13,3 +15,14 @@ def test_recursive_kv_json_is_shared_only_within_size_limit(value_bytes, is_shar
     rows = [DirEntry(key=b"a", value=bytes(value_bytes))] * (ROWS_MAX + 1)
     stream = SharedJSON(CacheBudget()).render_tree("tree", rows, count_rows(rows), False, None)
     assert (stream is not None) == is_shared
+
+
+async def test_response_that_outgrows_the_budget_is_complete_and_not_kept():
+    budget = CacheBudget(500_000)
+    rows = [f"{number:01000}" for number in range(3000)]
+    body = b""
+    async for chunk in SharedJSON(budget).render_tree("tree", rows, len(rows), False, None):
+        body += chunk
+        assert budget.pinned_bytes < 800_000
+    assert json.loads(body) == rows
+    assert budget.pinned_bytes == 0

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary, finalize
 from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, weight_of
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
@@ -30,10 +30,18 @@ RESULTS_PER_QUERY_MAX = 4
 class _SharedPieces:
     """A large response that several readers share. The reader that is furthest ahead renders the next piece."""
 
-    def __init__(self, source: Iterator[bytes]) -> None:
+    def __init__(self, source: Iterator[bytes], budget: CacheBudget) -> None:
+        self._budget = budget
         self._source = source
         self._rendered_chunks: list[bytes] = []
         self._failure: Exception | None = None
+        self._is_complete = False
+        finalize(self, _unpin, budget, self._rendered_chunks)
+
+    def can_supply(self, number: int) -> bool:
+        """Return whether a piece is known already, or the budget has room to keep it."""
+        is_known = number < len(self._rendered_chunks) or self._is_complete
+        return is_known or self._budget.pinned_bytes < self._budget.bytes_max
 
     def piece(self, number: int) -> bytes | None:
         """Return a piece, or None after the last one.
@@ -47,18 +55,24 @@ class _SharedPieces:
             try:
                 self._rendered_chunks.append(next(self._source))
             except StopIteration:
+                self._is_complete = True
                 return None
             except Exception as error:
                 self._failure = error
                 raise
+            self._budget.pin(len(self._rendered_chunks[-1]))
         return self._rendered_chunks[number]
+
+
+def _unpin(budget: CacheBudget, chunks: list[bytes]) -> None:
+    budget.pin(-sum(map(len, chunks)))
 
 
 class _LargeResponse(_SharedPieces):
     """A response that is too large to stay cached, together with the rows that it was rendered from."""
 
-    def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...]) -> None:
-        super().__init__(source)
+    def __init__(self, source: Iterator[bytes], rows: tuple[Any, ...], budget: CacheBudget) -> None:
+        super().__init__(source, budget)
         self.rows = rows
 
 
@@ -96,14 +110,21 @@ class SharedJSON:
         rendering = next((rendering for cached_rows, rendering in cached_results if cached_rows == rows), None)
         if rendering is None:
             if size > LARGE_ROW_COUNT:
-                rendering = _SharedPieces(pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row))
+                rendering = _SharedPieces(
+                    pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), self._budget
+                )
             elif pieces is not None:
                 rendering = b"".join(pieces)
             else:
                 rendering = gojson.encode(rows if render_row is None else list(map(render_row, rows)), pretty=pretty)
             cached_results = ((rows, rendering), *cached_results)[: min(RESULTS_PER_QUERY_MAX, ROWS_MAX // size)]
-            self._rendered_by_query.put(key, cached_results, CACHED_ROW_BYTES * weight_of(rows) * len(cached_results))
-        return rendering if isinstance(rendering, bytes) else self._stream(rendering)
+            result_bytes = CACHED_ROW_BYTES * weight_of(rows)
+            if isinstance(rendering, bytes):
+                result_bytes = max(result_bytes, 2 * len(rendering))
+            self._rendered_by_query.put(key, cached_results, result_bytes * len(cached_results))
+        if isinstance(rendering, bytes):
+            return rendering
+        return self._stream(rendering, gojson.encode_chunks(rows, pretty=pretty, each=render_row))
 
     def render_tree(
         self,
@@ -118,23 +139,31 @@ class SharedJSON:
         key, rows = (question, size, pretty, render_row), tuple(rows)
         large_response = self._large_responses.get(key)
         if large_response is None:
-            json_bytes = ROW_BYTES * weight_of(rows)
-            if self._budget.pinned_bytes + json_bytes > self._budget.bytes_max:
-                return None
             large_response = self._large_responses[key] = _LargeResponse(
-                pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows
+                pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows, self._budget
             )
-            self._budget.pin(json_bytes)
-            finalize(large_response, self._budget.pin, -json_bytes)
-        return self._stream(large_response) if large_response.rows == rows else None
+        if large_response.rows != rows:
+            return None
+        return self._stream(large_response, gojson.encode_chunks(rows, pretty=pretty, each=render_row))
 
     def clear(self) -> None:
         """Empty the cache."""
         self._rendered_by_query.clear()
 
-    async def _stream(self, pieces: _SharedPieces) -> AsyncIterator[bytes]:
+    async def _stream(self, pieces: _SharedPieces, own_pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
+        """Yield the shared pieces. If they outgrow the budget, continue at the same byte of `own_pieces`."""
+        bytes_to_skip = 0
         for number in itertools.count():
             await self._pacer.wait_turn()
+            if not pieces.can_supply(number):
+                break
             if (chunk := pieces.piece(number)) is None:
                 return
+            bytes_to_skip += len(chunk)
             yield chunk
+        del pieces
+        for chunk in own_pieces:
+            if len(chunk) > bytes_to_skip:
+                yield chunk[bytes_to_skip:]
+            bytes_to_skip = max(bytes_to_skip - len(chunk), 0)
+            await self._pacer.wait_turn()
