@@ -17,6 +17,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import read_anonymous_bytes, read_memory_limit
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import QuotaExceeded, RaftError, Retryable, StorageError
 from pyconsul_agent.raft.quorum import quorum_size
@@ -34,7 +35,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom
 
-POLL_S = 2.0
+DISK_POLL_TICKS = 2
 """How often the disk is measured. Other programs can fill it at any time."""
 WARNING_SHARE = 0.8
 MEMORY_POLL_S = 30.0
@@ -254,7 +255,8 @@ class Quota:
                 self._log.debug("cannot measure the free disk space", error=str(error))
                 disk = None
             self._note_data(disk)
-            await sleep(POLL_S)
+            for _ in range(DISK_POLL_TICKS):
+                await next_tick()
 
     def _note_data(self, disk: tuple[int, int] | None) -> None:
         """Compute this server's limit from its current data and this disk space."""
