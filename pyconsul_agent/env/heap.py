@@ -12,6 +12,8 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
+from pyconsul_agent.env.memory import read_memory_limit
+from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.timeouts import sleep
 
 GC_THRESHOLDS = (10_000, 4, 2)
@@ -22,7 +24,9 @@ UNFREEZE_EVERY_ROUNDS = 360
 """The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
-LARGE_BUFFER_BYTES = 4 * 1024 * 1024
+LARGE_BUFFER_BYTES = 512 * 1024
+SMALL_MEMORY_BYTES = 1024 * 1024 * 1024
+"""Up to this memory limit, returning large buffers at once is worth the page faults."""
 
 
 class HeapTuner:
@@ -41,7 +45,9 @@ class HeapTuner:
         try:
             await wait_for_restore()
             gc.freeze()
-            _map_large_buffers()
+            limit_bytes = read_memory_limit(RealFiles().read)
+            if limit_bytes is not None and limit_bytes <= SMALL_MEMORY_BYTES:
+                _map_large_buffers()
             await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
@@ -76,7 +82,7 @@ def _map_large_buffers() -> None:
 
     if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         mallopt(M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES)
-        mallopt(M_TRIM_THRESHOLD, 2 * LARGE_BUFFER_BYTES)
+        mallopt(M_TRIM_THRESHOLD, 4 * LARGE_BUFFER_BYTES)
 
 
 def _release_freed_memory() -> None:

@@ -9,10 +9,10 @@ from pyconsul_agent.interfaces.http.server.message import Response
 
 LARGE_BODY_BYTES = 768 * 1024
 """A shorter body needs no reservation. The JSON of one key is shorter, with the default limit on values."""
-BODY_COPIES = 2
-SLICE_COPIES = 4
-"""A slice exists in its renderer, as JSON, as a chunk, and in the socket's buffer."""
-SLICE_BYTES_MIN = 256 * 1024
+BODY_COPIES = 3
+SLICE_COPIES = 6
+"""The measured peak of a stream, in slices: they are in the renderer, in a chunk, and in the socket's buffer."""
+SLICE_BYTES_MIN = 192 * 1024
 
 
 async def reserve_for_sending(response: Response) -> None:

@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary, finalize
 from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.env.short_lived_cache import ShortLivedCache
-from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, weight_of
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, weight_of
 from pyconsul_agent.wire.go import gojson
 
 ROWS_MIN = 8
@@ -139,6 +139,8 @@ class SharedJSON:
         key, rows = (question, size, pretty, render_row), tuple(rows)
         large_response = self._large_responses.get(key)
         if large_response is None:
+            if ROW_BYTES * weight_of(rows) > self._budget.bytes_max:
+                return None
             large_response = self._large_responses[key] = _LargeResponse(
                 pieces or gojson.encode_chunks(rows, pretty=pretty, each=render_row), rows, self._budget
             )
