@@ -13,6 +13,8 @@ PLAUSIBLE_LIMITS = range(16 * MIB, 2**60)
 """No agent runs in less, and cgroup v1 reports the absence of a limit as almost 2**63."""
 PROCESS_BYTES = 112 * MIB
 """The memory of a busy server without data: its code, its connections, and the newest part of the Raft log."""
+STEP_BYTES = 24 * MIB
+"""The memory for the one step of a read that is running. It is allocated before its size is known."""
 
 ReadFile = Callable[[str], bytes]
 
@@ -31,8 +33,8 @@ class AgentMemory:
         if self.limit_bytes is None:
             return
         self.caches.bytes_max = min(max(self.limit_bytes // 16, BUDGET_BYTES_MIN), BUDGET_BYTES_MAX)
-        free_bytes = self.limit_bytes - PROCESS_BYTES - self.caches.bytes_max - state_bytes
-        self.large_reads.bytes_max = max(free_bytes, self.limit_bytes // 6)
+        free_bytes = self.limit_bytes - PROCESS_BYTES - STEP_BYTES - self.caches.bytes_max - state_bytes
+        self.large_reads.bytes_max = max(free_bytes, self.limit_bytes // 8, STEP_BYTES)
 
     @property
     def state_bytes_max(self) -> int | None:

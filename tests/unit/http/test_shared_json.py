@@ -18,11 +18,11 @@ def test_recursive_kv_json_is_shared_only_within_size_limit(value_bytes, is_shar
 
 
 async def test_response_that_outgrows_the_budget_is_complete_and_not_kept():
-    budget = CacheBudget(500_000)
-    rows = [f"{number:01000}" for number in range(3000)]
+    budget = CacheBudget(2_000_000)
+    rows = [f"{number:04000}" for number in range(1500)]
     body = b""
     async for chunk in SharedJSON(budget).render_tree("tree", rows, len(rows), False, None):
         body += chunk
-        assert budget.pinned_bytes < 800_000
+        assert budget.pinned_bytes < 3_000_000
     assert json.loads(body) == rows
     assert budget.pinned_bytes == 0
