@@ -6,7 +6,6 @@ own daemon thread, which delays neither other lookups nor process exit.
 
 from __future__ import annotations
 
-from pyconsul_agent.bounded import BoundedCache
 import asyncio
 import contextlib
 import ipaddress
@@ -14,6 +13,7 @@ import socket
 import threading
 from functools import lru_cache
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import NetError
 
 PARSED_HOSTS_MAX = 256

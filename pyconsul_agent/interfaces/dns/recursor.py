@@ -7,8 +7,8 @@ have not parsed it (RFC 1035 leaves this open). That is safe, because an error o
 
 from __future__ import annotations
 
-from collections import Counter
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
