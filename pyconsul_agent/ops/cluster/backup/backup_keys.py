@@ -12,7 +12,7 @@ from functools import partial
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
@@ -31,7 +31,6 @@ from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
 RECORD_FILE = "backup.json"
 REPLACED_KEY_FILE = f"{backup.KEY_FILE}.old"
-POLL_INTERVAL_S = 1.0
 
 
 class BackupKeys:
@@ -107,7 +106,7 @@ class BackupKeys:
                     self.failure = format_os_error(error)
                 else:
                     stored_key, self.failure = key, ""
-            await sleep(POLL_INTERVAL_S)
+            await next_tick()
 
     def _derive_key(self, seed: str) -> BackupKey:
         """Derive the backup key from the seed, as 0.3.0 does.

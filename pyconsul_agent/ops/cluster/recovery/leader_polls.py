@@ -6,6 +6,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 POLL_S = 1.0
 CALL_TIMEOUT_S = 1.5
 MEMBERS_PER_POLL = 16
-"""The number of members for which a client's polling interval grows by POLL_S, to bound the load on the servers."""
+"""The number of members for which a client's polling interval grows by a tick, to bound the load on the servers."""
 SERVERS_CALLED_MAX = 3
 
 
@@ -35,7 +36,8 @@ class LeaderPolls:
         while True:
             await self._leader_record.note(await self._has_leader())
             members = len(self._node.lan_members()) if isinstance(self._node, ClientNode) else 0
-            await sleep(POLL_S * (1 + members // MEMBERS_PER_POLL))
+            for _ in range(1 + members // MEMBERS_PER_POLL):
+                await next_tick()
 
     async def _has_stable_leader(self, node: ServerDelegate) -> bool:
         """Return whether this server knows a leader in two consecutive polls, or for the first time.

@@ -11,6 +11,7 @@ from pyconsul_agent.capabilities import PROOF_TAG
 from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, format_os_error
 from pyconsul_agent.hostport import endpoint
@@ -184,11 +185,12 @@ class Renewal:
             replies.append(await self.ask(wait_s))
 
         async def wait_until_behind() -> None:
-            is_behind = False
-            while not is_behind:
+            while True:
                 newest_generation = max((member_generation(self._lan.member(name)) for name in servers), default=0)
-                is_behind = newest_generation > self._identity_store.trust.generation
-                await sleep(PAUSE_S)
+                if newest_generation > self._identity_store.trust.generation:
+                    break
+                await next_tick()
+            await sleep(PAUSE_S)  # the pending request usually brings that generation
 
         await run_until_first_done(asked(), wait_until_behind())
         return replies[0] if replies else await self.ask()
