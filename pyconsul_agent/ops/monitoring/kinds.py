@@ -751,7 +751,7 @@ KINDS: Mapping[str, Kind] = {
     ),
     "agent-unobserved": Kind(
         severity=UNKNOWN,
-        when="a member runs Consul or [needs an upgrade](../guides/upgrade.md#while-machines-run-030), so "
+        when="a member runs Consul or [needs an upgrade](earlier-releases.md#while-machines-run-030), so "
         "its health cannot be fully checked",
         action="Check that agent's log directly, or upgrade it to this release.",
     ),
