@@ -129,11 +129,9 @@ class ProxyWatch:
             )
             self._remote_reads.begin(service.proxy.destination_service_name or service.service, roots.trust_domain)
             proxy_snapshot = join.get(service.kind, self._sidecar_snapshot)(base)
-            return (
-                None
-                if proxy_snapshot is None
-                else replace(proxy_snapshot, is_complete=self._reads.is_complete, problems=self._problems)
-            )
+            if proxy_snapshot is None:
+                return None
+            return replace(proxy_snapshot, is_complete=self._reads.is_complete, problems=self._problems)
 
     def _report_problem(self, problem: str) -> None:
         self._problems.append(problem)
@@ -232,10 +230,8 @@ class ProxyWatch:
         target = IntentionMatchEntry(partition="default", namespace="default", name=name, knows_header_fields=True)
         match = IntentionQueryMatch(type="destination", entries=(target,))
         request = IntentionQueryRequest(datacenter=self._datacenter, token=self._token, match=match)
-        leaf, intentions = (
-            self._leaf(name).value,
-            self._reads.cached(f"intentions of {name}", INTENTIONS_CACHE_TYPE, request),
-        )
+        leaf = self._leaf(name).value
+        intentions = self._reads.cached(f"intentions of {name}", INTENTIONS_CACHE_TYPE, request)
         if leaf is not None and intentions.is_denied:  # a proxy that cannot read its intentions denies all connections
             return Destination(name, protocol, leaf, (), default_allow=False)
         matches = intentions.value.matches if intentions.value else None
@@ -297,11 +293,9 @@ class ProxyWatch:
     def _linked_services(self, gateway: NodeService) -> list[GatewayService] | None:
         request = ServiceSpecificRequest(datacenter=self._datacenter, token=self._token, service_name=gateway.service)
         reply = self._reads.cached("services of the gateway", GATEWAY_SERVICES, request).value
-        return (
-            None
-            if reply is None
-            else [service for service in reply.services or () if service.gateway_kind == gateway.kind]
-        )
+        if reply is None:
+            return None
+        return [service for service in reply.services or () if service.gateway_kind == gateway.kind]
 
     def _config_entry(self, kind: str, name: str) -> LatestResult[ConfigEntryResponse]:
         request = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kind, name=name)

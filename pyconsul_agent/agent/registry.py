@@ -131,9 +131,8 @@ class Registry:
     async def run(self) -> None:
         """Remove services that have been critical for too long, until cancelled."""
         while True:
-            await self._persistence.wait_persisted(
-                self._persistence.queued_count
-            )  # flush changes that no caller is waiting for
+            # Flush changes that no caller is waiting for.
+            await self._persistence.wait_persisted(self._persistence.queued_count)
             await sleep(REAP_INTERVAL_S)
             limits = {
                 identity: max(seconds(check.deregister_critical_service_after), seconds(definitions.REAP_AFTER_MIN))
@@ -360,10 +359,8 @@ class Registry:
         if (service := self.state.service(identity)) is None:
             self._rollbacks.record_undo(("service", identity), lambda: self.remove_service(identity))
             return
-        entry, registered_service = (
-            self.state.services[identity],
-            service if self.central is None else self.central.as_registered(service),
-        )
+        entry = self.state.services[identity]
+        registered_service = service if self.central is None else self.central.as_registered(service)
 
         def restore_entry() -> None:
             self.state.add_service(self._with_defaults(registered_service), entry.token, from_config=entry.from_config)
@@ -485,11 +482,10 @@ class Registry:
     # --- runners ----------------------------------------------------------------------------------------------
 
     def _start_runner(self, identity: str, check: CheckType, token: str, saved_state: TTLState | None) -> None:
-        coroutine = (
-            self._ttl_runner(identity, check, saved_state)
-            if check.ttl > 0
-            else self._check_runner(identity, check, token)
-        )
+        if check.ttl > 0:
+            coroutine = self._ttl_runner(identity, check, saved_state)
+        else:
+            coroutine = self._check_runner(identity, check, token)
         if self._is_stopped:
             coroutine.close()
         else:

@@ -76,10 +76,11 @@ def http_url(options: Options) -> str:
         ("http", options.resolved.http, options.ports.http),
         ("https", options.resolved.https, options.ports.https),
     ):
-        for host in hosts if port > 0 else ():
-            if host.startswith("unix://"):
-                return host
-            return f"{scheme}://{endpoint(dialable_host(host), port)}"
+        if port > 0:
+            for host in hosts:
+                if host.startswith("unix://"):
+                    return host
+                return f"{scheme}://{endpoint(dialable_host(host), port)}"
     return ""
 
 

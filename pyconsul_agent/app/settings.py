@@ -408,9 +408,8 @@ def _peering_host(options: Options) -> str:
     addresses = options.resolved
     if options.ports.grpc_tls <= 0:
         return addresses.bind
-    own_host = (
-        addresses.advertise if dialable_host(addresses.bind) != addresses.bind else addresses.bind
-    )  # a wildcard would collide with that listener
+    # A wildcard would collide with that listener.
+    own_host = addresses.advertise if dialable_host(addresses.bind) != addresses.bind else addresses.bind
     return "" if any(host == own_host or dialable_host(host) != host for host in addresses.grpc_tls) else own_host
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from pyconsul_agent.cli.command import Context
@@ -63,7 +63,13 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     api, flag_dir = context.api(), context.text("data-dir")
     has_token_flag = bool(context.text("token") or context.text("token-file"))
     default_dirs = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
-    for data_dir in () if has_token_flag else (flag_dir,) if flag_dir else default_dirs:
+    if has_token_flag:
+        data_dirs: Sequence[str] = ()
+    elif flag_dir:
+        data_dirs = (flag_dir,)
+    else:
+        data_dirs = default_dirs
+    for data_dir in data_dirs:
         path = Path(data_dir, name)
         try:
             secret = path.read_text("ascii", "replace").strip()

@@ -153,9 +153,9 @@ def _security_warnings(tls: TLS, options: Options) -> list[str]:
             return [f"{set_key} is set without {missing_key}: there is no certificate to present"]
     if not (rpc_tls.verify_outgoing or options.auto_encrypt.tls):
         has_tls_files = rpc_tls.ca_file or rpc_tls.ca_path or rpc_tls.cert_file
-        return (
-            ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"] if has_tls_files else []
-        )
+        if has_tls_files:
+            return ["TLS is configured, but calls to servers are not encrypted: set verify_outgoing"]
+        return []
     if not rpc_tls.verify_server_hostname:
         return ["any certificate from the CA can be used to impersonate a server: set verify_server_hostname"]
     if options.server and not rpc_tls.verify_incoming:

@@ -100,9 +100,10 @@ class ReadCache(Generic[KeyT, ValueT]):
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""
-        is_on_trial = (
-            self._remove(key).is_on_trial if key in self._entries else self._is_repeated_by_hash.get(hash(key)) is False
-        )
+        if key in self._entries:
+            is_on_trial = self._remove(key).is_on_trial
+        else:
+            is_on_trial = self._is_repeated_by_hash.get(hash(key)) is False
         size += ENTRY_OVERHEAD_BYTES
         if size > self._budget.bytes_max // 2:
             return

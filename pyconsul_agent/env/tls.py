@@ -282,9 +282,9 @@ def load_contexts(
                 "VerifyIncoming requires either a Cert and Key pair in the configuration file, "
                 "or auto_encrypt/auto_config be enabled"
             )
-    native_rpc_context = (
-        rpc_material.server(verify=True, alpn=tuple(RPC_PROTOCOLS)) if rpc_material.authorities else None
-    )
+    native_rpc_context = None
+    if rpc_material.authorities:
+        native_rpc_context = rpc_material.server(verify=True, alpn=tuple(RPC_PROTOCOLS))
     check_material = replace(
         rpc_material,
         authorities=rpc_material.authorities + (issued_certificate.mesh_authorities if issued_certificate else []),

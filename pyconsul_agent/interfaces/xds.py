@@ -354,9 +354,8 @@ def rejection_reason(text: str, characters_max: int = STATUS_TEXT_MAX) -> str:
     The original may quote a whole resource, including its private key, before or after the reason.
     """
     text = re.sub(r"-----BEGIN [^\"]*", "<PEM>", " ".join(text.split()))
-    text = re.sub(
-        r'(inline_(?:string|bytes): )"(?!<PEM>)(?:[^"\\]|\\.)*"?', r'\1"<hidden>"', text
-    )  # a JWKS may be secret
+    # A JWKS may be secret.
+    text = re.sub(r'(inline_(?:string|bytes): )"(?!<PEM>)(?:[^"\\]|\\.)*"?', r'\1"<hidden>"', text)
     # The path of a certificate file alternates between `a/b` and `a/./b`, which must not look like a new problem.
     text = re.sub(r"(?<=[/ ])\./", "", text)
     half_length = characters_max // 2

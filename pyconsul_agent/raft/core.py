@@ -95,9 +95,8 @@ class Raft:
         snapshotting.load(s, initial_state)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
         if s.term:
-            s.lease_bound_until = (
-                now + config.read_lease_s
-            )  # we do not know which leader we followed before the restart
+            # We do not know which leader we followed before the restart.
+            s.lease_bound_until = now + config.read_lease_s
         election.on_start(s, now)
         s.event("raft_follower", address=local_server.address, leader="")
         self._s = s

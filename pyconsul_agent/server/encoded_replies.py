@@ -51,9 +51,8 @@ class EncodedReplies:
         key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
         if template is None:
-            should_cache = (
-                self._templates.is_repeated if count_rows(reply) > LARGE_ROW_COUNT else self._templates.admits
-            )
+            is_large = count_rows(reply) > LARGE_ROW_COUNT
+            should_cache = self._templates.is_repeated if is_large else self._templates.admits
             if key is None or not should_cache(key):
                 return (yield from encode_in_steps(reply, reserve))
         content = replace(reply, index=0, last_contact=0)

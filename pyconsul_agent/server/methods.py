@@ -82,19 +82,15 @@ def build_endpoints(
     `server_states` returns autopilot's states by server ID. `remote` makes this server's own calls. `introduce` is used
     for sessions on nodes that the leader has not registered yet.
     """
-    config, env, log, store, raft, datacenters = (
-        core.config,
-        core.env,
-        core.log,
-        core.store,
-        core.raft,
-        core.datacenters,
-    )
+    config = core.config
+    env = core.env
+    log = core.log
+    store = core.store
+    raft = core.raft
+    datacenters = core.datacenters
     datacenter, now = config.datacenter, env.clock.monotonic
-    sorter, gate = (
-        DistanceSorter(store, datacenter),
-        VersionGate(config.presented, lambda: datacenters.servers_in(datacenter)),
-    )
+    sorter = DistanceSorter(store, datacenter)
+    gate = VersionGate(config.presented, lambda: datacenters.servers_in(datacenter))
     time_limits = QueryTimeLimits(config.query_default_s, config.query_max_s)
     blocking = BlockingQueries(
         store,

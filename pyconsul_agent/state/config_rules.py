@@ -364,11 +364,10 @@ def _validate_listener(listener: IngressListener, presented_version: Presented, 
     if not services:
         raise RPCError(f"No service declared for listener with port {listener.port}")
     if protocol != "http" and len(services) > 1 and (protocol == "tcp" or not presented_version.later_entries):
-        protocols = (
-            "L7 protocols, 'http', 'grpc' and 'http2'"
-            if presented_version.reworded_entry_errors
-            else "protocol = 'http'"
-        )
+        if presented_version.reworded_entry_errors:
+            protocols = "L7 protocols, 'http', 'grpc' and 'http2'"
+        else:
+            protocols = "protocol = 'http'"
         raise RPCError(f"Multiple services per listener are only supported for {protocols} {suffix}")
     names, hosts = set(), set()
     owners: dict[str, str] = {}

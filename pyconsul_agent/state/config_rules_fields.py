@@ -212,10 +212,12 @@ def _tls_problems(config: Any) -> Problems:
 
 
 def _mesh_problems(entry: entries.MeshConfigEntry) -> Problems:
-    for direction in ("incoming", "outgoing") if entry.tls is not None else ():
-        yield from (
-            f"error in {direction} TLS configuration: {text}" for text in _tls_problems(getattr(entry.tls, direction))
-        )
+    if entry.tls is not None:
+        for direction in ("incoming", "outgoing"):
+            yield from (
+                f"error in {direction} TLS configuration: {text}"
+                for text in _tls_problems(getattr(entry.tls, direction))
+            )
     if entry.http is not None and (problem := entry.http.normalization.problem()):
         yield f"error in incoming HTTP configuration: {problem}"
 

@@ -251,9 +251,10 @@ class Table(Generic[RowT]):
         for entries in self._indexes.values():
             for index_key, primary_keys in list(entries.items()):
                 if remaining_keys := [key for key in primary_keys if key in self.rows]:
-                    entries[index_key] = (
-                        tuple(remaining_keys) if len(remaining_keys) <= TUPLE_ROWS_MAX else SortedList(remaining_keys)
-                    )
+                    if len(remaining_keys) <= TUPLE_ROWS_MAX:
+                        entries[index_key] = tuple(remaining_keys)
+                    else:
+                        entries[index_key] = SortedList(remaining_keys)
                 else:
                     del entries[index_key]
         self.rows = dict(self.rows)  # a dict does not shrink automatically

@@ -151,9 +151,8 @@ class ExternalChecks:
                     async with timeout(CALL_TIMEOUT_S):
                         agents = await self._runner_group.renew()
                 except (ConsulError, TimeoutError) as error:
-                    if (
-                        loop.time() - failing_since >= self._runner_group.ttl_s
-                    ):  # do not warn during startup or an election
+                    if loop.time() - failing_since >= self._runner_group.ttl_s:
+                        # Do not warn during startup or an election.
                         self._warn("Cannot participate in running external checks", error=str(error) or "no response")
                 else:
                     failing_since = started_at
@@ -297,9 +296,10 @@ class ExternalChecks:
         for count, row in enumerate(rows, 1):
             if row.node not in is_owned_by_node:
                 is_known = row.node in known_ownership
-                is_owned_by_node[row.node] = (
-                    known_ownership[row.node] if is_known else assigned_agent(row.node, agents) == self._settings.node
-                )
+                if is_known:
+                    is_owned_by_node[row.node] = known_ownership[row.node]
+                else:
+                    is_owned_by_node[row.node] = assigned_agent(row.node, agents) == self._settings.node
             if is_owned_by_node[row.node] and len(assigned_keys) >= CHECKS_MAX:
                 self._warn(
                     "Too many external checks for one agent; skipping those over the limit", limit=str(CHECKS_MAX)
@@ -354,15 +354,11 @@ class ExternalChecks:
     def _start_runner(self, key: CheckKey, shared_check: SharedCheck) -> None:
         row, settings = shared_check.row, self._settings
         if shared_check.address:
-            check, probe = (
-                NODE_PROBE,
-                node_probe(shared_check.address, partial(self._ports_of, row.node), self._dependencies),
-            )
+            check = NODE_PROBE
+            probe = node_probe(shared_check.address, partial(self._ports_of, row.node), self._dependencies)
         elif (definition := runnable_check(row.definition)) is not None:
-            check, probe = (
-                definition,
-                create_probe(definition, self._dependencies, output_limit(definition, settings.output_bytes_max)),
-            )
+            check = definition
+            probe = create_probe(definition, self._dependencies, output_limit(definition, settings.output_bytes_max))
         else:
             if needs_runner(row):
                 shared_check.problem = external.NOT_RUNNABLE
@@ -433,9 +429,8 @@ class ExternalChecks:
         while self._unwritten_checks and rows < TXN_ROWS_MAX and size < WRITE_BYTES_MAX:
             del self._unwritten_checks[key := next(iter(self._unwritten_checks))]
             operations = self._running_checks[key].operations(self._dependencies.clock.monotonic())
-            if problem := unsupported_field_error(
-                operations, self._version_gate, ignored_fields=()
-            ):  # the write would strip the definition
+            if problem := unsupported_field_error(operations, self._version_gate, ignored_fields=()):
+                # The write would strip the definition.
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
                 batch += [(key, operation) for operation in operations]
@@ -467,11 +462,9 @@ class ExternalChecks:
         for row in (result.check for result in reply.results or () if result.check is not None):
             shared_check = self._running_checks.get((row.node, row.check_id))
             if shared_check and shared_check.is_same(row) and row.modify_index >= shared_check.row.modify_index:
-                shared_check.row, shared_check.written_during_query, shared_check.is_refused = (
-                    row,
-                    self._list_generation,
-                    False,
-                )
+                shared_check.row = row
+                shared_check.written_during_query = self._list_generation
+                shared_check.is_refused = False
                 shared_check.output_due_at = self._dependencies.clock.monotonic() + self._settings.update_interval_s
         for _, operation in batch:
             if (service_op := operation.service) is not None:

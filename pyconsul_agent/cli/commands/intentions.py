@@ -107,10 +107,8 @@ def _replace_existing(context: Context, api: API, row: Row) -> bool:
         return False
     write = call(Intentions.put, source, destination)
     if existing_intention.get("ID"):  # an intention that was created by source and destination has no ID
-        row["ID"], write = (
-            existing_intention["ID"],
-            call(command_calls.intention_by_id, "PUT", existing_intention["ID"]),
-        )
+        row["ID"] = existing_intention["ID"]
+        write = call(command_calls.intention_by_id, "PUT", existing_intention["ID"])
     api.perform(f"Error replacing intention with {names}", write.with_body(row))
     if existing_intention.get("ID"):  # otherwise the metadata belongs to the config entry, which keeps it
         report_removed(context, "metadata", existing_intention.get("Meta"), row.get("Meta"))

@@ -120,9 +120,12 @@ def _show_survivors(
     context: Context, survivors: Sequence[Survivor], best_survivor: Survivor, *, compared_all: bool
 ) -> None:
     rows = [["Data directory", "ID", "Address", "Term", "Index", ""]]
-    best_label = (
-        "not compared with -peer" if not compared_all else "most data" if len(survivors) > 1 else "not compared"
-    )
+    if not compared_all:
+        best_label = "not compared with -peer"
+    elif len(survivors) > 1:
+        best_label = "most data"
+    else:
+        best_label = "not compared"
     for candidate in survivors:
         word = "behind" if candidate.progress < best_survivor.progress else best_label
         rows.append(

@@ -131,9 +131,10 @@ def find_faults(observations: AgentObservations) -> list[str]:
         faults += _isolation_reasons(observations)
     if not observations.leader:
         faults += _duplicate_nodes(observations, is_alone=not alive_peers)
-        fallback_reason = (
-            "the servers report no reason" if observations.is_server else "run this command on a server to see why"
-        )
+        if observations.is_server:
+            fallback_reason = "the servers report no reason"
+        else:
+            fallback_reason = "run this command on a server to see why"
         if not any(
             finding["Severity"] == CRITICAL and finding["Node"] in ("", observations.name)
             for finding in observations.findings or ()
@@ -247,9 +248,9 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     is_refused = catalog_error is not None and catalog_error.status == 403
     checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not catalog_error else []
     is_alone = not any(state == ALIVE for member_name, state in members.items() if member_name != name)
-    join = (
-        [*(debug_config.get("RetryJoinLAN") or []), *(debug_config.get("StartJoinAddrsLAN") or [])] if is_alone else []
-    )
+    join = []
+    if is_alone:
+        join = [*(debug_config.get("RetryJoinLAN") or []), *(debug_config.get("StartJoinAddrsLAN") or [])]
     own_member, port = agent_info.get("Member") or {}, int(debug_config.get("SerfPortLAN") or 8301)
     join = [
         address for address in join if split(address, port) != (own_member.get("Addr"), str(own_member.get("Port")))
@@ -337,16 +338,15 @@ def dns_fault(observations: AgentObservations) -> str | None:
     host = host.strip("[]").replace("0.0.0.0", "127.0.0.1")  # noqa: S104 - replaced, not bound
     dns_error = probe_dns("::1" if host == "::" else host, int(port), name)
     is_refused = observations.has_acls and dns_error in ("NXDOMAIN", "SERVFAIL")
-    hint = (
-        ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) can read nodes and services."
-        if is_refused
-        else ""
-    )
-    return (
-        f"but its DNS server at {observations.dns} cannot resolve its name: {dns_error} for {name}{hint}"
-        if dns_error
-        else None
-    )
+    hint = ""
+    if is_refused:
+        hint = (
+            ". Check that its token (acl.tokens.dns, or acl.tokens.default if that is unset) "
+            "can read nodes and services."
+        )
+    if dns_error:
+        return f"but its DNS server at {observations.dns} cannot resolve its name: {dns_error} for {name}{hint}"
+    return None
 
 
 # --- judging and telling ------------------------------------------------------------------------------------------

@@ -288,11 +288,9 @@ class DNSServer:
         except Unanswered as unanswered:
             recursor_reply = await self._recurse(query, data, peer, tcp=tcp)
             # compat: Consul forwards the recursors' NXDOMAIN even if its catalog might contain the name.
-            return (
-                recursor_reply
-                if unanswered.is_definitive or recursor_reply[3] & 0x0F != NXDOMAIN
-                else servfail_reply(query)
-            )
+            if unanswered.is_definitive or recursor_reply[3] & 0x0F != NXDOMAIN:
+                return recursor_reply
+            return servfail_reply(query)
         finally:
             self._meter.record_query(self._now() - started_at, reverse=is_reverse)
         reply = await run_paced(pack_outcome_in_steps(query, outcome, self._config, tcp=tcp, may_trim=not is_reverse))

@@ -80,15 +80,11 @@ class AgentServices(Handlers):
         self._tokens = tokens or UnrestrictedResolver()
 
     def routes(self) -> list[Route]:
-        service, check = (
-            ANY_VALID_TOKEN.with_endpoint_check("service:write"),
-            ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write"),
-        )
+        service = ANY_VALID_TOKEN.with_endpoint_check("service:write")
+        check = ANY_VALID_TOKEN.with_endpoint_check("service:write on the check's service, or node:write")
         node = needs_node_permission("node:write", self._defaults.node_name)
-        services_access, checks_access = (
-            ANY_VALID_TOKEN.with_endpoint_check("service:read"),
-            ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read"),
-        )
+        services_access = ANY_VALID_TOKEN.with_endpoint_check("service:read")
+        checks_access = ANY_VALID_TOKEN.with_endpoint_check("service:read or node:read")
         return [
             Route(
                 "/v1/agent/services",

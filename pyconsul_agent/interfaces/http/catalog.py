@@ -144,9 +144,9 @@ class Catalog(CachingHandlers):
                 value = {name: item for name, item in value.items() if name.lower() != ignored_field}
             body = decode(body_type, value)
         except ValueError as error:
-            enterprise_hint = (
-                ENTERPRISE_ERROR_SUFFIX if isinstance(error, UnknownField) and error.name == "Namespace" else ""
-            )
+            enterprise_hint = ""
+            if isinstance(error, UnknownField) and error.name == "Namespace":
+                enterprise_hint = ENTERPRISE_ERROR_SUFFIX
             raise HTTPError(400, f"Request decode failed: {error}{enterprise_hint}") from None
         return replace(
             body,
@@ -243,9 +243,10 @@ class Catalog(CachingHandlers):
             self._defaults,
         )
         node_services = reply.node_services
-        services = (
-            None if node_services.services is None else [self._service(service) for service in node_services.services]
-        )
+        if node_services.services is None:
+            services = None
+        else:
+            services = [self._service(service) for service in node_services.services]
         if services is None and node_services.node is not None and reply.results_filtered_by_acls:
             services = []  # compat: this reveals no more than the response's ACL filtering header
         return self._respond(request, Ordered(Node=node_services.node, Services=services), reply, rpc_request)
@@ -261,11 +262,9 @@ class Catalog(CachingHandlers):
         return self._respond(request, reply.services, reply, rpc_request)
 
     def _service(self, service: NodeService) -> object:
-        return (
-            full_service_json(service_json(service))
-            if self._defaults.presented.empty_peer_fields
-            else service_json(service)
-        )
+        if self._defaults.presented.empty_peer_fields:
+            return full_service_json(service_json(service))
+        return service_json(service)
 
     def _datacenter_request(self, request: Request) -> DCSpecificRequest:
         fields = self._read_fields(request, discovery=True)

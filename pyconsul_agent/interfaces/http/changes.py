@@ -336,11 +336,10 @@ class Changes(ServerHandlers):
         self, rpc_request: ChangesRequest, reply: IndexedChanges, render_options: RenderOptions
     ) -> AsyncIterator[bytes]:
         """Yield one server-sent event for each change, with an ID from which the stream can be resumed."""
-        wait = (
-            min(rpc_request.max_query_time, HEARTBEAT_INTERVAL)
-            if rpc_request.max_query_time > 0
-            else HEARTBEAT_INTERVAL
-        )
+        if rpc_request.max_query_time > 0:
+            wait = min(rpc_request.max_query_time, HEARTBEAT_INTERVAL)
+        else:
+            wait = HEARTBEAT_INTERVAL
         rpc_request = replace(rpc_request, follows=True, newest=False, max_query_time=wait)
         while not reply.gone:
             if _is_large(reply, SLICE_ROWS):

@@ -118,11 +118,9 @@ class Health(CachingHandlers):
         # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
         if rpc_request.use_cache or (is_streamed and self._cache.streams and not rpc_request.require_consistent):
             cache_result = await self._cache.get(cache.HEALTH_NODES, rpc_request)
-            reply, rendering, cache_headers = (
-                cache_result.value,
-                cache_result.rendering,
-                cache_result.headers if rpc_request.use_cache else {},
-            )
+            reply = cache_result.value
+            rendering = cache_result.rendering
+            cache_headers = cache_result.headers if rpc_request.use_cache else {}
             is_current = cache_result.is_current
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, rpc_request, error_headers=False)

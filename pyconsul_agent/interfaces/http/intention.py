@@ -78,9 +78,8 @@ class Intentions(ServerHandlers):
         )
         rpc_request = IntentionQueryRequest(match=IntentionQueryMatch(type=match_type, entries=entries), **fields)
         reply = await read(self._caller, INTENTION_MATCH, rpc_request)
-        empty_match = (
-            None if self._defaults.presented.empty_intention_match_is_null else ()
-        )  # compat: `null` in 1.10 too
+        # compat: `null` in 1.10 too.
+        empty_match = None if self._defaults.presented.empty_intention_match_is_null else ()
         rows = {
             text: intentions or empty_match for text, intentions in zip(raw_names, reply.matches or (), strict=False)
         }

@@ -96,11 +96,9 @@ def _changed_fields(old: Any, new: Any, skipped_fields: frozenset[str]) -> list[
     """Return the Go name, old value and new value of each changed field. None equals an empty value."""
     changes = []
     for field in fields(old if new is None else new):
-        name, old_value, now = (
-            field.metadata.get("wire"),
-            getattr(old, field.name, None),
-            getattr(new, field.name, None),
-        )
+        name = field.metadata.get("wire")
+        old_value = getattr(old, field.name, None)
+        now = getattr(new, field.name, None)
         if (
             name
             and name not in skipped_fields

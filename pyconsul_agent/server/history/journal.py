@@ -319,9 +319,9 @@ class Journal:
     @property
     def tail_after_index(self) -> int:
         """The index after which changes are read from memory instead of from disk."""
-        scan_floor = (
-            min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index) if len(self._tail) > TAIL_SCAN_ROWS else 0
-        )
+        scan_floor = 0
+        if len(self._tail) > TAIL_SCAN_ROWS:
+            scan_floor = min(self._tail[-TAIL_SCAN_ROWS][INDEX], self._written_index)
         return max(self._tail_base_index, self.since, scan_floor)
 
     def has_erased(self, index: int) -> bool:
@@ -530,9 +530,8 @@ class Journal:
         """Return whether a segment is large or old enough to be closed."""
         if segment is None or not (segment.has_rows or more_bytes):
             return False
-        span_s = (
-            abs(self._estimated_time_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND
-        )  # the clock may have been set back
+        # The clock may have been set back.
+        span_s = abs(self._estimated_time_ns() - segment.began_ns) / NANOSECONDS_PER_SECOND
         is_full = (
             segment.size >= SEGMENT_BYTES or segment.value_bytes >= self._config.value_bytes_max // SEGMENTS_PER_LIMIT
         )

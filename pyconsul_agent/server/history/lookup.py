@@ -150,9 +150,8 @@ class GrowingIndex(SegmentIndex):
                 block_numbers.append(number)
             else:
                 blocks_by_subject[subject] = [*block_numbers, number]
-        blocks_by_subject.update(
-            dict.fromkeys(new_subjects, (number,))
-        )  # most keys occur only once, and can share this tuple
+        # Most keys occur only once, and can share this tuple.
+        blocks_by_subject.update(dict.fromkeys(new_subjects, (number,)))
         self._unordered_subjects += new_subjects
         self.offsets.append(self.offsets[-1] + block.size)
         self.last_indexes.append(block.last)
@@ -215,11 +214,10 @@ class StoredIndex(SegmentIndex):
             for low, high in condition
         ]
         page_numbers = sorted(set().union(*page_ranges))
-        data = (
-            self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in page_numbers])
-            if page_numbers
-            else ()
-        )
+        if page_numbers:
+            data = self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in page_numbers])
+        else:
+            data = ()
         pages = dict(zip(page_numbers, map(blocks.decode_checksummed, data), strict=True))
         block_numbers: set[int] = set()
         for (low, high), page_range in zip(condition, page_ranges, strict=True):

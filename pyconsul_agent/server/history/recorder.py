@@ -43,11 +43,9 @@ TIMESTAMP_MAX_S = 2**33
 def _appended_at_ns(entry: LogEntry) -> int:
     """Return when the leader appended an entry, in nanoseconds, or 0 if the entry has no valid timestamp."""
     timestamp = entry.appended_at
-    return (
-        timestamp.unix_seconds * NANOSECONDS_PER_SECOND + timestamp.nanoseconds
-        if 0 < timestamp.unix_seconds < TIMESTAMP_MAX_S
-        else 0
-    )
+    if 0 < timestamp.unix_seconds < TIMESTAMP_MAX_S:
+        return timestamp.unix_seconds * NANOSECONDS_PER_SECOND + timestamp.nanoseconds
+    return 0
 
 
 class JournalRecorder:
@@ -155,9 +153,10 @@ class JournalRecorder:
         if row is not None and row.modify_index == index > self._journal.values.changed_at:
             self._apply_setting(index, row.value)
         if index > self._journal.recorded_index:
-            budget_bytes = (
-                0 if self._is_entry_expired else min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
-            )
+            if self._is_entry_expired:
+                budget_bytes = 0
+            else:
+                budget_bytes = min(COMMIT_VALUE_BYTES_MAX, self._config.value_bytes_max // 2)
             try:
                 commit = CommitRowBuilder(
                     index, self._entry_time_ns(), self._recorded_prefixes, budget_bytes, self._actor, self._store.tables

@@ -410,9 +410,8 @@ def without_values(rows: Iterable[Row], should_keep: KeepPredicate | None) -> li
     new_rows = []
     for row in rows:
         if row[FORM] == KEY_SET and not (should_keep and should_keep(row[INDEX], row[KEY])):
-            new_rows.append(
-                (*row[:_VALUE_COLUMN], None, None, *row[_VALUE_COLUMN + 2 :])
-            )  # the value and the previous version
+            # Clear the value and the previous version.
+            new_rows.append((*row[:_VALUE_COLUMN], None, None, *row[_VALUE_COLUMN + 2 :]))
         elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
             new_rows.append(
                 (
@@ -422,9 +421,8 @@ def without_values(rows: Iterable[Row], should_keep: KeepPredicate | None) -> li
                 )
             )
         elif row[FORM] == CONFIG and should_keep is None:
-            new_rows.append(
-                (*row[:_ENTRY_COLUMN], None, None, *row[_ENTRY_COLUMN + 2 :])
-            )  # the entry and the previous entry
+            # Clear the entry and the previous entry.
+            new_rows.append((*row[:_ENTRY_COLUMN], None, None, *row[_ENTRY_COLUMN + 2 :]))
         else:
             new_rows.append(row)
     return new_rows

@@ -96,9 +96,9 @@ class Selection:
         """The bounds of the keys that can match, once `wanted` has computed them."""
         self.unattributed = False
         """Whether a change was skipped only because its actor is unknown."""
-        self.forms = (
-            KEY_ROW_TYPES | CATALOG_ROW_TYPES if request.follows else KEY_ROW_TYPES | CATALOG_ROW_TYPES | RESTORE
-        )
+        self.forms = KEY_ROW_TYPES | CATALOG_ROW_TYPES
+        if not request.follows:
+            self.forms |= RESTORE
         if request.kinds:
             self.forms = sum({RESTORE if kind == FORGET else ROW_TYPES_BY_KIND.get(kind, 0) for kind in request.kinds})
         for is_requested, row_type_mask in (

@@ -166,22 +166,19 @@ class PeeringService:
         if peering.has_ended:
             return replace(peering, stream_status=StreamStatus())
         core, streams = self._core, self._streams
-        link = (
-            new_link_status(core.store, core.env.clock, core.log, peering) if streams is None else streams.link(peering)
-        )
+        if streams is None:
+            link = new_link_status(core.store, core.env.clock, core.log, peering)
+        else:
+            link = streams.link(peering)
         secrets = self.rows.secrets(peering.id)
         if link.is_stalled():
-            state, cause = (
-                PeeringState.FAILING,
-                f"this cluster is taking more than {STORE_DURATION_S_MAX:.0f} s to store an update",
-            )
+            state = PeeringState.FAILING
+            cause = f"this cluster is taking more than {STORE_DURATION_S_MAX:.0f} s to store an update"
         elif link.is_up:
             state, cause = PeeringState.ACTIVE, link.problem
         elif peering.dial_addresses and not secrets.active:
-            state, cause = (
-                PeeringState.ESTABLISHING,
-                "the token has not been exchanged. If this persists, establish the peering again",
-            )
+            state = PeeringState.ESTABLISHING
+            cause = "the token has not been exchanged. If this persists, establish the peering again"
         elif peering.dial_addresses and not link.cause:
             state, cause = PeeringState.ESTABLISHING, "connecting"
         elif secrets.active:

@@ -290,11 +290,10 @@ class PeeringLifecycle:
         elif existing.has_ended:
             raise RPCError(f"the peer has terminated the peering {quote(name)}. Delete it here first")
         elif bool(existing.dial_addresses) != dials:
-            reason = (
-                "there is an existing peering expecting to be dialed"
-                if dials
-                else "there is already an established peering"
-            )
+            if dials:
+                reason = "there is an existing peering expecting to be dialed"
+            else:
+                reason = "there is already an established peering"
             raise RPCError(f"cannot create peering with name: {quote(name)}; {reason}")
         return existing
 

@@ -91,9 +91,10 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 def _update(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _resolve_rule_id(context, "Cannot update a binding rule without specifying the -id parameter")
     stored_rule = _read_stored(context, rule_id, "Error when retrieving current binding rule")
-    rule = (
-        _new_rule(context, stored_rule["AuthMethod"]) if context.on("no-merge") else _apply_flags(context, stored_rule)
-    )
+    if context.on("no-merge"):
+        rule = _new_rule(context, stored_rule["AuthMethod"])
+    else:
+        rule = _apply_flags(context, stored_rule)
     error_prefix = f"Error updating binding rule {quote(rule_id)}"
     DETAIL_LAYOUT.show(context, request_json(context, error_prefix, write_request("binding-rule", rule_id, rule)))
     is_type_reset = "bind-type" not in context.given and stored_rule["BindType"] != rule["BindType"]

@@ -424,9 +424,10 @@ class Connection(TimedProtocol):
                     request = item.request(target, self._client_address)
                     record_status = None if server.recorder is None else server.recorder(request)
                     request_log = server.request_log
-                    log_finished = (
-                        None if request_log is None else request_log.started(item.method, target, self._client_address)
-                    )
+                    if request_log is None:
+                        log_finished = None
+                    else:
+                        log_finished = request_log.started(item.method, target, self._client_address)
                     stamp_of = server.pipeline.caller_stamp if item.uses_agent_cache else server.pipeline.stamp
                     stamp = stamp_of(target, item.headers) if item.cacheable or item.uses_agent_cache else None
                     response = await server.pipeline.answer(target, request)

@@ -38,13 +38,14 @@ class Query:
 
     def __init__(self, raw: str) -> None:
         self.pairs: list[tuple[str, str]] = []
-        for part in raw.split("&") if raw else ():
-            if not part:
-                continue
-            if ";" in part:
-                raise BadQuery(part)
-            name, _, value = part.partition("=")
-            self.pairs.append((_unescape(name), _unescape(value)))
+        if raw:
+            for part in raw.split("&"):
+                if not part:
+                    continue
+                if ";" in part:
+                    raise BadQuery(part)
+                name, _, value = part.partition("=")
+                self.pairs.append((_unescape(name), _unescape(value)))
 
     def __contains__(self, name: str) -> bool:
         for key, _ in self.pairs:  # noqa: SIM110 -- mostly there are none, and `any` would make a generator for it

@@ -77,9 +77,10 @@ class HTTPServer:
         self.cache = RequestCache(self.head_bytes_max, pipeline.memory.caches)
         self.deadlines = Deadlines()
         self.answers = response_batch = ResponseBatch(log)
-        self.shortcuts = (
-            None if shortcuts is None else Shortcuts(shortcuts, pipeline, self.cache, self.date, response_batch)
-        )
+        if shortcuts is None:
+            self.shortcuts = None
+        else:
+            self.shortcuts = Shortcuts(shortcuts, pipeline, self.cache, self.date, response_batch)
 
     async def start(
         self,

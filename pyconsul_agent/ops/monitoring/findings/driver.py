@@ -409,9 +409,9 @@ class Findings:
         unknown_tokens = tuple(
             name for name, secret in used_tokens.items() if secret in known_tokens and not known_tokens[secret][0]
         )
-        unobserved_items = (
-            () if known_tokens.keys() >= set(used_tokens.values()) else ("whether the servers recognize its tokens",)
-        )
+        unobserved_items: tuple[str, ...] = ()
+        if not known_tokens.keys() >= set(used_tokens.values()):
+            unobserved_items = ("whether the servers recognize its tokens",)
         return replace(observations, unknown_tokens=unknown_tokens, unseen=observations.unseen + unobserved_items)
 
     def _used_tokens(self) -> dict[str, str]:

@@ -124,10 +124,8 @@ def _shareable_faults(local_faults: Sequence[Condition], observations: Observati
     faults_by_key: dict[tuple[str, str, str], ReportedFault] = {}
     for fault in local_faults:
         public_summary = fault.row.public
-        node, summary = (
-            "" if public_summary and fault.node != observations.node else fault.node,
-            _printable_line(public_summary or fault.summary),
-        )
+        node = "" if public_summary and fault.node != observations.node else fault.node
+        summary = _printable_line(public_summary or fault.summary)
         reported_fault = ReportedFault(
             kind=fault.kind,
             severity=fault.severity,
@@ -211,11 +209,10 @@ def _merge_no_leader_faults(faults: Sequence[Condition], observations: Observati
     preferred_fault = max(
         (fault for fault in faults if fault.kind == "no-leader"), key=lambda fault: fault.node in servers
     )
-    summary = (
-        preferred_fault.summary
-        if preferred_fault.node == observations.node
-        else f"{preferred_fault.summary} Reported by {preferred_fault.node}."
-    )
+    if preferred_fault.node == observations.node:
+        summary = preferred_fault.summary
+    else:
+        summary = f"{preferred_fault.summary} Reported by {preferred_fault.node}."
     return [
         *(fault for fault in faults if fault.kind != "no-leader"),
         replace(preferred_fault, node="", summary=summary),

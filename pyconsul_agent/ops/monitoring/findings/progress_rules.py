@@ -187,14 +187,15 @@ def notification_faults(observations: Observations) -> Iterator[Condition]:
     for name in observations.server.dead_tasks:
         summary = f'The task "{name}" has failed, so problems may go unreported.'
         yield Condition("monitoring-stopped", observations.node, summary, name)
-    for peer in observations.peers if observations.notification_settings else ():
-        if (
-            peer.report
-            and peer.report.leads
-            and peer.report.notifications not in ("", observations.notification_settings)
-        ):
-            summary = f"This server's `notifications` or `heartbeat` differ from those of the leader, {peer.name}."
-            yield Condition("notifications-differ", observations.node, summary)
+    if observations.notification_settings:
+        for peer in observations.peers:
+            if (
+                peer.report
+                and peer.report.leads
+                and peer.report.notifications not in ("", observations.notification_settings)
+            ):
+                summary = f"This server's `notifications` or `heartbeat` differ from those of the leader, {peer.name}."
+                yield Condition("notifications-differ", observations.node, summary)
 
 
 def proxy_faults(observations: Observations) -> Iterator[Condition]:

@@ -124,9 +124,8 @@ def _check_leader(observations: Observations) -> Iterator[Condition]:
             "leader. If this persists, check whether its data directory is from another cluster."
         )
         yield Condition("certificate-refused", observations.node, summary, "peers")
-    if observations.leaderless and not _gossip_key_error(
-        observations
-    ):  # with a wrong gossip key, the cluster itself may be healthy
+    if observations.leaderless and not _gossip_key_error(observations):
+        # With a wrong gossip key, the cluster itself may be healthy.
         yield Condition(
             "no-leader",
             observations.node,
@@ -294,11 +293,10 @@ def _check_storage(observations: Observations) -> Iterator[Condition]:
 
 def _check_backups(observations: Observations) -> Iterator[Condition]:
     age_s, failure = observations.backups.age_s, observations.backups.failure
-    backup_summary = (
-        "The server has no verified backup"
-        if age_s is None
-        else f"The server's newest verified backup is {_format_duration(age_s)} old"
-    )
+    if age_s is None:
+        backup_summary = "The server has no verified backup"
+    else:
+        backup_summary = f"The server's newest verified backup is {_format_duration(age_s)} old"
     if failure:
         yield Condition("backup-failing", observations.node, f"{backup_summary}, and backups are failing ({failure}).")
     elif observations.backups.is_overdue:

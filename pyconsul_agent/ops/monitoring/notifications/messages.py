@@ -70,17 +70,18 @@ def render_waiting(
     first_incident = incidents[0]
     parts: list[str] = []
     size = 0
-    for incident in incidents if message_format != "json" else ():
-        word, summary, details = _message_parts(incident.waiting_status, incident)
-        lines = [f"{word.upper()} in {datacenter}: {summary}"]
-        if incident.waiting_status == FIRING:
-            lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
-            lines += [f"  {details[-1]}"] if incident.problem.action else []
-        part = _escape_lines(message_format, lines)
-        size += len(part.encode()) + 1
-        if size > TEXT_BYTES_MAX[message_format]:
-            break
-        parts.append(part)
+    if message_format != "json":
+        for incident in incidents:
+            word, summary, details = _message_parts(incident.waiting_status, incident)
+            lines = [f"{word.upper()} in {datacenter}: {summary}"]
+            if incident.waiting_status == FIRING:
+                lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
+                lines += [f"  {details[-1]}"] if incident.problem.action else []
+            part = _escape_lines(message_format, lines)
+            size += len(part.encode()) + 1
+            if size > TEXT_BYTES_MAX[message_format]:
+                break
+            parts.append(part)
     if len(parts) < 2:
         return render(
             message_format, first_incident.waiting_status, first_incident, datacenter=datacenter, sender=sender

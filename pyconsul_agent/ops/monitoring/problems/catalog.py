@@ -141,11 +141,10 @@ class CatalogRules:
             if service.output:
                 condition = replace(condition, level=CRITICAL)
         else:
-            how = (
-                "went away with its machine"
-                if service.cause == LOST_WITH_MACHINE
-                else "was removed while it was failing"
-            )
+            if service.cause == LOST_WITH_MACHINE:
+                how = "went away with its machine"
+            else:
+                how = "was removed while it was failing"
             condition = _service_condition("service-missing", service.name, f"is missing: its last instance {how}")
         removal = f"{service.instance} on {service.node} was removed"
         removal += f" while critical: {service.output}" if service.output else "."

@@ -96,11 +96,9 @@ class LossTable(Generic[LossT]):
 
     def get(self, name: str) -> LossT | None:
         """Return the loss with this lowercase name, or None."""
-        return (
-            self._unstored_losses[name][0]
-            if name in self._unstored_losses
-            else self._table.get(self._store.tables, name)
-        )
+        if name in self._unstored_losses:
+            return self._unstored_losses[name][0]
+        return self._table.get(self._store.tables, name)
 
     def add(self, loss: LossT, now: float) -> None:
         """Note a loss that the leader must store."""
