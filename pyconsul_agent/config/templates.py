@@ -1,26 +1,24 @@
 """Expands go-sockaddr templates in configured addresses, such as `{{ GetInterfaceIP "eth0" }}`. Performs no I/O.
 
-A template is a pipeline: a source produces this host's addresses, and later steps filter or format them. General Go
-template features (`with`, variables, `printf`) are not supported.
+A template is a pipeline: a source produces this host's addresses, and later steps filter or format them.
+`template_language.py` has the syntax, and this module has the functions.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface, ip_network
 
-from pyconsul_agent import patterns
 from pyconsul_agent.config.addresses import PRIVATE_NETWORKS
+from pyconsul_agent.config.template_language import Functions, Refused, as_text, render
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
-_TEMPLATE_PATTERN = patterns.pattern(r"(?:\s*\{\{-\s|\{\{)(.*?)(?:\s-\}\}\s*|\}\})", re.DOTALL)
-"""Matches a template. `{{- ` and ` -}}` also consume the adjacent whitespace."""
-_WORD_PATTERN = patterns.pattern(r'\s*(?:"((?:[^"\\]|\\.)*)"|`([^`]*)`|([A-Za-z]\w*)|([+-]?\d+)|(\|))')
 TEMPLATE_CHARACTERS_MAX = 4096
 
 NETWORKS_BY_RFC = {
@@ -48,10 +46,6 @@ NETWORKS_BY_RFC = {
 """The networks that `include "rfc"` supports, by RFC number."""
 
 
-class Refused(Exception):
-    """An unusable template. The message gives the reason, in Go's wording where there is one."""
-
-
 class Candidate:
     """An address that a template may choose."""
 
@@ -59,6 +53,9 @@ class Candidate:
         self.given = interface_address
         length = f"/{interface_address.prefix_length}" if interface_address.prefix_length else ""
         self.ip: IPv4Interface | IPv6Interface = ip_interface(interface_address.ip + length)
+
+    def __str__(self) -> str:
+        return str(self.ip.ip)
 
     def is_in(self, networks: Iterable[str]) -> bool:
         """Return True if the address is in any of the networks."""
@@ -76,12 +73,9 @@ def expand(text: str, addresses: Sequence[InterfaceAddress]) -> str:
         return text
     if len(text) > TEMPLATE_CHARACTERS_MAX:
         raise ConfigError("address template is too long")
+    candidates = _group_by_interface(addresses)
     try:
-        if "{{" in _TEMPLATE_PATTERN.sub("", text):
-            raise Refused("unexpected unclosed action in command")
-        return _TEMPLATE_PATTERN.sub(
-            lambda match: _evaluate(match.group(1).strip(), _group_by_interface(addresses)), text
-        )
+        return render(text, _functions(candidates), candidates)
     except Refused as reason:
         quoted_text = quote(text)
         raise ConfigError(
@@ -95,41 +89,38 @@ def _group_by_interface(addresses: Sequence[InterfaceAddress]) -> list[Candidate
     return [Candidate(address) for address in sorted(addresses, key=lambda address: names.index(address.interface))]
 
 
-def _evaluate(expression: str, addresses: list[Candidate]) -> str:
-    value: list[Candidate] | str | None = None
-    for name, *arguments in _pipeline(expression):
-        if name not in _SOURCE_FUNCTIONS and name not in _PIPELINE_FUNCTIONS:
-            raise Refused(f"function {quote(name)} not defined")
-        try:
-            if value is None and name in _SOURCE_FUNCTIONS:
-                value = _SOURCE_FUNCTIONS[name](addresses, *arguments)
-            elif isinstance(value, list) and name in _PIPELINE_FUNCTIONS:
-                value = _PIPELINE_FUNCTIONS[name](value, *arguments)
-            else:
-                raise Refused(f"{name} is not allowed here")
-        except TypeError:
-            raise Refused(f"wrong number of args for {name}") from None
-    if value is None:
-        return ""
-    return value if isinstance(value, str) else " ".join(str(candidate.ip.ip) for candidate in value)
+def _functions(addresses: list[Candidate]) -> Functions:
+    return {
+        **{name: partial(_call_source, source, addresses) for name, source in _SOURCE_FUNCTIONS.items()},
+        **{name: partial(_call_step, step) for name, step in _PIPELINE_FUNCTIONS.items()},
+        "or": lambda first, *others: next(filter(None, (first, *others)), first),
+        "not": lambda value: not value,
+        "eq": lambda first, *others: as_text(first) in map(as_text, others),
+        "ne": lambda first, second: as_text(first) != as_text(second),
+        "print": lambda *values: "".join(map(as_text, values)),
+        "printf": _printf,
+    }
 
 
-def _pipeline(expression: str) -> list[list[str]]:
-    steps: list[list[str]] = [[]]
-    offset = 0
-    while offset < len(expression):
-        match = _WORD_PATTERN.match(expression, offset)
-        if match is None:
-            raise Refused(f"unexpected {quote(expression[offset:].strip()[:20])} in command")
-        quoted_text, raw, word, digits, pipe = match.groups()
-        if pipe:
-            steps.append([])
-        else:
-            steps[-1].append(next(part for part in (quoted_text, raw, word, digits) if part is not None))
-        offset = match.end()
-    if not all(steps):
-        raise Refused("missing value for command")
-    return steps
+def _call_source(source: Callable[..., object], addresses: list[Candidate], *arguments: object) -> object:
+    return source(addresses, *map(as_text, arguments))
+
+
+def _call_step(step: Callable[..., object], *arguments: object) -> object:
+    """Call a step, whose last argument is one address or a list of them. Raises TypeError for other arguments."""
+    addresses = arguments[-1] if arguments else None
+    if isinstance(addresses, Candidate):
+        addresses = [addresses]
+    if not isinstance(addresses, list):
+        raise TypeError("expected addresses")
+    return step(addresses, *map(as_text, arguments[:-1]))
+
+
+def _printf(layout: object, *values: object) -> str:
+    first, *texts = re.split("%[sdv]", as_text(layout))
+    if not len(values) == len(texts) == as_text(layout).count("%"):
+        raise Refused("printf supports only %s, %d and %v, with one argument for each")
+    return first + "".join(as_text(value) + text for value, text in zip(values, texts, strict=True))
 
 
 # --- sources -------------------------------------------------------------------------------------------------------
@@ -157,10 +148,13 @@ def _public_addresses(addresses: list[Candidate]) -> list[Candidate]:
 
 
 def _interface_addresses(addresses: list[Candidate], name: str) -> list[Candidate]:
-    return _sort(
-        [candidate for candidate in addresses if candidate.forwardable and candidate.given.interface == name],
-        "type,size",
-    )
+    """Return the routable addresses of the interface with this name, or else of those that match it as a pattern.
+
+    compat: Consul always reads the name as a pattern, so `eth1` can select the address of `eth10`.
+    """
+    named = [candidate for candidate in addresses if candidate.given.interface == name]
+    matches = named or _include(addresses, "name", name)
+    return _sort([candidate for candidate in matches if candidate.forwardable], "type,size")
 
 
 _SOURCE_FUNCTIONS: dict[str, Callable[..., list[Candidate]]] = {
