@@ -24,7 +24,7 @@ from pyconsul_agent.agent.checks.runners import (
     output_limit,
     run_probe,
 )
-from pyconsul_agent.agent.checks.status import CRITICAL, Thresholds
+from pyconsul_agent.agent.checks.status import CRITICAL, PASSING, Thresholds
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
@@ -401,7 +401,8 @@ class ExternalChecks:
 
     def _record_result(self, key: CheckKey, _: str, status: str, output: str) -> None:
         if (shared_check := self._running_checks.get(key)) is not None:
-            if status != (shared_check.result or shared_check.row).status:
+            is_first_failure = shared_check.result is None and status != PASSING
+            if is_first_failure or status != (shared_check.result or shared_check.row).status:
                 log_status(self._log, status, node=shared_check.row.node, check=shared_check.row.check_id)
             shared_check.record_result(
                 Result(status, "" if self._settings.discards_output else output), self._dependencies.clock.monotonic()

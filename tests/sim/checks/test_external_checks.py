@@ -1,6 +1,7 @@
 """Checks of nodes without an agent, on whole agents in virtual time."""
 
 import asyncio
+import re
 from itertools import combinations
 
 import pytest
@@ -51,6 +52,25 @@ def test_external_checks_are_off_by_default():
         assert (row["State"], row["Reason"]) == ("unattended", "no agent with external_checks is running")
 
     with_target(scenario, external_checks={})
+
+
+def test_each_change_of_status_is_logged_once():
+    async def scenario(run, target):
+        lines = []
+        run.cluster.log = lambda node, text: lines.append(text)
+        closed = {"TCP": f"{TARGET}:81", "Interval": "5s"}
+        checks = [
+            http("up"),
+            http("steady") | {"Status": "passing"},
+            {"CheckID": "down", "Status": "passing", "Definition": closed},
+            {"CheckID": "never", "Definition": closed},
+        ]
+        await register(run, NodeMeta=EXTERNAL, Checks=checks)
+        await asyncio.sleep(30)
+        changes = re.findall(r"Check is now (\w+).*node=ext check=(\w+)", "\n".join(lines))
+        assert sorted(changes) == [("critical", "down"), ("critical", "never"), ("passing", "up")]
+
+    with_target(scenario)
 
 
 def test_only_network_checks_run_on_external_nodes():
