@@ -181,6 +181,24 @@ def test_udp_check_is_critical_only_on_closed_port():
     run_async(scenario())
 
 
+def test_udp_check_tries_the_second_address_family():
+    class BothFamilies:
+        async def resolve(self, host):
+            return ["::1", "127.0.0.1"]
+
+    async def status(port):
+        check = CheckType(udp=f"h:{port}", timeout=TEN)
+        return (await udp_probe(check, RealNet(), BothFamilies())()).status
+
+    async def scenario():
+        listener = await RealNet().datagrams(lambda data, from_: listener.send(b"ok", from_), "127.0.0.1", 0)
+        assert await status(listener.local[1]) == "passing"
+        assert await status(CLOSED_PORT) == "critical"
+        listener.close()
+
+    run_async(scenario())
+
+
 # --- HTTP ----------------------------------------------------------------------------------------------------------
 
 

@@ -25,7 +25,9 @@ def agent(tmp_path_factory):
     if not HAS_LOOPBACK_ADDRESSES:
         pytest.skip(NO_LOOPBACK_ADDRESSES)
     folder = tmp_path_factory.mktemp("acl")
-    words = words_of(OURS, "one", ADDRESS, folder, "-server", "-bootstrap", DEFAULT_DENY)
+    words = words_of(
+        OURS, "one", ADDRESS, folder, "-server", "-bootstrap", DEFAULT_DENY, "-hcl=connect { enabled = true }"
+    )
     process = AgentProcess(words, ADDRESS, folder / "log").start()
     try:
         wait_for(lambda: process.call("GET", f"/v1/health/node/one?token={MANAGEMENT}").json(), timeout_s=60)
@@ -310,3 +312,46 @@ def test_update_names_what_it_removed(agent, kind, created, updated, removed):
     code, _, err = run(f"acl {kind} update -id {row.get('ID') or row['AccessorID']} {updated}")
     assert code == 0
     assert err.endswith(f"Removed {removed}\n")
+
+
+def notes_of(line, stdin=""):
+    code, _, err = run(line, stdin=stdin)
+    assert code == 0, err
+    return err
+
+
+def test_auth_method_update_names_removed_configuration_keys(agent):
+    config = Issuer().config
+    acl("auth-method create -name trimmed -type jwt -config -", json.dumps(config | {"ClockSkewLeeway": 5}))
+    update = "acl auth-method update -name trimmed"
+    assert notes_of(f"{update} -description renamed") == ""
+    assert notes_of(f"{update} -config -", json.dumps(config)) == "Removed configuration keys: ClockSkewLeeway\n"
+
+
+def test_binding_rule_update_names_removed_type_and_selector(agent):
+    acl("auth-method create -name bound -type jwt -config -", json.dumps(Issuer().config))
+    rule = acl("binding-rule create -method bound -bind-type role -bind-name a -selector value.user==bob")
+    update = f"acl binding-rule update -id {rule['ID']}"
+    assert notes_of(f"{update} -bind-type role -bind-name b") == ""
+    assert notes_of(f"{update} -description renamed").startswith("Removed the bind type role")
+    assert notes_of(f"{update} -no-merge -bind-name b") == "Removed the selector: value.user==bob\n"
+
+
+def test_expose_names_removed_hosts(agent):
+    notes_of("config write -", 'Kind = "service-defaults" Name = "shop" Protocol = "http"')
+    expose = "connect expose -ingress-gateway edge -service shop -port 8080 -protocol http"
+    assert notes_of(f"{expose} -host a.example -host b.example") == ""
+    assert notes_of(f"{expose} -host b.example") == "Removed hosts: a.example\n"
+
+
+def test_replacing_an_intention_names_removed_metadata(agent):
+    notes_of("intention create -meta owner=ann -meta ticket=1 till stock")
+    assert notes_of("intention create -replace -meta owner=bob till stock") == "Removed metadata: ticket\n"
+
+
+def test_replacing_an_intention_names_removed_permissions(agent):
+    notes_of("config write -", 'Kind = "service-defaults" Name = "books" Protocol = "http"')
+    permission = {"Action": "allow", "HTTP": {"PathPrefix": "/public"}}
+    entry = {"Kind": "service-intentions", "Name": "books", "Sources": [{"Name": "till", "Permissions": [permission]}]}
+    notes_of("config write -", json.dumps(entry))
+    assert notes_of("intention create -replace till books") == f"Removed permissions: {json.dumps(permission)}\n"
