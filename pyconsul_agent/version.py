@@ -174,6 +174,8 @@ class Presented:
     """Whether a transaction may have 128 operations instead of 64."""
     raft_last_index: bool = _changed_in(1, 16)
     """Whether each server in the raft configuration has its `LastIndex`."""
+    retries_start_join: bool = _added_in(1, 15)
+    """Whether an agent keeps trying a `-join` or `-join-wan` that reaches no member, instead of exiting."""
     operator_usage: bool = _added_in(1, 15)
     """Whether `/v1/operator/usage` exists."""
     long_parameter_names: bool = _added_in(1, 16)

@@ -63,7 +63,7 @@ def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agen
     pairs = []
     for number, (step, (words, _, _)) in enumerate(GIVE_UP.items()):
         options = [word.replace(UNREACHABLE_HOST, f"{net}.254") for word in words]
-        ours = start(OURS, f"give-up-ours{number}", f"{net}.{100 + number}", *options)
+        ours = start(OURS, f"give-up-ours{number}", f"{net}.{100 + number}", "-present-version=1.10.11", *options)
         theirs = start(real, f"give-up-real{number}", f"{net}.{120 + number}", *options)
         pairs.append((step, ours, theirs))
     return pairs

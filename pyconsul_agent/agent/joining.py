@@ -1,6 +1,6 @@
 """Joins the cluster at startup.
 
-`-join` is tried for a few seconds, and `-retry-join` until it succeeds or runs out of attempts.
+Startup waits a few seconds for `-join`. `-retry-join` is tried until it succeeds or runs out of attempts.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from pyconsul_agent.record import Record
 from pyconsul_agent.wire.cloud_join import without_secrets
 
 FIRST_JOIN_S = 10.0
-"""How long `-join` keeps trying to reach a member.
+"""How long startup waits for `-join` to reach a member.
 
-compat: Consul tries only once. But when containers are started in sequence, later ones can be up before the first is
-listening.
+compat: Consul 1.10 tries only once. But when containers are started in sequence, later ones can be up before the first
+is listening.
 """
 FIRST_JOIN_INTERVAL_S = 0.5
 NAME_ATTEMPTS = 10
@@ -47,7 +47,11 @@ Join = Callable[[Sequence[str]], Awaitable[int]]
 
 
 class JoinFailed(ConsulError):
-    """No address responded, and there will be no further attempt."""
+    """The agent could not join a pool."""
+
+
+class NoMemberReached(JoinFailed):
+    """No member accepted the join, but a later attempt may succeed."""
 
 
 class LastJoin:
@@ -75,14 +79,20 @@ class RetryPolicy(Record):
     attempts_max: int = 0
 
 
-async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> int:
-    """Try to join once, and return how many addresses responded. Raises JoinFailed if none did."""
-    log.event("join_start", pool=pool, addresses=list(map(without_secrets, addresses)))
+async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str, is_quiet: bool = False) -> int:
+    """Try to join once, and return how many addresses responded. Raises JoinFailed if none did.
+
+    With `is_quiet`, only success is logged.
+    """
+    if not is_quiet:
+        log.event("join_start", pool=pool, addresses=list(map(without_secrets, addresses)))
     try:
         count = await join(addresses)
     except NetError as error:
-        log.event("join_failed", pool=pool, error=str(error))
-        raise JoinFailed(str(error)) from error
+        if not is_quiet:
+            log.event("join_failed", pool=pool, error=str(error))
+        failure = JoinFailed if isinstance(error, IDTaken) else NoMemberReached
+        raise failure(str(error)) from error
     log.event("join_done", pool=pool, count=count)
     return count
 
@@ -90,12 +100,12 @@ async def join_once(join: Join, addresses: Sequence[str], log: Log, *, pool: str
 async def join_with_timeout(join: Join, addresses: Sequence[str], log: Log, *, pool: str) -> None:
     """Perform the first join. Raises JoinFailed if it fails for `FIRST_JOIN_S` or this node's ID is taken."""
     deadline = asyncio.get_running_loop().time() + FIRST_JOIN_S
-    while True:
+    for attempt in count():
         try:
-            await join_once(join, addresses, log, pool=pool)
+            await join_once(join, addresses, log, pool=pool, is_quiet=attempt > 0)
             return
-        except JoinFailed as error:
-            if isinstance(error.__cause__, IDTaken) or asyncio.get_running_loop().time() >= deadline:
+        except NoMemberReached:
+            if asyncio.get_running_loop().time() >= deadline:
                 raise
         await sleep(FIRST_JOIN_INTERVAL_S)
 

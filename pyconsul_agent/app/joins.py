@@ -10,6 +10,7 @@ from pyconsul_agent.agent.joining import (
     Join,
     JoinFailed,
     LastJoin,
+    NoMemberReached,
     RetryPolicy,
     join_once,
     join_until_done,
@@ -51,7 +52,7 @@ class Joins:
         return resolve_and_join
 
     async def start(self, tasks: TaskOwner, on_give_up: Callable[[str], None]) -> None:
-        """Join the configured addresses. Raises ConsulError if `start_join` or `start_join_wan` fails.
+        """Join the configured addresses. Raises ConsulError if `start_join` or `start_join_wan` fails for good.
 
         Retries continue in `tasks`. `on_give_up` is called with the reason when they are exhausted.
         """
@@ -64,11 +65,30 @@ class Joins:
             # This is a restart, so the configured members may have moved. The search for known servers will find them.
             tasks.start(self._rejoin(options.start_join), "join")
         elif options.start_join:
-            await join_with_own_name(
-                self.lan, options.start_join, lambda: delegate.name_taken_by, log, name=options.node_name
-            )
+            try:
+                await join_with_own_name(
+                    self.lan, options.start_join, lambda: delegate.name_taken_by, log, name=options.node_name
+                )
+            except NoMemberReached:
+                if not options.presented.retries_start_join:
+                    raise
+                retry = functools.partial(self._join_lan_until_done, options.start_join)
+                tasks.start(self._retry_join(retry, on_give_up), "join")
         if options.start_join_wan:
-            await join_once(delegate.join_wan, options.start_join_wan, log, pool="wan")
+            await self._start_wan(tasks, on_give_up)
+
+    async def _start_wan(self, tasks: TaskOwner, on_give_up: Callable[[str], None]) -> None:
+        options = self._options
+        if options.presented.retries_start_join and not options.server:
+            self._log.warn("start_join_wan has no effect, because only servers join the WAN pool")
+            return
+        try:
+            await join_once(self._node.join_wan, options.start_join_wan, self._log, pool="wan")
+        except NoMemberReached:
+            if not options.presented.retries_start_join:
+                raise
+            retry = functools.partial(self.retry_wan, options.start_join_wan)
+            tasks.start(self._retry_join(retry, on_give_up), "join wan")
 
     async def _rejoin(self, addresses: tuple[str, ...]) -> None:
         try:
@@ -92,18 +112,22 @@ class Joins:
         """
         options = self._options
         rules = RetryPolicy(options.retry_interval, options.retry_max)
-        await join_until_done(self.lan, options.retry_join, rules, self._log, pool="lan")
+        await self._join_lan_until_done()
         # `ServerSearch` retries the static addresses.
         if cloud_joins := [text for text in options.retry_join if is_cloud_join(text)]:
             await join_when_stranded(self.lan, cloud_joins, self._is_stranded, rules, self._random, self._log)
 
-    async def retry_wan(self) -> None:
+    async def _join_lan_until_done(self, extra_addresses: tuple[str, ...] = ()) -> None:
+        options = self._options
+        rules = RetryPolicy(options.retry_interval, options.retry_max)
+        await join_until_done(self.lan, options.retry_join + extra_addresses, rules, self._log, pool="lan")
+
+    async def retry_wan(self, extra_addresses: tuple[str, ...] = ()) -> None:
         """Join the WAN pool, with retries. Raises JoinFailed."""
         options = self._options
         rules = RetryPolicy(options.retry_interval_wan, options.retry_max_wan)
-        await join_until_done(
-            self._with_cloud_discovery(self._node.join_wan), options.retry_join_wan, rules, self._log, pool="wan"
-        )
+        addresses = options.retry_join_wan + extra_addresses
+        await join_until_done(self._with_cloud_discovery(self._node.join_wan), addresses, rules, self._log, pool="wan")
 
     def _is_stranded(self) -> bool:
         """Return whether this server knows no leader, or this client knows no server."""

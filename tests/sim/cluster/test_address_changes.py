@@ -298,12 +298,13 @@ def test_t_join_is_retried_until_server_is_found():
 
 
 @pytest.mark.heavy
-def test_departed_agent_exits_when_join_fails():
+def test_departed_agent_exits_when_join_fails_as_1_10():
     """It looks for nobody by itself, so it must not stay alone in silence."""
 
     async def scenario(run):
         node = run.nodes["client1"]
         node.flags["start_join"] = ["10.0.0.99"]
+        node.flags["present_version"] = "1.10.11"
         del node.flags["retry_join"]
         await node.leave()
         node.start()

@@ -1,0 +1,69 @@
+"""`-join` and `-join-wan` while no member responds, in virtual time."""
+
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from pyconsul_agent.agent.joining import JoinFailed
+from pyconsul_agent.app.joins import Joins
+from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.errors import IDTaken, NetError
+from pyconsul_agent.sim.env import make_env
+from tests.support.loops import run_sim
+from tests.unit.app.unsupported_support import IP, make_options
+
+KEYS = ["start_join", "start_join_wan"]
+REFUSED = NetError("connection refused")
+
+
+def start(outcomes, **flags):
+    """Run an hour in which the joins have these outcomes. Return their count, the reasons to exit, and the log."""
+    join = AsyncMock(side_effect=outcomes)
+    node = Mock(join_lan=join, join_wan=join, is_seeking_servers=False, name_taken_by=None)
+    log = Mock()
+    reasons = []
+
+    async def scenario(world):
+        tasks = TaskOwner(log)
+        await Joins(make_options(**flags), make_env(world, world.host(IP)), node, log).start(tasks, reasons.append)
+        await asyncio.sleep(3600)
+        assert len(tasks) == 0
+
+    run_sim(1, scenario)
+    assert all(call.args == (("peer",),) for call in join.await_args_list)
+    return join.await_count, reasons, log
+
+
+@pytest.mark.parametrize("key", KEYS)
+@pytest.mark.parametrize("version", ["", "1.16.4", "latest"])
+def test_join_is_retried_until_a_member_responds(key, version):
+    attempts, reasons, _ = start([REFUSED] * 40 + [1], server=True, present_version=version, **{key: ["peer"]})
+    assert (attempts, reasons) == (41, [])
+
+
+@pytest.mark.parametrize("key", KEYS)
+def test_failed_join_stops_the_start_as_1_10(key):
+    with pytest.raises(JoinFailed, match="connection refused"):
+        start(REFUSED, server=True, present_version="1.10.11", **{key: ["peer"]})
+
+
+def test_retry_max_limits_the_retries():
+    _, (reason,), _ = start(REFUSED, start_join=["peer"], retry_max=1)
+    assert "retry exhausted" in reason
+
+
+def test_taken_node_id_stops_the_start():
+    with pytest.raises(JoinFailed, match="conflicting"):
+        start(IDTaken("conflicting node ID"), start_join=["peer"])
+
+
+def test_client_warns_about_join_wan():
+    attempts, _, log = start(REFUSED, start_join_wan=["peer"])
+    assert attempts == 0
+    assert "has no effect" in log.warn.call_args.args[0]
+
+
+def test_waiting_for_a_starting_member_logs_one_failure():
+    _, _, log = start([REFUSED] * 10 + [1], start_join=["peer"])
+    assert [call.args[0] for call in log.event.call_args_list] == ["join_start", "join_failed", "join_done"]
