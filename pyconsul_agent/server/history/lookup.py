@@ -217,7 +217,7 @@ class StoredIndex(SegmentIndex):
         if page_numbers:
             data = self._read([(start + page_ends[number], start + page_ends[number + 1]) for number in page_numbers])
         else:
-            data = ()
+            data = []
         pages = dict(zip(page_numbers, map(blocks.decode_checksummed, data), strict=True))
         block_numbers: set[int] = set()
         for (low, high), page_range in zip(condition, page_ranges, strict=True):
