@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.raft import messages, replication
+from pyconsul_agent.raft import identity, messages, replication
 from pyconsul_agent.raft.quorum import find_server, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
@@ -346,6 +346,7 @@ def _decide_vote(
         return _deny_vote(s, address, "the candidate's log is behind this server's log")
     s.vote_term, s.voted_for, s.voted_id = s.term, candidate, candidate_id
     s.hard_dirty = True
+    identity.note_election(s, now)
     return True, False
 
 

@@ -6,6 +6,8 @@ cluster begins with term 2 at index 2. So a log has an ID, which every request c
 A leader proposes the ID in a no-op entry, which Consul ignores. The first ID to be committed wins. A server learns it
 from that entry or from a leader whose entries it accepts, and stores it with its term. Consul and earlier releases send
 no ID, so a missing ID is never a reason to refuse a request.
+
+A recovery keeps the ID. If the servers that it gave up still have a quorum, the log forks into two with the same ID.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from collections.abc import Iterable
 
 from pyconsul_agent.raft.quorum import is_voter, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower
-from pyconsul_agent.raft.state import State
+from pyconsul_agent.raft.state import Peer, State
 from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, FOREIGN_LOG_ERROR, Role
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.raft import (
@@ -25,6 +27,7 @@ from pyconsul_agent.structs.raft import (
     EntryType,
     InstallSnapshotRequest,
     LogEntry,
+    LogState,
     RaftRequest,
     RequestPreVoteRequest,
     RequestVoteRequest,
@@ -102,14 +105,26 @@ def rejection_reason(s: State, request: RaftRequest, now: float) -> str | None:
         return _refuse_foreign_log(s, request, now)
     if not isinstance(request, AppendEntriesRequest | InstallSnapshotRequest):
         return None
-    if s.diverged_from == (request.id, request.term):
+    if s.yielded or s.diverged_from == (request.id, request.term):
         return _refuse_foreign_log(s, request, now)
     if isinstance(request, AppendEntriesRequest) and request.prev_log_digest and _has_diverged(s, request):
         s.diverged_from = request.id, request.term
         return _refuse_foreign_log(s, request, now)
     if (request.addr or request.leader or b"").decode("utf-8", "replace") == s.leader_address:
         return None
-    return ANOTHER_LEADER_ERROR if _has_live_leader(s, now) and not _is_known_voter(s, request) else None
+    claim = (request.claim if isinstance(request, AppendEntriesRequest) else None) or Claim()
+    # Only the latest configuration counts here. After a restart, the earlier ones still list the servers that left.
+    if claim.leading_ms and servers_of(s.latest) and not is_voter(s.latest, _sender(request)):
+        return _refuse_foreign_log(s, request, now)  # also while our own cluster is electing a leader
+    if _has_live_leader(s, now) and not _is_known_voter(s, request):
+        return ANOTHER_LEADER_ERROR
+    is_own_quorum = _is_sole_voter(s) and s.log_state == LogState.COMPLETE and not s.recovering
+    return ANOTHER_LEADER_ERROR if is_own_quorum and _is_fork(s, request, claim) else None
+
+
+def _is_fork(s: State, request: RaftRequest, claim: Claim) -> bool:
+    """Return whether the leader of another cluster continues our log, and does not count us as its voter."""
+    return bool(s.log_id) and request.log_id == s.log_id and not claim.receiver_votes
 
 
 def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
@@ -179,6 +194,24 @@ def foreign_servers(s: State, now: float) -> list[str]:
 
 
 # -- yielding ---------------------------------------------------------------------------------------------------
+def note_election(s: State, now: float) -> None:
+    """Record the time of an election that this server won or voted in, if it completes a recovery."""
+    if s.recovering:
+        s.recovered_at = now
+
+
+def claim_for(s: State, peer: Peer, now: float) -> Claim | None:
+    """Return the claim for this leader's next heartbeat to a peer, or None if the peer does not refuse us."""
+    if peer.refused_since is None:
+        return None
+    return Claim(
+        voters=len(s.current_voters()),
+        last_index=s.log.last,
+        receiver_votes=is_voter(s.latest, peer.server.id),
+        leading_ms=int((now - s.elected_at) * 1000) if peer.is_rival else 0,
+    )
+
+
 def _is_sole_voter(s: State) -> bool:
     return len(s.current_voters()) == 1 and is_voter(s.latest, s.me.id)
 
@@ -187,14 +220,30 @@ def _resolve_cluster_conflict(s: State, request: RaftRequest, claim: Claim, now:
     """Stop serving if two clusters share a gossip pool and the other cluster takes precedence over this server's.
 
     Client agents use any server in their pool, so keeping the logs apart is not enough: a stray founder would still
-    acknowledge their writes. A cluster of several voters that has a leader never yields.
+    acknowledge their writes. A cluster of several voters that has a leader yields only if its recovery was needless.
     """
-    is_sole_voter = _is_sole_voter(s)
-    if s.is_stray or not (is_sole_voter or not s.leader_address) or not _is_outranked(s, request, claim):
+    if s.is_stray:
         return
+    if _is_fork(s, request, claim):
+        # The size of a fork proves nothing: two servers that left outnumber the sole voter that remained.
+        if _led_during_our_recovery(s, claim, now):
+            _become_stray(s, request, now, is_permanent=True)
+    elif (_is_sole_voter(s) or not s.leader_address) and _is_outranked(s, request, claim):
+        _become_stray(s, request, now, is_permanent=_is_sole_voter(s))
+
+
+def _led_during_our_recovery(s: State, claim: Claim, now: float) -> bool:
+    """Return whether the sender has led since before our recovery, which proves that its quorum was not lost.
+
+    This cannot hold in both directions, so one side always keeps serving. It compares durations, not wall clocks.
+    """
+    return s.recovered_at is not None and claim.leading_ms / 1000 > now - s.recovered_at
+
+
+def _become_stray(s: State, request: RaftRequest, now: float, *, is_permanent: bool) -> None:
     s.event("raft_stray", address=(request.addr or b"").decode("utf-8", "replace"))
     s.outranked = True
-    if is_sole_voter:
+    if is_permanent:
         s.yielded = s.log_identity_dirty = True
         become_follower(s, now)
 

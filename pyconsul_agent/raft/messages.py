@@ -43,13 +43,13 @@ def header(s: State) -> Header:
     }
 
 
-def heartbeat(s: State, *, with_claim: bool = False) -> AppendEntriesRequest:
+def heartbeat(s: State, claim: Claim | None = None) -> AppendEntriesRequest:
     """Build a heartbeat. It has no log position, so the receiver responds without queueing it (section 1)."""
     return AppendEntriesRequest(
         **header(s),
         term=s.term,
         leader=s.address_bytes,
-        claim=Claim(voters=len(s.current_voters()), last_index=s.log.last) if with_claim else None,
+        claim=claim,
         committed=s.committed,
     )
 

@@ -46,6 +46,8 @@ def become_leader(s: State, now: float) -> None:
     s.pre_vote = None
     s.leader_address, s.leader_id = s.me.address, s.me.id
     s.term_start, s.released = s.log.last + 1, s.log.last
+    s.elected_at = now
+    identity.note_election(s, now)
     s.peers.clear()
     s.leader_health, s.outranked = LeaderHealth(), False
     s.awaited_commit = s.current_at = s.lost_writes = None
@@ -173,7 +175,7 @@ def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> 
     needs_verification = peer.acknowledged <= verify_sequence and not peer.heartbeats and peer.heartbeat_failures == 0
     if not (is_due or needs_verification):
         return
-    sequence = s.request(peer.server, messages.heartbeat(s, with_claim=peer.is_foreign), heartbeat=True)
+    sequence = s.request(peer.server, messages.heartbeat(s, identity.claim_for(s, peer, now)), heartbeat=True)
     peer.heartbeats[sequence] = now
     if needs_verification:
         peer.served_at = now
@@ -188,7 +190,7 @@ def _next_heartbeat_round(s: State, now: float) -> float:
 
 
 def _flush_entries(s: State, peer: Peer, now: float) -> None:
-    while peer.snapshot_sequence == 0:
+    while peer.snapshot_sequence == 0 and not peer.is_rival:
         if not peer.pipelining and (peer.appends or now < peer.retry_at):
             return
         is_full = (
@@ -266,12 +268,24 @@ def handle_reply(s: State, sequence: int, reply: RaftResponse | str | None, now:
 
 def _drop_if_refused(s: State, peer: Peer, reply: RaftResponse | str | None, now: float) -> RaftResponse | str | None:
     """Treat the response of a server that rejects us as lost, so that it does not count as contact with the quorum."""
+    if reply is None:
+        return None
     if not isinstance(reply, str):
+        peer.refused_since = None
+        peer.is_rival = False
         return reply
-    if reply == FOREIGN_LOG_ERROR:
-        peer.is_foreign, peer.match = True, 0
+    if reply not in (FOREIGN_LOG_ERROR, ANOTHER_LEADER_ERROR):
+        return reply
+    if peer.refused_since is None:
+        peer.refused_since = now
+    # One cluster can briefly have two leaders. The deposed one steps down within its lease timeout, and its followers
+    # forget it a heartbeat timeout later. If we still have a quorum after that, there are two clusters.
+    overlap_s = s.config.leader_lease_timeout_s + s.config.heartbeat_timeout_s
+    peer.is_rival = quorum_contact(s, now) > peer.refused_since + overlap_s
+    if reply == FOREIGN_LOG_ERROR or peer.is_rival:
+        peer.match = 0
         identity.record_foreign_server(s, peer.server.id, peer.server.address, now)
-    return None if reply in (FOREIGN_LOG_ERROR, ANOTHER_LEADER_ERROR) else reply
+    return None
 
 
 def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -325,7 +339,7 @@ def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | 
 
 
 def _on_logs_match(s: State, peer: Peer, reply: AppendEntriesResponse) -> None:
-    peer.is_foreign, peer.lacks_log_id = False, not reply.log_id
+    peer.lacks_log_id = not reply.log_id
     s.foreign.pop(peer.server.id, None)
     if is_voter(s.latest, peer.server.id):
         identity.adopt_log_id(s, reply.log_id)
@@ -442,7 +456,7 @@ def deadline(s: State) -> float:
             due_at = min(due_at, peer.leaving_until)
         elif len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX:
             due_at = min(due_at, peer.heartbeat_at)
-        if peer.snapshot_sequence:
+        if peer.snapshot_sequence or peer.is_rival:
             continue
         if peer.idle_until:
             due_at = min(due_at, peer.idle_until)

@@ -155,8 +155,10 @@ class Peer(MutableRecord):
     """Whether the peer's last heartbeat response reported that it cannot connect to our server port."""
     lacks_log_id: bool = False
     """Whether the peer had no log ID when it accepted our entries in this term."""
-    is_foreign: bool = False
-    """Whether the peer's last response reported that its log belongs to another cluster."""
+    refused_since: float | None = None
+    """When the peer began to refuse us as its leader, or None if it has accepted a request since."""
+    is_rival: bool = False
+    """Whether the peer has refused us for longer than a change of leader explains. It then gets only claims."""
 
 
 class LeaderHealth(MutableRecord):
@@ -266,7 +268,7 @@ class State(MutableRecord):
     Unless this is COMPLETE, our votes have limited weight (see `election._is_quorum`).
     """
     yielded: bool = False
-    """Whether this server was the only voter and yielded to another cluster.
+    """Whether this server yielded to another cluster, as the only voter or after a needless recovery.
 
     If so, it never campaigns again until an operator recovers it.
     """
@@ -348,6 +350,8 @@ class State(MutableRecord):
     """When each server was last found to have another cluster's log, by server ID, oldest first."""
     diverged_from: tuple[bytes | None, int] | None = None
     """ID and term of a leader whose log differs from ours in an entry with the same index and term."""
+    recovered_at: float | None = None
+    """When this process voted in the first election after a recovery, or None if it did not."""
     outranked: bool = False
     """Whether the leader of a larger or older cluster has claimed this server since we last had our own leader."""
     unreachable_leader: str = ""
@@ -375,6 +379,8 @@ class State(MutableRecord):
     If so, it skips the pre-vote, and voters grant their vote even if they have a leader.
     """
     # leader
+    elected_at: float = 0.0
+    """When our leadership started."""
     term_start: int = 0
     """The index of the no-op entry that started our leadership.
 

@@ -95,6 +95,10 @@ class Claim(GoStruct):
 
     voters: int = wire("Voters", default=0)
     last_index: int = wire("LastIndex", default=0)
+    receiver_votes: bool = wire("ReceiverVotes", default=False, omit_zero=True)
+    """Whether the receiver is a voter in the sender's cluster."""
+    leading_ms: int = wire("LeadingMs", default=0, omit_zero=True)
+    """How long the sender has been the leader, or 0 until it is certain that there are two clusters."""
 
 
 class AppendEntriesRequest(RPCHeader):

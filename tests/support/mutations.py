@@ -45,6 +45,7 @@ SUITES = {
     "storage": ("runtime/test_raft_storage",),
     "stalls": ("../sim/raft/test_stalls",),
     "foreign": ("../sim/raft/test_foreign_logs",),
+    "forks": ("../sim/ops/recovery/test_servers_that_left",),
     "detached": ("runtime/test_raft_detached",),
     "mark": ("runtime/test_raft_mark",),
     "gossip": (
@@ -176,6 +177,8 @@ MUTANTS = (
     Mutant("log_id_is_not_compared", "raft/identity.py", "if s.log_id and request.log_id and request.log_id != s.log_id:", "if False:", "foreign"),
     Mutant("entries_are_not_compared", "raft/identity.py", "    return times_differ or own_digest.checksum != leader_digest.checksum", "    return False", "foreign"),
     Mutant("stray_founder_leads_after_a_restart", "raft/identity.py", "s.yielded = s.log_identity_dirty = True", "s.yielded = True", "foreign"),
+    Mutant("needless_recovery_keeps_serving", "raft/identity.py", "        s.recovered_at = now", "        pass", "forks"),
+    Mutant("returning_voter_stops_a_recovered_cluster", "raft/identity.py", "claim.leading_ms / 1000 > now - s.recovered_at", "claim.leading_ms > 0", "forks"),
     Mutant("second_log_id_while_a_server_is_away", "raft/identity.py", "if all(peer.lacks_log_id", "if any(peer.lacks_log_id", "foreign"),
     Mutant("vote_counts_after_a_lost_log", "raft/election.py", "    if states.count(LogState.COMPLETE) > len(electors) - quorum:", "    if True:", "foreign"),
     # --- snapshots and membership -------------------------------------------------------------------------------

@@ -99,7 +99,8 @@ _CHECK_CLOCK_ADVICE = "Correct the machine's clock, or wait until the certificat
 _REJOIN_ADVICE = (
     "Stop the affected server, remove `bootstrap` and `bootstrap_expect = 1` from its "
     "configuration, move raft/ out of its data directory, and start it. Writes that it accepted "
-    "on its own are only in that directory."
+    "on its own are only in that directory. If two clusters name each other, choose the one to keep, "
+    "and do this only to the servers of the other."
 )
 _RENEWAL_ADVICE = (
     "An enrolled agent renews its certificate automatically. Check its clock, its connection to "
