@@ -116,7 +116,7 @@ MUTANTS = (
     Mutant("longer_log_of_an_older_term_wins", "raft/election.py", "return (term, index) >= (s.log.last_term, s.log.last)", "return index >= s.log.last"),
     Mutant("nonvoter_campaigns", "raft/election.py", "return (is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)) and", "return"),
     Mutant("removed_server_disrupts", "raft/election.py", "if not request.leadership_transfer and (has_recent_leader(s, address, now) or is_bound_by_lease(s, address, now)):", "if False:"),
-    Mutant("lease_promise_forgotten_at_restart", "raft/core.py", "        if s.term:\n            s.lease_bound_until = (\n                now + config.read_lease_s\n            )  # we do not know which leader we followed before the restart\n", ""),
+    Mutant("lease_promise_forgotten_at_restart", "raft/core.py", "            s.lease_bound_until = now + config.read_lease_s\n", "            pass\n"),
     Mutant("own_vote_counted_before_fsync", "raft/election.py", "if s.role is Role.CANDIDATE and not s.hard_dirty and", "if s.role is Role.CANDIDATE and"),
     Mutant("evidence_against_a_valid_lease", "raft/election.py", "safe = max(now, s.lease_bound_until)", "safe = now"),
     Mutant("old_transfer_deposes_the_new_leader", "raft/election.py", "and can_campaign(s) and not is_outdated:", "and can_campaign(s):"),
@@ -281,7 +281,7 @@ MUTANTS = (
     Mutant("query_after_a_restore_sleeps_on_a_lost_index", "server/blocking.py", "return self._applied_index() if", "return 0 if", "server"),
     # --- the journal of changes ---------------------------------------------------------------------------------
     Mutant("journal_takes_replayed_keys_again", "server/history/recorder.py", "if new.modify_index > self._journal.recorded_index:", "if True:", "journal"),
-    Mutant("journal_takes_replayed_transactions_again", "server/history/recorder.py", "        if index > self._journal.recorded_index:\n            budget_bytes", "        if True:\n            budget_bytes", "journal"),
+    Mutant("journal_takes_replayed_transactions_again", "server/history/recorder.py", "        if index > self._journal.recorded_index:\n            if self._is_entry_expired", "        if True:\n            if self._is_entry_expired", "journal"),
     Mutant("journal_goes_on_after_a_restore", "server/history/recorder.py", "self._journal.record_gap(index, missed_entries)", "pass", "journal"),
     Mutant("journal_goes_on_behind_a_lost_tail", "server/history/recorder.py", "self._journal.reset_after(index, REASON_BEHIND_SNAPSHOT)", "pass", "journal"),
     Mutant("journal_of_another_log_is_believed", "server/history/journal.py", "if self.recorded_index > last_index:", "if False:", "journal"),
