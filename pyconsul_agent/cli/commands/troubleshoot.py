@@ -56,6 +56,8 @@ PAUSE_S = 0.25
 SETTLE_WAIT_S = 6.0
 PROMOTION_WAIT_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
+JOINING_KINDS = ("no-failure-tolerance", "server-missing")
+"""The finding kinds that a cluster has while its servers join."""
 TRANSIENT_KINDS = ("agent-silent", "not-observed")
 RPC_BLOCKING_KINDS = ("certificate-refused", "servers-unreachable")
 """The finding kinds which indicate that the agent would block each further request for several seconds."""
@@ -452,7 +454,7 @@ def _print_json(context: Context, outcome: Outcome) -> int:
 def _settling_time_s(outcome: Outcome) -> float:
     """Return how long an outcome's findings may take to clear by themselves."""
     kinds = {finding["Kind"] for finding in outcome.findings}
-    if "no-failure-tolerance" in kinds and outcome.seen and outcome.seen.live_servers >= 3:
+    if kinds.intersection(JOINING_KINDS) and outcome.seen and outcome.seen.live_servers >= 3:
         return PROMOTION_WAIT_S
     return SETTLE_WAIT_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
 
@@ -460,16 +462,16 @@ def _settling_time_s(outcome: Outcome) -> float:
 def _wait_until_healthy(make_clients: Callable[[], Iterable[API]], wait_s: float) -> Outcome:
     """Poll until there are no critical problems.
 
-    Then wait briefly for the findings that appear only because an agent has just started.
+    Then wait briefly for the findings that appear only because an agent has just started. A critical finding
+    can arrive late, as after a restart of another server, and then the wait starts again.
     """
-    deadline, working_since = time.monotonic() + wait_s, math.inf
-    stop_at = deadline
+    deadline = time.monotonic() + wait_s
+    working_since = math.inf
     while True:
         outcome = diagnose_agent(make_clients(), dial_member)
-        if not outcome.is_broken:
-            working_since = min(working_since, time.monotonic())
-            stop_at = min(deadline, working_since + _settling_time_s(outcome))
-        if time.monotonic() >= stop_at:
+        now = time.monotonic()
+        working_since = math.inf if outcome.is_broken else min(working_since, now)
+        if now >= min(deadline, working_since + _settling_time_s(outcome)):
             return outcome
         time.sleep(PAUSE_S)
 

@@ -309,11 +309,12 @@ def test_dns_check_looks_up_own_node():
 
 
 @pytest.mark.parametrize(("servers", "promoted_at", "waited_s"), [(3, 12, 12), (3, 99, 25), (2, 12, 0)])
-def test_wait_flag_waits_for_server_promotion(monkeypatch, servers, promoted_at, waited_s):
+@pytest.mark.parametrize("kind", ["no-failure-tolerance", "server-missing"])
+def test_wait_flag_waits_for_server_promotion(monkeypatch, kind, servers, promoted_at, waited_s):
     pauses = []
     monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
     members = [{"Name": name, "Status": 1, "Tags": {"role": "consul"}} for name in "abc"[:servers]]
-    warning = with_finding("warning")[0] | {"Kind": "no-failure-tolerance"}
+    warning = with_finding("warning")[0] | {"Kind": kind}
 
     def answer(*request):
         diagnosis = {"Release": VERSION, "Findings": [warning] if len(pauses) < promoted_at else []}
@@ -321,6 +322,20 @@ def test_wait_flag_waits_for_server_promotion(monkeypatch, servers, promoted_at,
 
     code, out, _, _ = run_command(["troubleshoot", "-wait=30s"], answer)
     assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
+
+
+def test_wait_flag_waits_for_a_critical_finding_that_appears_late(monkeypatch):
+    pauses = []
+    monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
+    silent = [with_finding("unknown")[0] | {"Kind": "agent-silent"}]
+    findings_by_second = [silent] * 2 + [[with_finding("critical")[0]]] * 20 + [silent] * 2 + [[]]
+
+    def answer(*request):
+        diagnosis = {"Release": VERSION, "Findings": findings_by_second[len(pauses)]}
+        return agent(IN_CLUSTER | {"/v1/status/diagnosis": diagnosis})(*request)
+
+    code, out, _, _ = run_command(["troubleshoot", "-wait=60s"], answer)
+    assert (code, len(pauses), "all is well" in out) == (0, 24, True)
 
 
 def respond_or_404(answers):
