@@ -54,6 +54,7 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
     if service:
         instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
     problems = [] if catalog_error else read_problems(api)
+    findings = _excuse_maintenance(diagnosis.get("Findings") or (), problems)
     unknown_problems = [problem for problem in problems if problem["Severity"] == "unknown"]
     if service:
         problems = [problem for problem in problems if service.lower() in map(str.lower, problem["Services"])]
@@ -73,11 +74,24 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
         "Instances": len(instances),
         "Partial": bool(is_partial),
         "CatalogError": catalog_error,
-        "Findings": diagnosis.get("Findings") or [],
+        "Findings": findings,
         **split_maintenance([*problems, *unknown_problems] if service else problems),
         "Failing": failing_rows,
         **({"Passing": _passing_rows(instances)} if service else {}),
     }
+
+
+def _excuse_maintenance(findings: Sequence[Row], problems: Sequence[Row]) -> list[Row]:
+    """Return the findings, with no more than a warning for the absence of a machine that is away for maintenance.
+
+    `troubleshoot` makes no such exception, because its exit code says whether the next server may be stopped.
+    """
+    away = {row["Name"] for row in problems if (row["Kind"], row["Severity"]) == ("node", MAINTENANCE)}
+    rows: list[Row] = []
+    for finding in findings:
+        is_excused = finding["Node"] in away and finding["Kind"] in (*ABSENCE_KINDS, *SIGNS_OF_ABSENCE)
+        rows.append({**finding, "Severity": WARNING} if is_excused and finding["Severity"] == CRITICAL else finding)
+    return rows
 
 
 def read_problems(api: API) -> list[Row]:
@@ -112,13 +126,14 @@ def merge_absences(
     """Return the findings and problems to print as text, without the entries that repeat that a machine is absent.
 
     The remaining finding is critical if it replaces an entry that makes the command fail. `problems_count` says
-    whether problems can do that. A problem that names services is kept.
+    whether problems can do that. A problem that names services or maintenance is kept.
     """
     absences = {row["Node"]: row for row in findings if row["Kind"] in ABSENCE_KINDS and row["Node"]}
     critical_nodes = set()
     kept_problems = []
     for problem in problems:
-        if problem["Kind"] != "node" or problem["Name"] not in absences or problem["Services"]:
+        is_repeated = problem["Kind"] == "node" and problem["Name"] in absences
+        if not is_repeated or problem["Services"] or problem["Severity"] == MAINTENANCE:
             kept_problems.append(problem)
         elif problems_count and problem["Severity"] == CRITICAL:
             critical_nodes.add(problem["Name"])

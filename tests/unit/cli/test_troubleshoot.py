@@ -406,3 +406,28 @@ def test_lost_server_is_listed_once_with_the_severity_of_the_exit_code(command, 
 def test_problem_of_lost_server_is_still_listed_if_it_affects_services(command):
     _, out, err, _ = run_command([command], with_lost_server({"server-missing": "warning"}, services=["db"]))
     assert "critical: Node lost has failed." in out + err
+
+
+@pytest.mark.parametrize(
+    ("command", "kind", "node", "expected_code"),
+    [
+        ("status", "server-missing", "s3", 0),
+        ("status", "server-silent", "s3", 0),
+        ("status", "server-silent", "s2", 1),
+        ("status", "writes-lost", "s3", 1),
+        ("troubleshoot", "server-missing", "s3", 1),
+    ],
+)
+def test_maintenance_excuses_only_the_absence_of_its_server_in_status(command, kind, node, expected_code):
+    finding = with_finding("critical")[0] | {"Kind": kind, "Node": node}
+    away = {"Kind": "node", "Name": "s3", "Severity": "maintenance", "Summary": "Node s3 is away for maintenance."}
+    away |= {"Details": [], "Action": "", "Services": [], "HasChecks": False}
+    responses = {
+        "/v1/status/diagnosis": {"Release": VERSION, "Findings": [finding]},
+        "/v1/status/problems": {"Problems": [], "Maintenance": [away]},
+        "/v1/internal/ui/nodes": [{"Node": "a", "Services": [], "Checks": []}],
+    }
+    code, out, err, _ = run_command([command], agent(IN_CLUSTER | responses))
+    assert code == expected_code
+    assert f"{'critical' if code else 'warning'}: {node}: {kind}" in out + err
+    assert away["Summary"] in out + err
