@@ -42,7 +42,8 @@ class HighWater(Record):
 
     def covers(self, other: HighWater) -> bool:
         """Return whether this state includes everything in `other`."""
-        if self.vote_term == other.vote_term and self.vote != other.vote:
+        # An empty server can grant a vote in term 0. That term has no leader, and the mark does not record its vote.
+        if other.vote_term and self.vote_term == other.vote_term and self.vote != other.vote:
             return False  # a vote never changes within a term
         return self.index >= other.index and self.term >= other.term and self.vote_term >= other.vote_term
 

@@ -106,6 +106,11 @@ def test_changed_vote_in_same_term_is_detected(tmp_path):
         load_storage(folder)
 
 
+def test_vote_of_an_empty_server_in_term_zero_is_no_damage(tmp_path):
+    hard_state = HardState(0, 0, b"10.0.0.1:8300")
+    assert load_storage(make_crashed_dir(tmp_path, {"hard_state": hard_state})).hard_state == hard_state
+
+
 def test_changed_last_entry_term_is_detected(tmp_path):
     folder = make_crashed_dir(tmp_path, {"entries": make_entries(1, 5)})
     execute_sql(folder, "UPDATE log SET term = 4 WHERE idx = 5")
