@@ -66,6 +66,14 @@ browse("the overview names a service that was removed while it failed, and none 
   await lineOf(page, /^reaped/).waitFor({ state: "detached" });
 });
 
+browse("the menu counts a missing service on every page", async (page) => {
+  const texts = { Kind: "service", Name: "db", Severity: "critical", Summary: "Service db is missing.", Action: "" };
+  const problem = { ...texts, Details: [], Services: ["db"], Missing: ["db"], HasChecks: false };
+  await calm(page, { "status/problems": { json: { Problems: [problem], Hidden: 0 } } });
+  await open(page, "kv");
+  await page.getByRole("link", { name: /^Services ?1 need attention$/ }).waitFor();
+});
+
 browse("the overview keeps a flapping service while it passes", async (page) => {
   for (const Status of ["passing", "critical", "passing", "critical", "passing"])
     await register("jittery", { Service: { Service: "jitter" }, Check: { Name: "up", ServiceID: "jitter", Status } });

@@ -36,7 +36,7 @@ export class Fleet {
     this.byName = new Map(this.all.map((service) => [service.name, service]));
     /** Without sidecars, which count for their services. */
     this.services = this.all.filter((service) => !service.sidecarOf);
-    this.troubled = this.services.filter((service) => service.isTroubled).sort(byHealth);
+    this.troubled = this.all.filter(countsAsTroubled).sort(byHealth);
     this.troubledNodes = [...this.nodeChecks.values()].filter((checks) =>
       needsAttention(instanceHealth(checks)),
     ).length;
@@ -68,6 +68,11 @@ export class Fleet {
   #upstreamsOf(name) {
     return (this.byName.get(name)?.upstreams ?? []).filter(isLocal).map((upstream) => upstream.Name);
   }
+}
+
+/** Whether it needs attention. A sidecar counts for its service instead. @param {ServiceHealth} service */
+export function countsAsTroubled(service) {
+  return !service.sidecarOf && service.isTroubled;
 }
 
 /** Whether it is a service of the datacenter that is shown. @param {import("./types.js").Upstream} upstream */

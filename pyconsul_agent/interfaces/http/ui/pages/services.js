@@ -4,10 +4,9 @@ import { memo } from "../core/page.js";
 import { remember, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth, byName, matcher } from "../model/catalog.js";
-import { emptyService, fleetOf, SUMMARY } from "../model/fleet.js";
+import { countsAsTroubled, fleetOf, SUMMARY } from "../model/fleet.js";
 import { inWords, total } from "../model/health.js";
-import { healthOfProblem, PROBLEMS, servicesBeyondChecks } from "../model/problems.js";
-import { isHome, SELF } from "../model/self.js";
+import { watchServices } from "../model/problems.js";
 import { count } from "../model/words.js";
 import { healthColumns } from "../parts/health-columns.js";
 import { choices, pageHead } from "../parts/page-head.js";
@@ -27,7 +26,7 @@ const ORDERS = {
 /** @type {Record<string, (service: ServiceHealth) => boolean>} */
 const FILTERS = {
   "": (service) => !service.sidecarOf,
-  trouble: (service) => !service.sidecarOf && service.isTroubled,
+  trouble: countsAsTroubled,
   proxies: (service) => Boolean(service.kind),
 };
 
@@ -35,9 +34,7 @@ const FILTERS = {
 export function servicesPage(page) {
   page.title = "Services";
   const source = page.watch(SUMMARY);
-  const listed = page.watch(PROBLEMS, { every: 5000 });
-  const agent = page.watch(SELF, { every: 600_000 });
-  const merge = memo(withProblems);
+  const services = watchServices(page, source);
   const { query } = page.route;
   const wanted = {
     search: query.get("search") ?? "",
@@ -75,10 +72,8 @@ export function servicesPage(page) {
   return () => [
     pageHead({ title: "Services" }),
     whenThere(source, () => {
-      const { all: registered, seesAll } = fleetOf(source);
-      // The problems are those of the serving agent's datacenter.
-      const isOwn = !agent.isLoading && isHome(agent.data) && !listed.error;
-      const all = merge(registered, isOwn ? listed.data?.Problems : undefined);
+      const { seesAll } = fleetOf(source);
+      const all = services();
       const shown = choose(sort(all, wanted.sort), wanted.search, wanted.health);
       const of = (/** @type {string} */ filter) => all.filter(FILTERS[filter]).length;
       return [
@@ -107,23 +102,6 @@ export function servicesPage(page) {
       ];
     }),
   ];
-}
-
-/**
- * Adds the services that are gone, and marks the others whose problem no failing check shows.
- * @param {ServiceHealth[]} services @param {import("../model/types.js").Problem[] | undefined} problems
- */
-function withProblems(services, problems) {
-  const troubled = servicesBeyondChecks(problems ?? []);
-  if (!troubled.size) return services;
-  const byName = new Map(services.map((service) => [service.name, service]));
-  for (const [name, problem] of troubled)
-    byName.set(name, {
-      ...(byName.get(name) ?? emptyService(name)),
-      health: healthOfProblem(problem),
-      isTroubled: true,
-    });
-  return [...byName.values()];
 }
 
 /** @param {ServiceHealth} service */
