@@ -179,7 +179,7 @@ class CatalogRules:
             elif is_down and has_no_result:
                 condition = replace(_service_condition("instance-unchecked", name, state), is_down=True)
             elif not is_down and all(map(self._expectations.checks.is_starting, _critical_checks(instance))):
-                condition = _service_condition("instance-starting", name, state)
+                condition = _service_condition("instance-starting", name, "has an instance that is still starting")
             else:
                 condition = _service_condition("instance-failing", name, state)
             yield replace(

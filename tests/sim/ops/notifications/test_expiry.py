@@ -79,7 +79,8 @@ def test_slow_start_next_to_a_healthy_instance_is_only_a_warning(end):
         await office.register(office.n1, "web", "critical", "new")
         await office.set(office.n1, "new", "fail")
         await asyncio.sleep(LIMIT_S - 20)
-        assert await severities(office) == ["warning"] and office.messages == []
+        assert await office.problems(office.n1) == [("warning", "Service web has an instance that is still starting.")]
+        assert office.messages == []
         if end == "deadline":
             await asyncio.sleep(25)
         elif end == "passed once":
