@@ -110,8 +110,8 @@ class EnrolledCluster:
         wait_for(lambda: not findings(), "nothing is found", every_s=0.5, detail=findings)
 
     def until_status_passes(self) -> None:
-        """Wait until `status` exits with 0, which it must do within two minutes after routine work."""
-        wait_for(lambda: self._server.run("pyconsul status"), "`status` exits with 0", timeout_s=120, every_s=2)
+        """Wait until `status` exits with 0 on a server."""
+        self._server.until_status_passes()
 
     def restart_servers(self, page: Recipe) -> None:
         """Restart the servers by following the rolling restart guide."""

@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.support import network
 from tests.support.processes import HTTP_PORT, OURS, ROOT, Reply, call
 from tests.support.programs import Missing, program
+from tests.support.waiting import wait_for
 
 COMMANDS = Path(__file__).with_name("commands")
 COMMANDS_TIMEOUT_S = 180
@@ -80,6 +81,10 @@ class Machine:
         if done.returncode:
             raise ValueError(f"{self.name}$ {script}\n{(done.stdout + done.stderr)[-1500:]}")
         return done.stdout
+
+    def until_status_passes(self, flags: str = "") -> None:
+        """Wait until `status` exits with 0, which it must do within two minutes after routine work."""
+        wait_for(lambda: self.run(f"pyconsul status {flags}"), "`status` exits with 0", timeout_s=120, every_s=2)
 
     def path(self, name: str) -> Path:
         """Return the path at which the test can access a machine's file. Relative names are in the shared directory."""

@@ -61,6 +61,7 @@ def test_lost_cluster_is_restored_from_s3(lan):
         wait_for(lambda: old.log().count("copied and verified") >= 4, "four copies", timeout_s=240, every_s=1)
         wait_for(lambda: len(stored_names(store)) == 3, "two copies are kept", every_s=1)
         assert "cannot update the copies" not in old.log() and "HUSH" not in old.log()
+        old.until_status_passes()
         old.power_off()
         before = stored_names(store)
         new = lan.add("s4", "10.0.0.4")

@@ -80,3 +80,5 @@ def test_documented_manual_setup_and_secret_rotation_leave_cluster_working(lan):
             page.run("$ROLE/gossip.hcl", machine, {"$ROLE": machine_role(machine)})
         new_machine = set_up(page, lan.add("c2", "10.0.0.12"))
         wait_for(lambda: is_written_through(new_machine), "a new machine joins with the folder's key and certificate")
+        give_tokens(page, first, new_machine)
+    first.until_status_passes("-token-file management.token")

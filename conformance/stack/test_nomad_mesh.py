@@ -57,6 +57,7 @@ def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
         assert page.run("curl", host) == "back"
     check_intentions(cluster, {"Name": "front"}, "back", lambda: fetch(host, 8081))
     assert "left out" not in host.log()
+    cluster.until_status_passes()
 
 
 def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
@@ -93,3 +94,4 @@ def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     (instance,) = api(shop, "GET /v1/health/connect/stock?peer=office")
     assert (instance["Service"]["Address"], instance["Service"]["Port"]) == (host.address, 8443)
     check_intentions(office, {"Name": "till", "Peer": "shop"}, "stock", lambda: fetch(till, 9191))
+    office.until_status_passes()

@@ -160,3 +160,4 @@ def test_backup_restores_cluster_on_new_server_and_client_rejoins(enrolled):
     enrolled.until_well()
     assert alive_members(enrolled) == {"s4", "c1"}
     assert client.call("PUT /v1/kv/web/color", b"green", token=token).status == 200
+    enrolled.until_status_passes()

@@ -20,6 +20,7 @@ def test_nomad_job_survives_rotation_and_failover(lan, version, short):
         walk.start()
         walk.job()
         walk.rotation(short=short)
+        cluster.until_status_passes()
         if not short:
             walk.agents_rotation()
         walk.quiet("no agent has logged a warning or an error so far")
@@ -29,6 +30,7 @@ def test_nomad_job_survives_rotation_and_failover(lan, version, short):
         walk.stop_job()
         if not short:
             walk.traefik()
+        cluster.until_status_passes()
         walk.stop()
 
 
