@@ -12,7 +12,8 @@ x-server: &server
   <<: *agent
   environment:
     # A stopped server stays a voter, so that any two volumes bring the cluster back.
-    CONSUL_LOCAL_CONFIG: '{"leave_on_terminate": false, "skip_leave_on_interrupt": true}'
+    # Without min_quorum, the other two would remove it within seconds.
+    CONSUL_LOCAL_CONFIG: '{"leave_on_terminate": false, "skip_leave_on_interrupt": true, "autopilot": {"min_quorum": 3}}'
   command: [-server, -bootstrap-expect, "3", -retry-join, server1, -retry-join, server2, -retry-join, server3]
 services:
   server1:

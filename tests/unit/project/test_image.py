@@ -113,4 +113,4 @@ def test_compose_agents_have_named_volumes_and_servers_do_not_leave(file):
         assert mount.removesuffix(":/data") in compose["volumes"]
     for name in ("server1", "server2", "server3"):
         config = json.loads(compose["services"][name]["environment"]["CONSUL_LOCAL_CONFIG"])
-        assert config == {"leave_on_terminate": False, "skip_leave_on_interrupt": True}
+        assert config == {"leave_on_terminate": False, "skip_leave_on_interrupt": True, "autopilot": {"min_quorum": 3}}
