@@ -187,7 +187,9 @@ class Pipeline:
         for name, text in request.query.pairs:
             if name not in allowed and (name not in DATACENTER_PARAMETERS or text != self._datacenter):
                 return False
-        return "cache-control" not in request.headers and not has_password(request.headers)
+        if "cache-control" in request.headers or "x-consul-namespace" in request.headers:
+            return False
+        return not has_password(request.headers)
 
     def blocks_any_under(self, prefix: str) -> bool:
         """Return whether `block_endpoints` blocks any path with this prefix."""

@@ -41,8 +41,8 @@ ANSWER_BYTES_MAX = 256 * 1024
 
 _REQUEST_LINE = re.compile(rb"(GET|PUT|POST) (/[A-Za-z0-9/_.~%?&=,:@+*!$'()-]*) HTTP/1\.1\r\n")
 _HEAD_END = b"\r\n\r\n"
-_UNCACHEABLE_HEADERS = ("cookie", "transfer-encoding", "expect", "upgrade")
-"""Headers that may contain passwords, or that change how the rest of the request is read."""
+_UNCACHEABLE_HEADERS = ("cookie", "transfer-encoding", "expect", "upgrade", "x-consul-namespace")
+"""Headers that may contain passwords, change how the rest of the request is read, or make the pipeline refuse it."""
 
 
 class RequestCache:
