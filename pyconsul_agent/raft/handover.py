@@ -95,11 +95,20 @@ def _recent_stalls(s: State, now: float) -> int:
 
 
 def _slow_writes_s(s: State, now: float) -> float:
-    """Return the total time of the consecutive slow writes up to now."""
+    """Return the total time of the consecutive slow writes up to now.
+
+    The followers may have been writing an entry for a while when we begin to time it. That time counts, or an equally
+    slow disk that finishes a moment later would look fast.
+    """
     health = s.leader_health
+    if s.released != health.newest_index:
+        health.newest_index = s.released
+        health.newest_since = now
     if not health.timed_index:
         if s.released > s.log.stable:
-            health.timed_index, health.timed_since, health.quorum_took_s = s.released, now, None
+            health.timed_index = s.released
+            health.timed_since = health.newest_since if s.commit_index < s.released else now
+            health.quorum_took_s = None
         return 0.0
     took_s = now - health.timed_since
     is_durable = s.log.stable >= health.timed_index

@@ -164,6 +164,9 @@ class Peer(MutableRecord):
 class LeaderHealth(MutableRecord):
     """The health of this leader's commits, disk and port, as tracked by `handover` during one term of leadership."""
 
+    newest_index: int = 0
+    newest_since: float = 0.0
+    """When the newest entry was released to the followers."""
     timed_index: int = 0
     """The entry whose write is being timed, or 0."""
     timed_since: float = 0.0
