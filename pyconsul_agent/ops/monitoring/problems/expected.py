@@ -196,7 +196,11 @@ class ExpectationTracker:
 
     def is_looping(self, service: MissingService) -> bool:
         """Return whether a missing service still keeps appearing and disappearing."""
-        return service.cause == CRASH_LOOP and not self._is_older_than(service, LOOP_END_S)
+        if service.cause != CRASH_LOOP:
+            return False
+        # Without a failed check, only the length of the current run can show that the loop has ended.
+        is_on_trial = not service.output and self._has_instance_in_use(service.name)
+        return is_on_trial or not self._is_older_than(service, LOOP_END_S)
 
     def is_member(self, node: str) -> bool:
         """Return whether gossip knows a node, in any status."""
