@@ -54,8 +54,8 @@ def divergent_disks():
         never = [former.do(lambda node: node.apply(7, b"never")) for _ in range(20)]
         assert all(isinstance(outcome, RaftError) for outcome in await asyncio.gather(*never, return_exceptions=True))
         former.kill()
-        world.network.heal()
         await write(b"second")
+        world.network.heal()  # any earlier, and the entries that are still in flight could be committed
         leader = await cluster.leader()
         lagging, compacted, _ = (member for member in cluster.alive() if member is not leader)
         lagging.kill()
