@@ -38,7 +38,6 @@ def test_idle_enrolled_cluster_with_a_receiver_rarely_wakes_up():
         *servers, client = await site.whole(notifications=[{"url": "http://10.0.0.200/"}])
         await asyncio.sleep(SETTLE_S)
         rates = await wakeups_per_second()
-        print(rates)
         # The leader also sends eight rounds of heartbeats. Each simulated disk access counts as up to two timers.
         for server in servers:
             assert rates[server.name] <= (18 if server is site.cluster.leader else 8)

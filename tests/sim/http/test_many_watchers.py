@@ -10,7 +10,7 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.interfaces.http.server import compression, message
+from pyconsul_agent.interfaces.http.server import compression, shared_json
 from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.sim.http_client import read_response
@@ -99,9 +99,9 @@ def test_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     run_example(scenario, acl=ACL)
 
 
-@pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1100])
+@pytest.mark.parametrize("rows_max", [shared_json.ROWS_MAX, 1100])
 def test_chunked_tree_is_rendered_and_compressed_once(work, monkeypatch, rows_max):
-    monkeypatch.setattr(message, "ROWS_MAX", rows_max)
+    monkeypatch.setattr(shared_json, "ROWS_MAX", rows_max)
 
     async def scenario(run):
         values = [await put(run, f"tree/{number}", 300_000) for number in range(4)]
@@ -134,10 +134,10 @@ def test_service_health_is_rendered_and_compressed_once(work):
     run_example(scenario, servers=1)
 
 
-@pytest.mark.parametrize("rows_max", [message.ROWS_MAX, 1])
+@pytest.mark.parametrize("rows_max", [shared_json.ROWS_MAX, 1])
 @pytest.mark.parametrize("node", ["server1", "client1"])
 def test_shared_change_is_filtered_per_token(node, monkeypatch, rows_max):
-    monkeypatch.setattr(message, "ROWS_MAX", rows_max)
+    monkeypatch.setattr(shared_json, "ROWS_MAX", rows_max)
 
     async def scenario(run):
         halves = ["a", "b"] * 2

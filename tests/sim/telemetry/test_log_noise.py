@@ -59,7 +59,7 @@ def test_sync_denied_by_deleted_service_token_warns_only_after_delay():
     simulate(scenario)
 
 
-def test_client_with_sidecar_starts_without_warning():
+def test_client_with_sidecar_warns_only_of_absent_proxy():
     async def scenario(site):
         server = await site.server(connect={"enabled": True})
         site.log.clear()
@@ -67,7 +67,8 @@ def test_client_with_sidecar_starts_without_warning():
         await site.client(server, **services)
         await asyncio.sleep(60)
         assert "web-sidecar-proxy" in await server.ok("GET /v1/catalog/services")
-        assert [line for line in site.log if "[WARN]" in line or "[ERROR]" in line] == []
+        (line,) = (line for line in site.log if "[WARN]" in line or "[ERROR]" in line)
+        assert "Check is now critical: check=service:web-sidecar-proxy:1" in line
 
     simulate(scenario)
 

@@ -33,7 +33,7 @@ EVERYWHERE = {
     "rpc.queries_blocking", "runtime.alloc_bytes", "runtime.event_loop_lag_ms", "runtime.free_count",
     "runtime.heap_objects", "runtime.malloc_count", "runtime.num_goroutines", "runtime.sys_bytes",
     "runtime.total_gc_pause_ns", "runtime.total_gc_runs", "runtime.watchers", "session_ttl.active",
-    "history.bytes", "history.failing", "history.reach", "history.value_bytes",
+    "history.bytes", "history.failing", "history.reach", "history.value_bytes", "quota.limit_bytes", "quota.state_bytes",
     "state.config_entries", "state.kv_entries", "state.nodes", "state.service_instances", "state.services", "version",
     "autopilot.failure_tolerance", "autopilot.healthy", "memberlist.health.score", "raft.leader.dispatchNumLogs",
     "server.isLeader",

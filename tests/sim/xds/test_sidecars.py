@@ -97,6 +97,7 @@ def test_logged_out_proxy_token_is_logged_once():
         api = await site.server(**ON)
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 1}]))
         token = (await api.ok("PUT /v1/acl/token", {"ServiceIdentities": [{"ServiceName": "web"}]}))["SecretID"]
+        await asyncio.sleep(10)  # no proxy listens, so its check fails and logs that
         site.log.clear()
         async with open_subscription(site, api, token=token):
             await api.revoke(token)

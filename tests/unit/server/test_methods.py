@@ -4,6 +4,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.methods import build_endpoints
@@ -15,6 +16,7 @@ from pyconsul_agent.structs.methods import METHODS, Where
 def offered_methods(connect_enabled=True):
     """What is offered by a server whose parts do nothing."""
     core = MagicMock(store=Store())
+    core.env.memory = AgentMemory()
     core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
     all_endpoints = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     all_endpoints += (

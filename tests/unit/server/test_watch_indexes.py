@@ -10,6 +10,8 @@ from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.agent.health_view import HealthView
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.fsm.machine import StateMachine
@@ -190,7 +192,7 @@ class Probe:
     watch = None
 
     def __init__(self, store):
-        self.cache = CheckedCache(store)
+        self.cache = CheckedCache(store, CacheBudget())
 
     async def run(self, options, query, found=None):
         self.watch = WatchSet()
@@ -206,6 +208,7 @@ class Server:
         self.machine = StateMachine(self.store, lambda: 0.0)
         core = MagicMock(store=self.store)
         core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
+        core.env.memory = AgentMemory()
         core.env.clock.wall_ns = lambda: 0
         monkeypatch.setattr(methods, "BlockingQueries", lambda *parts, **options: self.probe)
         duty = AsyncMock()
