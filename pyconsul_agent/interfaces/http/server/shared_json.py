@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary, finalize
 
@@ -124,7 +125,7 @@ class SharedJSON:
             self._rendered_by_query.put(key, cached_results, result_bytes * len(cached_results))
         if isinstance(rendering, bytes):
             return rendering
-        return self._stream(rendering, gojson.encode_chunks(rows, pretty=pretty, each=render_row))
+        return self._stream(rendering, partial(gojson.encode_chunks, rows, pretty=pretty, each=render_row))
 
     def render_tree(
         self,
@@ -146,13 +147,13 @@ class SharedJSON:
             )
         if large_response.rows != rows:
             return None
-        return self._stream(large_response, gojson.encode_chunks(rows, pretty=pretty, each=render_row))
+        return self._stream(large_response, partial(gojson.encode_chunks, rows, pretty=pretty, each=render_row))
 
     def clear(self) -> None:
         """Empty the cache."""
         self._rendered_by_query.clear()
 
-    async def _stream(self, pieces: _SharedPieces, own_pieces: Iterator[bytes]) -> AsyncIterator[bytes]:
+    async def _stream(self, pieces: _SharedPieces, own_pieces: Callable[[], Iterator[bytes]]) -> AsyncIterator[bytes]:
         """Yield the shared pieces. If they outgrow the budget, continue at the same byte of `own_pieces`."""
         bytes_to_skip = 0
         for number in itertools.count():
@@ -164,7 +165,7 @@ class SharedJSON:
             bytes_to_skip += len(chunk)
             yield chunk
         del pieces
-        for chunk in own_pieces:
+        for chunk in own_pieces():
             if len(chunk) > bytes_to_skip:
                 yield chunk[bytes_to_skip:]
             bytes_to_skip = max(bytes_to_skip - len(chunk), 0)
