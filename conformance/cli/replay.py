@@ -15,6 +15,7 @@ from typing import IO, Any
 from conformance.cli.acl_setup import ACL
 from conformance.cli.compare import KILLED_EXIT_CODE, Result, find_problems
 from conformance.cli.setups import TOKEN, Cluster, NoAgents, Setup, environment
+from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "cli"
 NO_RUNS = {"flags.json"}
@@ -132,6 +133,8 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
     words = [word.replace("{{TOKEN}}", TOKEN) for word in run["argv"][1:]]
     if words[:1] == ["exec"] and "finished with" in run["stdout"]:
         words = [EXEC_WAIT.get(word, word) for word in words]
+    if run["name"] == "agent-join-unreachable":  # any other presented version retries the join
+        variables = {**variables, PRESENT_VERSION_VARIABLE: CONSUL_VERSION}
     # Use files instead of pipes, so that processes left behind by the command cannot block us.
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         stdin.write(run.get("stdin", "").encode())
