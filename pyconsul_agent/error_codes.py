@@ -37,11 +37,14 @@ class ErrorCode(enum.StrEnum):
     BOOTSTRAP_OVER = enum.auto()
     CONNECT_DISABLED = enum.auto()
     DELETED_OBJECT_MISSING = enum.auto()
+    DIRECT_DENIAL = enum.auto()
+    """A PERMISSION_DENIED that is not wrapped in another error."""
     INVALID_SESSION = enum.auto()
     KEY_MISSING = enum.auto()
     LEADER_BUSY = enum.auto()
     LEADERSHIP_LOST = enum.auto()
     LEGACY_ID_REFUSED = enum.auto()
+    MALFORMED_UUID = enum.auto()
     NO_LEADER = enum.auto()
     NO_PATH_TO_DATACENTER = enum.auto()
     NOT_REGISTERED = enum.auto()
@@ -55,10 +58,14 @@ class ErrorCode(enum.StrEnum):
     SIGNING_RATE_LIMITED = enum.auto()
     TOO_MANY_CONNECTIONS = enum.auto()
     STALE_INDEX = enum.auto()
+    TXN_KEY_MISSING = enum.auto()
     UNKNOWN_ACCESS_LEVEL = enum.auto()
     UNKNOWN_ENTRY_KIND = enum.auto()
+    UNKNOWN_INTENTION = enum.auto()
+    UNKNOWN_INTENTION_NOT_FORWARDED = enum.auto()
     UNKNOWN_METHOD = enum.auto()
     UNKNOWN_QUERY = enum.auto()
+    UNKNOWN_RAFT_COMMAND = enum.auto()
     UNKNOWN_RPC_SERVICE = enum.auto()
     UNKNOWN_TOKEN = enum.auto()
 
@@ -73,7 +80,9 @@ class ErrorCode(enum.StrEnum):
 
     # connections
     CALL_NOT_SENT = enum.auto()
+    CERTIFICATE_NOT_CURRENT = enum.auto()
     CONNECTION_CLOSED = enum.auto()
+    DIAL_FAILED = enum.auto()
     IO_TIMEOUT = enum.auto()
     OWN_CONNECTION_CLOSED = enum.auto()
     STREAM_CLOSED = enum.auto()
@@ -84,6 +93,12 @@ class ErrorCode(enum.StrEnum):
 
     # httptools
     INVALID_HEADER_NAME = enum.auto()
+
+    # parsers of documents
+    UNEXPECTED_END = enum.auto()
+
+    # iptables
+    NOT_PRIVILEGED = enum.auto()
 
 
 _PATTERN_SOURCES = {
@@ -99,11 +114,13 @@ _PATTERN_SOURCES = {
     ErrorCode.BOOTSTRAP_OVER: "ACL bootstrap no longer allowed",
     ErrorCode.CONNECT_DISABLED: "Connect must be enabled",
     ErrorCode.DELETED_OBJECT_MISSING: r" does not exist: ACL not found\Z",
+    ErrorCode.DIRECT_DENIAL: r"\APermission denied",
     ErrorCode.INVALID_SESSION: "invalid session",
     ErrorCode.KEY_MISSING: "doesn't exist",
     ErrorCode.LEADER_BUSY: "rate limit exceeded for operation that can only be performed by the leader",
     ErrorCode.LEADERSHIP_LOST: "leadership lost while committing log",
     ErrorCode.LEGACY_ID_REFUSED: r"\.LegacyID: cannot set this field",
+    ErrorCode.MALFORMED_UUID: "UUID",
     ErrorCode.NO_LEADER: "No cluster leader",
     ErrorCode.NO_PATH_TO_DATACENTER: "No path to datacenter",
     ErrorCode.NOT_REGISTERED: "Missing service registration|Unknown service|Unknown check",
@@ -117,10 +134,14 @@ _PATTERN_SOURCES = {
     ErrorCode.SIGNING_RATE_LIMITED: "Rate limit reached, try again later",
     ErrorCode.TOO_MANY_CONNECTIONS: "concurrent connections",
     ErrorCode.STALE_INDEX: r"index is stale\Z",
+    ErrorCode.TXN_KEY_MISSING: r"doesn't exist\Z",
     ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
     ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
+    ErrorCode.UNKNOWN_INTENTION: "Intention not found",
+    ErrorCode.UNKNOWN_INTENTION_NOT_FORWARDED: r"\AIntention not found\Z",
     ErrorCode.UNKNOWN_METHOD: "rpc: can't find",
     ErrorCode.UNKNOWN_QUERY: "Query not found",
+    ErrorCode.UNKNOWN_RAFT_COMMAND: "unexpected command",
     ErrorCode.UNKNOWN_RPC_SERVICE: "can't find service",
     ErrorCode.UNKNOWN_TOKEN: "ACL not found",
     ErrorCode.DATACENTER_UNREACHABLE: "No path to datacenter|Remote DC has no server currently reachable",
@@ -145,7 +166,9 @@ _PATTERN_SOURCES = {
         "|^ServiceID .* does not exist|not found in the Raft configuration"
     ),
     ErrorCode.CALL_NOT_SENT: r"\Arpc error getting client: ",
+    ErrorCode.CERTIFICATE_NOT_CURRENT: "expired or is not yet valid",
     ErrorCode.CONNECTION_CLOSED: "connection reset by peer|broken pipe|EOF",
+    ErrorCode.DIAL_FAILED: r"\Adial ",
     ErrorCode.IO_TIMEOUT: r"i/o timeout\Z",
     ErrorCode.OWN_CONNECTION_CLOSED: r"\Arpc error making call: EOF\Z",
     ErrorCode.STREAM_CLOSED: r"(\A|: )EOF\Z|stream closed|session shutdown",
@@ -154,6 +177,8 @@ _PATTERN_SOURCES = {
     ErrorCode.TLS_NOT_SPOKEN: "WRONG_VERSION_NUMBER|record layer failure",
     ErrorCode.TLS_UNVERIFIED: "tls: failed to verify certificate: ",
     ErrorCode.INVALID_HEADER_NAME: "header token",
+    ErrorCode.UNEXPECTED_END: "unexpected end",
+    ErrorCode.NOT_PRIVILEGED: "Permission denied|not permitted",
 }
 _PATTERN_BY_CODE = {code: pattern(source) for code, source in _PATTERN_SOURCES.items()}
 

@@ -22,6 +22,7 @@ from typing import Any
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import missing_permission
 from pyconsul_agent.acl.rules import NAMED_RESOURCES, READ
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import Record, replace
 
@@ -150,7 +151,7 @@ def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
         return True
     if access.hides_denial:
         return False
-    if not access.refusal.startswith(DENIED_MESSAGE):  # compat: other denial messages do not result in a 403
+    if not find_code(access.refusal, ErrorCode.DIRECT_DENIAL):  # compat: other denial messages do not result in a 403
         raise RPCError(access.refusal)
     permission, name = missing_permission(access.allows, authorizer, request)
     raise PermissionDenied(access.refusal, lacks=permission, on=name)

@@ -25,6 +25,7 @@ from pyconsul_agent.api.calls import (
 from pyconsul_agent.api.durations import Duration, duration_text
 from pyconsul_agent.api.errors import error_for_response
 from pyconsul_agent.api.rows import first_item_parser, json_key, list_parser, parser_for
+from pyconsul_agent.error_codes import ErrorCode, find_code
 
 KV_PATH = "/v1/kv/"
 EXPIRY_PATH = "/v1/kv-expiry/"
@@ -133,7 +134,7 @@ def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:
 
 def _parse_key_result(response: Any) -> Entry | None:
     """Parse the result of a transaction that reads one key. Returns None if it failed because the key is missing."""
-    _is_expected_failure(response, "doesn't exist")
+    _is_expected_failure(response, ErrorCode.TXN_KEY_MISSING)
     return first_item_parser(Entry)([result["KV"] for result in response["Results"] or ()])
 
 
@@ -151,14 +152,21 @@ def replace_any_key(key: str, cas: int, value: bytes | None, flags: int, options
         return delete_key(key, cas, options) if value is None else write_key(key, value, flags, options, cas=cas)
     change = {"Verb": "delete-cas"} if value is None else {"Verb": "cas", "Value": b64encode(value).decode()}
     steps = [{"KV": {**change, "Key": key, "Index": cas, "Flags": flags}}]
-    call = write_call("PUT", TXN, lambda response: not _is_expected_failure(response, "index is stale"), options, steps)
+    call = write_call("PUT", TXN, _parse_cas_result, options, steps)
     return replace(call, accepted=(HTTPStatus.CONFLICT,))
 
 
-def _is_expected_failure(response: Any, expected_error: str) -> bool:
-    """Return whether a transaction failed for the `expected_error` reason. Raises APIError for any other failure."""
+def _parse_cas_result(response: Any) -> bool:
+    """Return whether a transaction with one check-and-set operation was applied."""
+    return not _is_expected_failure(response, ErrorCode.STALE_INDEX)
+
+
+def _is_expected_failure(response: Any, expected_code: ErrorCode) -> bool:
+    """Return whether a transaction failed with `expected_code`. Raises APIError for any other failure."""
     reason = "".join(error["What"] for error in response["Errors"] or ())
-    if reason and not reason.endswith(expected_error):
-        status = HTTPStatus.FORBIDDEN if "Permission denied" in reason else HTTPStatus.CONFLICT
-        raise error_for_response("PUT", TXN, status, reason.encode())
-    return bool(reason)
+    if not reason:
+        return False
+    if find_code(reason, expected_code):
+        return True
+    status = HTTPStatus.FORBIDDEN if find_code(reason, ErrorCode.PERMISSION_DENIED) else HTTPStatus.CONFLICT
+    raise error_for_response("PUT", TXN, status, reason.encode())

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.error_codes import ErrorCode, find_code
 
 INBOUND, INBOUND_REDIRECT = "CONSUL_PROXY_INBOUND", "CONSUL_PROXY_IN_REDIRECT"
 OUTBOUND, OUTBOUND_REDIRECT = "CONSUL_PROXY_OUTPUT", "CONSUL_PROXY_REDIRECT"
@@ -136,6 +137,6 @@ class Firewall:
         if result.returncode == 0:
             return result.stdout
         reason = " ".join(result.stderr.split())
-        if "Permission denied" in reason or "not permitted" in reason:
+        if find_code(reason, ErrorCode.NOT_PRIVILEGED):
             raise Failure(f"No rule was changed: this command needs root, or the capability CAP_NET_ADMIN ({reason})")
         raise Failure(f"No rule was changed: {program} failed: {reason}")

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.raft import identity, messages, replication
 from pyconsul_agent.raft.quorum import find_server, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
 from pyconsul_agent.raft.state import PreVote, State
-from pyconsul_agent.raft.types import LEAVING_ERROR, UNEXPECTED_COMMAND, Role, VoteRejection
+from pyconsul_agent.raft.types import LEAVING_ERROR, Role, VoteRejection
 from pyconsul_agent.structs.raft import (
     LogState,
     RaftResponse,
@@ -217,12 +218,19 @@ def handle_pre_vote_reply(
             if reply.term > proposed_term:
                 _adopt_term(s, reply.term, now)
             return
-    elif not (isinstance(reply, RequestVoteResponse) or (isinstance(reply, str) and UNEXPECTED_COMMAND in reply)):
+    elif not _lacks_pre_vote(reply):
         return
     pre_vote.granted.add(voter)
     if _is_quorum(s, pre_vote.granted, pre_vote.weak_votes) and can_campaign(s):
         s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
         _become_candidate(s)
+
+
+def _lacks_pre_vote(reply: RaftResponse | str | None) -> bool:
+    """Return whether the reply to a pre-vote request shows that the voter does not support pre-votes."""
+    if isinstance(reply, str):
+        return find_code(reply, ErrorCode.UNKNOWN_RAFT_COMMAND) is not None
+    return isinstance(reply, RequestVoteResponse)
 
 
 def _adopt_term(s: State, term: int, now: float) -> None:

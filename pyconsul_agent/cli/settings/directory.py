@@ -11,6 +11,7 @@ from pathlib import Path
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.settings.paths import is_backup, is_tool_file, parents
 from pyconsul_agent.cli.settings.scope import MANIFEST, Scope, parse_manifest
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.documents import decode_text
 
@@ -53,7 +54,7 @@ class File:
             lines = self.text().rstrip("\n").lower().replace("_", "").split("\n")
         except DecodeError:
             return 1
-        if "unexpected end" in reason:
+        if find_code(reason, ErrorCode.UNEXPECTED_END):
             return len(lines)
         quoted_words = re.findall(r"""["']([^"']+)["']""", reason)
         fields = [part.partition("[")[0] for word in quoted_words for part in reversed(word.split("."))]

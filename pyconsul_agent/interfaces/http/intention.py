@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError, PermissionDenied
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, require_server_support
@@ -132,11 +133,11 @@ class Intentions(ServerHandlers):
         try:
             return await read(self._caller, INTENTION_GET, rpc_request, error_headers=False)
         except ConsulError as error:
-            text = str(error)
-            if text == NOT_FOUND or (NOT_FOUND in text and not exact_error_match):
-                raise HTTPError(404, text) from error
-            if "UUID" in text:
-                raise bad_request(text) from error
+            not_found = ErrorCode.UNKNOWN_INTENTION_NOT_FORWARDED if exact_error_match else ErrorCode.UNKNOWN_INTENTION
+            if has_code(error, not_found):
+                raise HTTPError(404, str(error)) from error
+            if has_code(error, ErrorCode.MALFORMED_UUID):
+                raise bad_request(str(error)) from error
             raise
 
     def _single_response(self, request: Request, reply: IndexedIntentions) -> Response:

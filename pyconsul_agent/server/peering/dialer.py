@@ -14,6 +14,7 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
 from pyconsul_agent.server.peering.status import sanitize_peer_text
@@ -110,6 +111,8 @@ def _context(peering: Peering) -> ssl.SSLContext:
 def _error_cause(error: Exception) -> str:
     """Return an error's message without the address prefix that the network layer adds."""
     text = tls_reason(error) if isinstance(error, OSError) else str(error)
-    if "expired or is not yet valid" in text:
+    if find_code(text, ErrorCode.CERTIFICATE_NOT_CURRENT):
         return f"{text}: compare the clocks of both clusters"
-    return text.partition(": ")[2] or text if isinstance(error, NetError) and text.startswith("dial ") else text
+    if isinstance(error, NetError) and find_code(text, ErrorCode.DIAL_FAILED):
+        return text.partition(": ")[2] or text
+    return text

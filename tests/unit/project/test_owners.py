@@ -9,6 +9,7 @@ import pytest
 PACKAGE = Path(__file__).resolve().parents[3] / "pyconsul_agent"
 ERROR_NAMES = {"error", "exc", "cause", "failure", "refusal", "outcome"}
 TEXT_SEARCHES = {"startswith", "endswith", "find", "index", "count"}
+MESSAGE_NAMES = {"reason", "message", "detail", "problem", "refusal"}
 PATTERN_SEARCHES = {"search", "match", "fullmatch", "findall"}
 CAPABILITY_TAGS = {"RELEASE_TAG", "CAPABILITIES_TAG", "PROOF_TAG"}
 
@@ -25,6 +26,13 @@ def is_error_text(node):
     return name.lstrip("_") in ERROR_NAMES or name.endswith("_error")
 
 
+def is_phrase_in_message(phrase, message):
+    """Return whether `phrase in message` searches a variable that holds a message for a literal or a constant."""
+    is_phrase = isinstance(phrase, ast.Constant) and isinstance(phrase.value, str) and " " in phrase.value
+    name = getattr(message, "id", None) or getattr(message, "attr", "")
+    return (is_phrase or getattr(phrase, "id", "").isupper()) and name in MESSAGE_NAMES
+
+
 def is_fixed_text(node):
     return isinstance(node, ast.Constant | ast.JoinedStr | ast.Call) or getattr(node, "id", "").isupper()
 
@@ -34,7 +42,7 @@ def matches_error_text(node):
     if isinstance(node, ast.Compare):
         left, operator, right = node.left, node.ops[0], node.comparators[0]
         if isinstance(operator, ast.In | ast.NotIn):
-            return is_error_text(right) or is_error_text(left)
+            return is_error_text(right) or is_error_text(left) or is_phrase_in_message(left, right)
         return any(
             is_error_text(a) and is_fixed_text(b) and not is_error_text(b) for a, b in ((left, right), (right, left))
         )
@@ -112,6 +120,8 @@ def test_only_metadata_tables_access_system_metadata():
         (matches_error_text, 'str(error).endswith("timeout")', True),
         (matches_error_text, "re.search(PATTERN, str(error))", True),
         (matches_error_text, "str(error) != logged", False),
+        (matches_error_text, '"Permission denied" in reason', True),
+        (matches_error_text, "UNKNOWN_CA in failure.message", True),
         (reads_capability_tag, "PROOF_TAG not in member.tags", True),
         (reads_capability_tag, 'tags.get("pyconsul", "")', True),
         (reads_capability_tag, "tags[CAPABILITIES_TAG] = announced", False),
