@@ -90,12 +90,12 @@ class ServerObserver:
             dead_tasks=tuple(sorted(self._watchdog.dead_tasks)),
             unreadable_rows=self.unreadable_rows,
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
-            connect_ca_error=self._ca_error() if is_leader else "",
+            connect_ca_error=(self._ca_error() or "") if is_leader else "",
             lifetimes=self._certificate_lifetimes,
             unattended=self._unattended_nodes,
             peerings=peerings,
             unknown_peers=self._find_unknown_peers({peering.name.lower() for peering in peerings}) if is_leader else {},
-            peering_port_problem=self._peering.port_problem(),
+            peering_port_problem=self._peering.port_problem() or "",
         )
 
     def _has_changed(self, scan: str, *inputs: object) -> bool:
