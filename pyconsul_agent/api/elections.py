@@ -88,7 +88,7 @@ class _ElectionBase:
         self._job = Job(f"election {self.key}", self._caller, self._campaign)
 
     async def _campaign(self, caller: Caller) -> None:
-        last_refusal = ""
+        last_refusal = None
         while not self._is_stopping:
             hold = self._hold = self._new_hold(caller, self._hold)
             try:
@@ -102,7 +102,7 @@ class _ElectionBase:
             except ConsulError as error:
                 LOG.warning("the campaign for %s has ended: %s", self.key, error)
                 return
-            last_refusal = ""
+            last_refusal = None
             with self._transition_lock:
                 if self._is_stopping:
                     return

@@ -103,7 +103,7 @@ class _LockBase:
         if not self._pid:
             raise RuntimeError(f"the lock {self.key} has not been acquired")
 
-    def _raise_if_lost(self, loss_reason: str) -> None:
+    def _raise_if_lost(self, loss_reason: str | None) -> None:
         if loss_reason:
             raise LockLost(f"the lock {self.key} was lost: {loss_reason}") from None
 
@@ -158,7 +158,8 @@ class Lock(_LockBase):
             loss_reason = await self._release_once()
         finally:
             AT_SIGTERM.leave(self)
-        self._raise_if_lost(loss_reason if is_stopped or kind in (None, GeneratorExit) else "")
+        if is_stopped or kind in (None, GeneratorExit):
+            self._raise_if_lost(loss_reason)
 
     async def _monitor_loss(self, renewal_task: asyncio.Task[None]) -> None:
         while not self._hold.lost:
@@ -170,11 +171,12 @@ class Lock(_LockBase):
         while self._block is not None:
             await sleep(self._block.stop())
 
-    async def _release_once(self) -> str:
-        """Release the lock if it has not been released yet. Returns the reason it was lost, or "" if it was not."""
-        tasks, self._tasks, loss_reason = self._tasks, (), self._hold.lost
+    async def _release_once(self) -> str | None:
+        """Release the lock if it has not been released yet. Returns the reason it was lost, or None if it was not."""
+        tasks, self._tasks = self._tasks, ()
         if not tasks:
-            return ""
+            return None
+        loss_reason = self._hold.lost
         for task in tasks:
             task.cancel()
 
@@ -188,7 +190,7 @@ class Lock(_LockBase):
             await shielded(self._caller, release())
         finally:
             self._in_use.release()
-        return loss_reason
+        return loss_reason or None
 
 
 class BlockingLock(_LockBase):
@@ -245,7 +247,8 @@ class BlockingLock(_LockBase):
                 loss_reason = self._release_once()
             finally:
                 AT_SIGTERM.leave(self)
-        self._raise_if_lost(loss_reason if is_stopped or kind in (None, GeneratorExit) else "")
+        if is_stopped or kind in (None, GeneratorExit):
+            self._raise_if_lost(loss_reason)
 
     def _start_holding(self, block: ThreadBlock | None) -> None:
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
@@ -263,20 +266,22 @@ class BlockingLock(_LockBase):
         return self._block is not None and self._pid == os.getpid() and self._block.leave(kind)
 
     @uninterrupted
-    def _release_once(self) -> str:
+    def _release_once(self) -> str | None:
         """Release the lock, unless it is already released or this is a forked child.
 
-        Returns the reason the lock was lost, or "" if it was not.
+        Returns the reason the lock was lost, or None if it was not.
         """
         if self._pid != os.getpid():
-            return ""
+            return None
         self._leave_block(None)
         with self._release_lock:
             if not self._pid:
-                return ""
-            threads, loss_reason = self._threads, self._hold.lost
+                return None
+            threads = self._threads
+            loss_reason = self._hold.lost
             self._pid, self._threads, self._block = 0, [], None
-        hold, session = self._hold, self._hold.session
+        hold = self._hold
+        session = hold.session
 
         def give_back(limit_s: float) -> None:
             for thread in threads:
@@ -291,7 +296,7 @@ class BlockingLock(_LockBase):
             self._in_use.release()
             for thread in threads:
                 thread.stop(THREAD_JOIN_TIMEOUT_S)  # the release has woken up the blocking query
-        return loss_reason
+        return loss_reason or None
 
 
 class _LockLossMonitor:

@@ -94,7 +94,7 @@ class Agent:
         self._tls = AgentTLS(self._load_tls_contexts(options), domain=options.domain)
         self.finished = asyncio.Event()
         self.exit_code = 0
-        self.failure = ""
+        self.failure: str | None = None
         """A one-line reason if the agent stopped because of a failure."""
         self._unreported_error = ""
         self._notifications: Notifications | None = None
@@ -158,8 +158,8 @@ class Agent:
             notification_settings=lambda: notifications_digest(self.options),
             proxy_faults=self._proxies.faults,
             join_error=lambda: self._joins.lan.error,
-            reload_error=lambda: self._reloader.error,
-            config_error=lambda: self._config_check.error if self._config_check else "",
+            reload_error=lambda: self._reloader.error or "",
+            config_error=self._config_error,
             enrollment=self._enrollment,
             connectivity_changed=self._connectivity_changed,
         )
@@ -503,6 +503,12 @@ class Agent:
         self._watches.replace_watches(watches)
         self._configure_notifications()
 
+    def _config_error(self) -> str:
+        """Return why the configuration files are invalid, in the form of `Observations.config_error`."""
+        if self._config_check is None:
+            return ""
+        return self._config_check.error or ""
+
     def _failing_recursors(self) -> dict[str, str]:
         return self._dns.failing_recursors()
 
@@ -582,6 +588,6 @@ class Agent:
             return
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
-        self._unreported_error = "" if isinstance(error, Removed) else self.failure
+        self._unreported_error = "" if isinstance(error, Removed) else str(error)
         self.exit_code = EXIT_REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

@@ -30,8 +30,8 @@ class ConfigCheck:
         self._env = env
         self._reread = reread
         self._load_tls = load_tls
-        self.error = ""
-        """The reason why the files currently on disk are invalid, or "" if they are valid."""
+        self.error: str | None = None
+        """The reason why the files currently on disk are invalid, or None if they are valid."""
 
     async def run(self) -> None:
         """Check the files periodically until cancelled.
@@ -54,7 +54,7 @@ class ConfigCheck:
             except (ConfigError, OSError, ValueError) as error:
                 self.error = str(error)
             else:
-                self.error = ""
+                self.error = None
 
     def _can_reread_config(self, origins: Origins) -> bool:
         """Return whether there are configuration paths and all can be reread, unlike a pipe such as /dev/stdin."""

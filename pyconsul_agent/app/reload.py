@@ -70,8 +70,8 @@ class Reloader:
         self._systemd_notifier = systemd_notifier
         self._lock = asyncio.Lock()
         self._reload_requested = asyncio.Event()
-        self.error = ""
-        """The error from the last reload, or "" if it succeeded."""
+        self.error: str | None = None
+        """The error from the last reload, or None if it succeeded."""
 
     def request(self) -> None:
         """Schedule a reload. Requests that arrive before it starts are merged."""
@@ -108,7 +108,7 @@ class Reloader:
                     self.error = str(error)
                 raise ConfigError(str(error)) from None
             else:
-                self.error = ""
+                self.error = None
             finally:
                 self._systemd_notifier.ready()
 

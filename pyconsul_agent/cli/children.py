@@ -69,10 +69,10 @@ def describe_start_error(program: str, error: OSError) -> str:
     return f'exec: "{program}": executable file not found in $PATH' if error.errno == 2 else f"{program}: {reason}"
 
 
-def describe_exit(exit_code: int) -> str:
-    """Describe an exit code as Go does: "" for 0, `exit status 7`, or `signal: terminated`."""
+def describe_exit(exit_code: int) -> str | None:
+    """Describe a failure's exit code as Go does: `exit status 7`, or `signal: terminated`. Return None for 0."""
     if exit_code == 0:
-        return ""
+        return None
     if exit_code > 0:
         return f"exit status {exit_code}"
     return f"signal: {_SIGNAL_NAMES.get(-exit_code) or f'signal {-exit_code}'}"

@@ -31,11 +31,13 @@ def read_listing(context: Context, error_prefix: str, list_call: Call[Any], api:
     return rows
 
 
-def hidden_results_reason(api: API, reply: Reply) -> str:
-    """Return why ACLs may have emptied a response, or "" if there is no sign of that."""
+def hidden_results_reason(api: API, reply: Reply) -> str | None:
+    """Return why ACLs may have emptied a response, or None if there is no sign of that."""
     if reply.is_filtered:
         return "ACLs hide the results from this token."
-    return ANONYMOUS_ADVICE if reply.is_filtered is None and not api.connection.token else ""
+    if reply.is_filtered is None and not api.connection.token:
+        return ANONYMOUS_ADVICE
+    return None
 
 
 def denial_advice(api: API, status: int, permission: str) -> str:

@@ -236,8 +236,8 @@ class Instance:
         return int(stats["raft"]["term"]) if stats["consul"].get("leader") == "true" else 0
 
     @property
-    def failure(self) -> str:
-        """The reason the agent failed, or "" if it has not failed."""
+    def failure(self) -> str | None:
+        """The reason the agent failed, or None if it has not failed."""
         return self._agent.failure
 
     async def registered(self, token: str) -> None:

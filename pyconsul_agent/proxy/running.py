@@ -51,7 +51,7 @@ class Proxy:
 
         If the agent responds but cannot reach its servers yet, wait until it can.
         """
-        logged_error = ""
+        logged_error = None
         while True:
             try:
                 return await self.apply(config)
@@ -89,18 +89,20 @@ class Proxy:
 
     async def follow(self, proxy_id: str, datacenter: str = "") -> None:
         """Watch the proxy's registration and apply each change until cancelled, retrying after failures."""
-        known_hash = logged_error = ""
+        known_hash = ""
+        logged_error = None
         while True:
             try:
                 config, known_hash = await registered_config(self._caller, proxy_id, datacenter, known_hash)
                 await self.apply(config)
-                logged_error = ""
+                logged_error = None
             except ConsulError as error:
                 if isinstance(error, NotRegistered):
                     self._close_unwanted_listeners(())
                 if str(error) != logged_error:
                     self._log.error("Cannot apply the registration", error=str(error))
-                known_hash, logged_error = "", str(error)
+                known_hash = ""
+                logged_error = str(error)
             await asyncio.sleep(PAUSE_S if known_hash else RETRY_S)
 
     async def _credentials_of(self, service: str) -> Credentials:

@@ -44,7 +44,7 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         return
     entries = request.entries or ()
     problem, configurations = _validate_entries(s, request, entries)
-    if problem:
+    if problem is not None:
         s.reply(token, _append_response(s, last, success=False), problem)
         return
     if lost_writes.should_reject_leader(s, request):
@@ -118,8 +118,8 @@ def _is_heartbeat(request: AppendEntriesRequest) -> bool:
 
 def _validate_entries(
     s: State, request: AppendEntriesRequest, entries: tuple[LogEntry, ...]
-) -> tuple[str, dict[int, Configuration]]:
-    """Validate the entries. Return an error text (empty if they are valid) and the configurations among them."""
+) -> tuple[str | None, dict[int, Configuration]]:
+    """Validate the entries. Return an error text (None if they are valid) and the configurations among them."""
     configurations: dict[int, Configuration] = {}
     index, term = request.prev_log_entry, request.prev_log_term
     for entry in entries:
@@ -133,7 +133,7 @@ def _validate_entries(
             return f"failed to decode configuration: {error}", configurations
         if configuration is not None:
             configurations[index] = configuration
-    return "", configurations
+    return None, configurations
 
 
 def _has(s: State, index: int, term: int) -> bool:

@@ -34,7 +34,7 @@ class MonitoredParts(Record, kw_only=True):
     """Returns autopilot's latest evaluation."""
     find_divergence: Callable[[], tuple[str, ...]]
     quota_status: Callable[[], QuotaStatus | None]
-    ca_error: Callable[[], str]
+    ca_error: Callable[[], str | None]
 
 
 class ServerMonitoring(Protocol):

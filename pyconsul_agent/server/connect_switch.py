@@ -33,9 +33,10 @@ class ConnectSwitch:
         """Return the leader duty that maintains the CA, or None while Connect is disabled."""
         return self._duty if self.is_on() else None
 
-    def maintenance_error(self) -> str:
-        """Return `CADuty.maintenance_error`, or "" while Connect is disabled."""
-        return ca.maintenance_error if (ca := self.ca()) else ""
+    def maintenance_error(self) -> str | None:
+        """Return `CADuty.maintenance_error`, or None while Connect is disabled."""
+        ca = self.ca()
+        return ca.maintenance_error if ca else None
 
     @cached_property
     def _duty(self) -> CADuty:

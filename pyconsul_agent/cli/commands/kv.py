@@ -107,14 +107,14 @@ def _warn_of_hidden_keys(context: Context, api: API, prefix: str, reply: Reply, 
     expects_acls = reply.is_filtered is None or bool(api.connection.token)
     if reply.is_filtered:
         context.print_error("Warning: the result is incomplete: ACLs hide some keys from the token")
-    elif (expects_acls or reply.default_policy) and (
-        reason := _hidden_keys_reason(api, prefix, reports_failure=expects_acls or is_export)
-    ):
-        context.print_error(f"Warning: the result may be incomplete: {reason}")
+    elif expects_acls or reply.default_policy:
+        reason = _hidden_keys_reason(api, prefix, reports_failure=expects_acls or is_export)
+        if reason is not None:
+            context.print_error(f"Warning: the result may be incomplete: {reason}")
 
 
-def _hidden_keys_reason(api: API, prefix: str, *, reports_failure: bool) -> str:
-    """Return why keys under a prefix may be hidden, or "" if no reason is known.
+def _hidden_keys_reason(api: API, prefix: str, *, reports_failure: bool) -> str | None:
+    """Return why keys under a prefix may be hidden, or None if no reason is known.
 
     This queries only the token's permissions, so it reveals nothing about hidden keys.
     """
@@ -126,9 +126,9 @@ def _hidden_keys_reason(api: API, prefix: str, *, reports_failure: bool) -> str:
         if reads_all is None:
             reads_all = all(check_permissions(api, [("key", prefix, "read"), ("key", f"{prefix}\0", "read")]))
     except APIError as error:
-        return f"the token's permissions could not be determined: {error}" if reports_failure else ""
+        return f"the token's permissions could not be determined: {error}" if reports_failure else None
     if reads_all:
-        return ""
+        return None
     keys = f"all keys that begin with {quote(prefix)}" if prefix else "all keys"
     if api.connection.token:
         return f"the token may not read {keys}"

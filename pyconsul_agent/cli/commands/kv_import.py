@@ -78,11 +78,12 @@ def run_import(context: Context, arguments: Sequence[str]) -> int:
                 raise Failure(f"Error! Failed writing data for key {key}: {error}{partial_import_note}") from None
             context.print_line(f"Imported: {key}")
             progress.add(1)
-    context.err.write(expiry_warning)
+    if expiry_warning is not None:
+        context.err.write(expiry_warning)
     return 0
 
 
-def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -> str:
+def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -> str | None:
     """Warn if the import overwrites keys that expire.
 
     If the agent cannot tell, return a warning to print after the import, which usually fails for the same reason.
@@ -97,7 +98,7 @@ def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -
             f"such as {quote(min(keys_with_expiry))}. "
             "They become permanent.\n"
         )
-    return ""
+    return None
 
 
 def _expiring_among(api: API, keys: Sequence[str]) -> set[str]:

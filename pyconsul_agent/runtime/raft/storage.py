@@ -178,7 +178,7 @@ class SqliteRaftStorage:
         self._location: LogLocation | None = None
         self.detached_reason: str | None = None
         self._write_lock = asyncio.Lock()
-        self._failure = ""
+        self._failure: str | None = None
         """The error of the first failed commit or revert. All later ones are refused."""
 
     @property

@@ -131,7 +131,7 @@ class PublishedKeys:
         self._web = http_client
         self._clock = clock
         self._cached_keys: list[jws.Key] = []
-        self._failure = ""
+        self._failure: str | None = None
         self._keys_cached_at = self._fetched_at = -math.inf
         self._fetch_lock = asyncio.Lock()
 
@@ -146,13 +146,17 @@ class PublishedKeys:
             return self._cached_keys
         async with self._fetch_lock:
             since_fetch_s = self._clock.monotonic() - self._fetched_at
-            if since_fetch_s >= REFETCH_INTERVAL_S if self._failure else self._keys_cached_at < cutoff:
+            is_due = since_fetch_s >= REFETCH_INTERVAL_S if self._failure else self._keys_cached_at < cutoff
+            if is_due:
                 await sleep(max(FETCH_GAP_S - since_fetch_s, 0))
                 started_at = self._clock.monotonic()
                 try:
-                    self._cached_keys, self._failure, self._keys_cached_at = await self._fetch(), "", started_at
+                    self._cached_keys = await self._fetch()
                 except ValueError as error:
                     self._failure = str(error)
+                else:
+                    self._failure = None
+                    self._keys_cached_at = started_at
                 self._fetched_at = self._clock.monotonic()
         if self._failure:
             raise ValueError(self._failure)

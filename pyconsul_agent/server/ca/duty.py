@@ -75,9 +75,9 @@ class CADuty:
         return CSRSigner(self.authority, self._tables, self._core.config, self._core.tls.server_name)
 
     @property
-    def maintenance_error(self) -> str:
-        """Why this server, while it was the leader, last failed to maintain an existing CA. Empty after a success."""
-        return self._failures.get(MAINTENANCE_FAILED) or self._failures.get(CREDENTIALS_FAILED, "")
+    def maintenance_error(self) -> str | None:
+        """Why this server, while it was the leader, last failed to maintain an existing CA. None after a success."""
+        return self._failures.get(MAINTENANCE_FAILED) or self._failures.get(CREDENTIALS_FAILED)
 
     async def ensure(self) -> None:
         """Create the CA if it does not exist yet. Call this before a request that needs it. Raises RPCError."""

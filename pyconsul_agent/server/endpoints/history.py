@@ -263,6 +263,7 @@ class History(RPCService):
         if self._store.generation != generation or not self._is_state_settled():
             raise RPCError(RESTORING_ERROR)
         if plan is None:
+            assert missing_reason is not None, "a complete local plan is always used"
             history = "" if self._journal_and_reader is None else self._journal_and_reader[0].terms.history_at(index)
             return RollbackReply(
                 index=index, history=history, gone=self._explain_missing(missing_reason, unresponsive_servers)
@@ -322,14 +323,16 @@ class History(RPCService):
             request = replace(request, after=page.index, history=page.history, rest=page.rest)
         return plan
 
-    async def _collect_changes(self, plan: Plan, request: ChangesRequest, through_index: int) -> str:
-        """Add all changes under the prefix to the plan. Return the reason if some are missing, and "" otherwise."""
+    async def _collect_changes(self, plan: Plan, request: ChangesRequest, through_index: int) -> str | None:
+        """Add all changes under the prefix to the plan. Return the reason if some are missing, and None otherwise."""
         if self._journal_and_reader is None:
             return HISTORY_DISABLED_MESSAGE
         journal, reader = self._journal_and_reader
         if reason := self._foreign_position_reason(journal, request):
             return reason
-        selection, after_index, rest = self._selection(journal, request, MANAGE_ALL), request.after, b""
+        selection = self._selection(journal, request, MANAGE_ALL)
+        after_index = request.after
+        rest = b""
         while (rest or after_index < through_index) and not plan.refusal:
             page = Page(replace(request, rest=rest), selection)
             if not await reader.forward(page, after_index - bool(rest), after_index if rest else through_index):
@@ -338,7 +341,7 @@ class History(RPCService):
             if not rest:
                 after_index = page.changes[-1].index if page.is_full or page.is_closed else through_index
             rest = page.rest
-        return ""
+        return None
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 

@@ -37,8 +37,8 @@ class PeeringPort:
     """
 
     def __init__(self, core: Core, sign_csr: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:
-        self.problem = ""
-        """The error that prevents peers from connecting to this server, or an empty string."""
+        self.problem: str | None = None
+        """The error that prevents peers from connecting to this server, if any."""
         self._core = core
         self._sign_csr = sign_csr
         self._server = server
@@ -51,7 +51,7 @@ class PeeringPort:
         if not is_needed:
             await self.close()
             return
-        problem = ""
+        problem = None
         try:
             await self._renew()
             await self._listen()
@@ -75,7 +75,8 @@ class PeeringPort:
 
     async def close(self) -> None:
         """Stop accepting peers."""
-        self._leaf, self.problem = None, ""
+        self._leaf = None
+        self.problem = None
         await self._port.stop()
 
     def claim(self, client_hello: bytes) -> tuple[ssl.SSLContext, GRPCServer] | None:

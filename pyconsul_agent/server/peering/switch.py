@@ -98,9 +98,9 @@ class PeeringSwitch(RPCService):
         """Return the peerings with their state."""
         return self._service.peerings() if self._core.store.index(PEERING_INDEX) else []
 
-    def port_problem(self) -> str:
+    def port_problem(self) -> str | None:
         """Return the error that prevents peers from connecting to this server, if any."""
-        return self._service.port.problem if self._is_used() else ""
+        return self._service.port.problem if self._is_used() else None
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the leader's gauges."""

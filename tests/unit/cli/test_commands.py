@@ -487,7 +487,7 @@ def test_invalid_certificate_requests_are_rejected(tmp_path, monkeypatch):
 
 def test_exit_status_message_matches_go():
     assert [children.describe_exit(code) for code in (0, 7, -15, -9, -60)] == [
-        "", "exit status 7", "signal: terminated", "signal: killed", "signal: signal 60",
+        None, "exit status 7", "signal: terminated", "signal: killed", "signal: signal 60",
     ]  # fmt: skip
 
 

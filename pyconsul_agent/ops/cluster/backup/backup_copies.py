@@ -71,7 +71,7 @@ class BackupCopier:
         self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
         self._save_notifier = Notifier()
         self._waiting_since: float | None = None
-        self._failure = ""
+        self._failure: str | None = None
         self._unverified_uploads: set[str] = set()
         """The names of the backups whose upload has started but has not been verified by reading it back."""
         self._has_verified = False
@@ -109,7 +109,9 @@ class BackupCopier:
                 await sleep(backoff_s(failures, RETRY_S, RETRY_S_MAX))
                 failures += 1
             else:
-                copied_version, failures, self._failure = target_version, 0, ""
+                copied_version = target_version
+                failures = 0
+                self._failure = None
                 is_current = copied_version == self._save_notifier.version
                 self._waiting_since = None if is_current else self._env.clock.monotonic()
 

@@ -70,7 +70,7 @@ class Backups:
         self._needs_replacement = False
         self._saved_index = 0
         """The applied index when this process started its newest backup."""
-        self._failure = ""
+        self._failure: str | None = None
         self._copier: BackupCopier | None = None
         if destination is not None:
             pre_restore_dir = pre_restore_directory(env.files, path, self._owner, "backup")
@@ -252,5 +252,7 @@ class Backups:
         self._newest_path = await self._writer.save(self._public_key())
         self._saved_index = index
         self._is_replacement, self._needs_replacement = self._needs_replacement, False
-        self._saved_at, self._saved_generation, self._failure = started_at, generation, ""
+        self._saved_at = started_at
+        self._saved_generation = generation
+        self._failure = None
         self._request_copy()
