@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.capabilities import (
-    VersionGate,
-)
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.record import Record
 from pyconsul_agent.serf.consul import ServerInfo
@@ -88,57 +86,21 @@ def build_endpoints(
     store = core.store
     raft = core.raft
     datacenters = core.datacenters
-    datacenter, now = config.datacenter, env.clock.monotonic
+    datacenter = config.datacenter
     sorter = DistanceSorter(store, datacenter)
     gate = VersionGate(config.presented, lambda: datacenters.servers_in(datacenter))
-    time_limits = QueryTimeLimits(config.query_default_s, config.query_max_s)
-    blocking = BlockingQueries(
-        store,
-        consistency,
-        env.random,
-        waits=time_limits,
-        basis=access.basis,
-        applied=lambda: raft.applied_index,
-        caches_replies=has_shortcuts(env.environ),
-        budget=core.env.memory.caches,
-    )
+    blocking = _make_blocking_queries(core, consistency, access)
     coordinates = Coordinates(store, raft, blocking, datacenters.coordinates, log)
     connect_switch = ConnectSwitch(config, store, lambda: _make_ca_duty(core, blocking, remote, http))
     catalog = Catalog(store, raft, blocking, sorter, datacenters.names, gate)
-    request_cache = core.machine.proposed
-    keys = KeyValues(store, raft, blocking, now, ready=consistency.ready, proposed_requests=request_cache)
-    key_list_policy = config.acl is not None and config.acl.key_list_policy
-    history = _make_history_service(core, blocking, consistency, lists=key_list_policy)
     providers: Sequence[EndpointProvider] = (
         Status(raft, raft, core.evidence.stats),
         catalog,
         NodeOperations(store, catalog, core.lan, env.uuid),
         Health(store, blocking, sorter),
-        keys,
-        ExpiringKeys(store, blocking, env.clock, keys.write, lambda: _present_servers(core), lists=key_list_policy),
-        history,
-        KeptValuesSetting(store, raft, blocking, config.history, log, history.unconfirmed_prefixes),
-        Sessions(
-            store,
-            raft,
-            blocking,
-            session_timers,
-            now=now,
-            uuid=env.uuid,
-            ttl_min_s=config.session_ttl_min_s,
-            introduce=introduce,
-            prove=consistency.prove,
-        ),
-        Txn(
-            store,
-            raft,
-            blocking,
-            now,
-            ready=consistency.ready,
-            prove=consistency.prove,
-            gate=gate,
-            proposed=request_cache,
-        ),
+        *_key_services(core, blocking, consistency),
+        _make_session_service(core, blocking, consistency, session_timers, introduce),
+        _make_txn_service(core, blocking, consistency, gate),
         Internal(
             store,
             blocking,
@@ -146,14 +108,7 @@ def build_endpoints(
             error_omits_segment=config.presented.event_error_omits_segment,
         ),
         RecordedMetrics(core.meters.recorder),
-        Keyrings(
-            core.lan,
-            core.wan,
-            datacenter=datacenter,
-            datacenters=datacenters.names,
-            forward_to_datacenter=forwarder.to_datacenter,
-            names_permissions=config.presented.names_permissions,
-        ),
+        _make_keyring_service(core, forwarder),
         coordinates,
         AutopilotOperator(store, raft, blocking, server_states),
         PreparedQueries(
@@ -185,8 +140,84 @@ def build_endpoints(
     return ServerMethods(endpoints, coordinates, federation, connect_switch, replication, blocking)
 
 
+def _make_blocking_queries(core: Core, consistency: Consistency, access: AccessControl) -> BlockingQueries:
+    raft = core.raft
+    return BlockingQueries(
+        core.store,
+        consistency,
+        core.env.random,
+        waits=QueryTimeLimits(core.config.query_default_s, core.config.query_max_s),
+        basis=access.basis,
+        applied=lambda: raft.applied_index,
+        caches_replies=has_shortcuts(core.env.environ),
+        budget=core.env.memory.caches,
+    )
+
+
+def _key_services(core: Core, blocking: BlockingQueries, consistency: Consistency) -> Sequence[EndpointProvider]:
+    """Build the endpoints for keys, their expiry and their history."""
+    config, store, raft = core.config, core.store, core.raft
+    clock = core.env.clock
+    keys = KeyValues(
+        store, raft, blocking, clock.monotonic, ready=consistency.ready, proposed_requests=core.machine.proposed
+    )
+    key_list_policy = config.acl is not None and config.acl.key_list_policy
+    history = _make_history_service(core, blocking, consistency, lists=key_list_policy)
+    return (
+        keys,
+        ExpiringKeys(store, blocking, clock, keys.write, lambda: _present_servers(core), lists=key_list_policy),
+        history,
+        KeptValuesSetting(store, raft, blocking, config.history, core.log, history.unconfirmed_prefixes),
+    )
+
+
+def _make_session_service(
+    core: Core,
+    blocking: BlockingQueries,
+    consistency: Consistency,
+    session_timers: SessionTimers,
+    introduce: Callable[[str], Awaitable[None]],
+) -> Sessions:
+    return Sessions(
+        core.store,
+        core.raft,
+        blocking,
+        session_timers,
+        now=core.env.clock.monotonic,
+        uuid=core.env.uuid,
+        ttl_min_s=core.config.session_ttl_min_s,
+        introduce=introduce,
+        prove=consistency.prove,
+    )
+
+
+def _make_txn_service(core: Core, blocking: BlockingQueries, consistency: Consistency, gate: VersionGate) -> Txn:
+    return Txn(
+        core.store,
+        core.raft,
+        blocking,
+        core.env.clock.monotonic,
+        ready=consistency.ready,
+        prove=consistency.prove,
+        gate=gate,
+        proposed=core.machine.proposed,
+    )
+
+
+def _make_keyring_service(core: Core, forwarder: Forwarder) -> Keyrings:
+    return Keyrings(
+        core.lan,
+        core.wan,
+        datacenter=core.config.datacenter,
+        datacenters=core.datacenters.names,
+        forward_to_datacenter=forwarder.to_datacenter,
+        names_permissions=core.config.presented.names_permissions,
+    )
+
+
 def _make_history_service(core: Core, blocking: BlockingQueries, consistency: Consistency, *, lists: bool) -> History:
-    raft, own_id = core.raft, core.config.raft_server.id
+    raft = core.raft
+    own_id = core.config.raft_server.id
 
     def other_servers() -> list[ServerInfo]:
         servers = core.datacenters.servers_in(core.config.datacenter)
@@ -234,7 +265,9 @@ def _mesh_services(
     gate: VersionGate,
     access: AccessControl,
 ) -> Sequence[EndpointProvider]:
-    config, env, store, raft, datacenter = core.config, core.env, core.store, core.raft, core.config.datacenter
+    """Build the endpoints of the service mesh."""
+    config, env, store, raft = core.config, core.env, core.store, core.raft
+    datacenter = config.datacenter
     default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     return (
         ManualIPs(store, raft, gate),

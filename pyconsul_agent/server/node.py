@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
@@ -46,7 +46,7 @@ from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.server_health import ServerState, states_if_fresh
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.metered import MeteredDispatch, meter_endpoints
-from pyconsul_agent.server.methods import build_endpoints
+from pyconsul_agent.server.methods import ServerMethods, build_endpoints
 from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
@@ -99,57 +99,44 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
-        self._state_watch = state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
-        session_timers, autopilot = SessionTimers(), make_autopilot(core, is_enrolled=enrolling is not None)
+        self._state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
+        session_timers = SessionTimers()
+        self._autopilot = make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
-        self._forwarder = forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
-
-        def remote(method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
-            return dispatcher.call(method, request)
-
-        def server_states() -> Mapping[str, ServerState]:
-            return states_if_fresh(autopilot.server_states, env.clock.monotonic())
-
+        self._forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
         self._quota = quota = Quota(
-            config, env, core.store, core.raft, log.named("quota"), server_states, self._note_resources
+            config, env, core.store, core.raft, log.named("quota"), self._server_states, self._note_resources
         )
-        autopilot.on_evaluated = quota.update_limit
-        self._access_control = access = make_access_control(core, remote, web)
+        self._autopilot.on_evaluated = quota.update_limit
+        self._access_control = access = make_access_control(core, self._call_as_server, web)
+
+        # The endpoints: first Consul's, and then those of enrollment, peering and monitoring.
         methods = build_endpoints(
             core,
             consistency,
             session_timers,
-            server_states,
-            forwarder,
-            remote,
-            lambda name: self._leader.introduce(name),
+            self._server_states,
+            self._forwarder,
+            self._call_as_server,
+            self._introduce,
             access,
             http,
         )
-        self._enrolling = None if enrolling is None else enrolling(core, remote, lambda: self._leader.ready)
-        if self._enrolling is not None:
+        self._enrolling = None
+        if enrolling is not None:
+            self._enrolling = enrolling(core, self._call_as_server, lambda: self._leader.ready)
             methods.endpoints.extend(self._enrolling.endpoints())
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
         divergence_watch = DivergenceWatch(
             lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
-        ).lines
-        monitored_parts = MonitoredParts(
-            core=core,
-            enrollment=self._enrolling,
-            peering=self.peering,
-            is_leading=lambda: core.raft.is_leader and self._leader.ready,
-            introduce=lambda name: self._leader.introduce(name),
-            server_states=server_states,
-            find_divergence=divergence_watch,
-            quota_status=quota.status,
-            ca_error=methods.connect.maintenance_error,
         )
-        self.monitoring = monitoring(monitored_parts)
+        self.monitoring = monitoring(self._monitored_parts(core, methods, divergence_watch))
         methods.endpoints.extend(self.monitoring.endpoints())
+
         self._leader: LeaderLoop = make_leader_loop(
             core,
-            autopilot,
+            self._autopilot,
             session_timers,
             methods,
             access,
@@ -158,10 +145,55 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._enrolling,
         )
         self._query_cache = methods.blocking.cache
-        dispatcher: Dispatcher = Dispatcher(
-            meter_endpoints([*map(quota.with_quota_check, methods.endpoints)], core.meters.rpc, env.clock),
+        dispatcher = self._make_dispatcher(core, methods, consistency)
+        self._bootstrapper = _make_bootstrapper(core, log)
+        super().__init__(
+            core,
+            dispatcher,
+            MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
+            self._make_snapshots(core, consistency, access.admit, save_backup),
+            self._make_gauges(core, session_timers),
+            self._make_leader_watch(core, divergence_watch),
+            access.tokens,
+            quota,
+        )
+        core.raft.on_leader_change(self._on_leader_changed)
+        self._pool_watcher = self._make_pool_watcher(core, listeners)
+        self._streaming, self._rpc = self._make_port_servers(core)
+
+    # --- parts ------------------------------------------------------------------------------------------------
+
+    def _call_as_server(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
+        """Make one of this server's own calls, which the rate limits do not count."""
+        return self._dispatcher.call(method, request)
+
+    def _server_states(self) -> Mapping[str, ServerState]:
+        return states_if_fresh(self._autopilot.server_states, self._core.env.clock.monotonic())
+
+    def _introduce(self, node_name: str) -> Awaitable[None]:
+        return self._leader.introduce(node_name)
+
+    def _monitored_parts(self, core: Core, methods: ServerMethods, divergence_watch: DivergenceWatch) -> MonitoredParts:
+        return MonitoredParts(
+            core=core,
+            enrollment=self._enrolling,
+            peering=self.peering,
+            is_leading=lambda: core.raft.is_leader and self._leader.ready,
+            introduce=self._introduce,
+            server_states=self._server_states,
+            find_divergence=divergence_watch.lines,
+            quota_status=self._quota.status,
+            ca_error=methods.connect.maintenance_error,
+        )
+
+    def _make_dispatcher(self, core: Core, methods: ServerMethods, consistency: Consistency) -> Dispatcher:
+        config = core.config
+        access = self._access_control
+        endpoints = [self._quota.with_quota_check(endpoint) for endpoint in methods.endpoints]
+        return Dispatcher(
+            meter_endpoints(endpoints, core.meters.rpc, core.env.clock),
             consistency,
-            forwarder,
+            self._forwarder,
             self._leader_wait,
             guard=access.guard,
             strip_local_token=access.strip_local_token,
@@ -171,58 +203,43 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             primary_datacenter=config.primary_datacenter,
             is_leaving=lambda: self._is_leaving or core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
-            is_caught_up=lambda: core.raft.has_caught_up and state_watch.is_usable(),
+            is_caught_up=lambda: core.raft.has_caught_up and self._state_watch.is_usable(),
             replies=core.pool.decoder,
-            budget=env.memory.caches,
+            budget=core.env.memory.caches,
             is_transferring=lambda: core.raft.is_transferring,
         )
-        self._bootstrapper = Bootstrapper(
+
+    def _make_gauges(self, core: Core, session_timers: SessionTimers) -> ServerGauges:
+        return ServerGauges(
             core.raft,
-            core.pool,
-            log,
-            expect=config.expect if config.expect > 1 else 0,
-            datacenter=config.datacenter,
-            own_name=config.node_name,
-            members=core.lan.members,
+            lambda: core.store,
+            core.lan.members,
+            self._server_states,
+            lambda: len(session_timers),
+            datacenter=core.config.datacenter,
+            journal=core.history.journal,
+            extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges(), *self._quota.gauges()),
         )
-        super().__init__(
-            core,
-            dispatcher,
-            MeteredDispatch(dispatcher, core.meters.rpc, env.clock, self._make_limiter(core)),
-            self._make_snapshots(core, consistency, access.admit, save_backup),
-            ServerGauges(
-                core.raft,
-                lambda: core.store,
-                core.lan.members,
-                server_states,
-                lambda: len(session_timers),
-                datacenter=config.datacenter,
-                journal=core.history.journal,
-                extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges(), *quota.gauges()),
-            ),
-            LeaderWatch(
-                lambda: collect_inputs(core.raft, core.lan, config, self._bootstrapper.expect, self._search.names()),
-                env.clock,
-                log,
-                divergence_watch,
-            ),
-            access.tokens,
-            quota,
+
+    def _make_leader_watch(self, core: Core, divergence_watch: DivergenceWatch) -> LeaderWatch:
+        return LeaderWatch(
+            lambda: collect_inputs(core.raft, core.lan, core.config, self._bootstrapper.expect, self._search.names()),
+            core.env.clock,
+            self._log,
+            divergence_watch.lines,
         )
-        core.raft.on_leader_change(self._on_leader_changed)
-        self._pool_watcher = PoolWatcher(
+
+    def _make_pool_watcher(self, core: Core, listeners: Listeners) -> PoolWatcher:
+        return PoolWatcher(
             core.directory,
             self._bootstrapper,
             self._leader,
             listeners,
-            log,
+            self._log,
             wan=core.wan,
             on_server_moved=self._on_server_moved,
             met=self._search.member_event,
         )
-        self._streaming, self._rpc = self._make_port_servers(core)
-
-    # --- parts ------------------------------------------------------------------------------------------------
 
     def _note_resources(self, headroom: Headroom | None, disk_free_bytes: int | None) -> None:
         core = self._core
@@ -234,13 +251,15 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             core.history.journal.segments.disk_free_bytes = disk_free_bytes
 
     def _make_limiter(self, core: Core) -> RequestLimiter:
-        rates, log = core.config.request_rates, core.log.named("rpc-rate-limit")
+        rates = core.config.request_rates
+        log = core.log.named("rpc-rate-limit")
         return RequestLimiter(rates, core.env.clock.monotonic, lambda: core.raft.is_leader, core.meters.rpc, log)
 
     def _make_snapshots(
         self, core: Core, consistency: Consistency, authorize: Admit, save_backup: SaveBackup
     ) -> Snapshots:
-        env, log = core.env, core.log.named("snapshot")
+        env = core.env
+        log = core.log.named("snapshot")
         return Snapshots(
             core.raft,
             core.raft,
@@ -408,10 +427,10 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         """Leave the cluster gracefully, in Consul's order. The caller must shut the server down afterwards."""
         self._log.event("leave_start", mode="server")
         self._search.leave()
-        local_server, clock = self._config.raft_server, self._core.env.clock
+        local_server = self._config.raft_server
         graceful_leave = GracefulLeave(
             self._raft,
-            clock,
+            self._core.env.clock,
             self._log,
             node_id=local_server.id,
             address=local_server.address,
@@ -444,6 +463,19 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
     async def _accept_raft(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         self._core.meters.rpc.raft_handoff.add()
         await self._raft.accept(reader, writer, f"{peer[0]}:{peer[1]}")
+
+
+def _make_bootstrapper(core: Core, log: Log) -> Bootstrapper:
+    config = core.config
+    return Bootstrapper(
+        core.raft,
+        core.pool,
+        log,
+        expect=config.expect if config.expect > 1 else 0,
+        datacenter=config.datacenter,
+        own_name=config.node_name,
+        members=core.lan.members,
+    )
 
 
 def make_access_control(core: Core, remote: RemoteCaller, http_client: HTTPClient | None) -> AccessControl:

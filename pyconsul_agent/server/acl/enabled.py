@@ -37,74 +37,41 @@ from pyconsul_agent.structs.acl_requests import ACLReplicationStatus
 def build_access_control(
     core: Core, remote: RemoteCaller, http_client: HTTPClient, settings: ACLSettings
 ) -> AccessControl:
-    """Build the access control of a server with ACLs enabled. Called by `server.node.access_control`."""
-    config, env, log, store, raft = core.config, core.env, core.log.named("acl"), core.store, core.raft
-    primary_datacenter = config.primary_datacenter or config.datacenter
+    """Build the access control of a server with ACLs enabled. Called by `server.node.make_access_control`."""
+    config, env, store, raft = core.config, core.env, core.store, core.raft
+    log = core.log.named("acl")
     datacenter_role = DatacenterRole(
         config.datacenter,
-        primary_datacenter,
+        config.primary_datacenter or config.datacenter,
         has_tokens=config.is_primary or settings.token_replication,
         presented=config.presented,
     )
     tokens = _make_resolver(core, remote, settings, datacenter_role, log)
-
-    duties = ACLDuties(
-        store,
-        raft,
-        log,
-        is_primary=config.is_primary,
-        initial_management=settings.initial_management,
-        presented_version=config.presented,
-        uuid=env.uuid,
-        wall_ns=env.clock.wall_ns,
-        servers=lambda: core.directory.lan_servers,
-        agreed_ns=AgreedTime(env.clock, lambda: server_clock_offsets(core.lan), log).now_ns,
-    )
-
-    denial_recorder = DenialRecorder(log, core.meters.refused, env.clock)
-    guard = Guard(
-        tokens,
-        refused=denial_recorder,
-        is_local=tokens.is_local,
-        basis=tokens.basis,
-        key_list_policy=settings.key_list_policy,
-        reports_filtered=config.presented.filtered_header,
-        names_permissions=config.presented.names_permissions,
-    )
-
-    replication = None
-    if not config.is_primary:
-        replication = ACLReplication(
-            store,
-            raft,
-            remote,
-            log,
-            primary=primary_datacenter,
-            with_tokens=settings.token_replication,
-            secret=lambda: core.tokens.replication,
-            wall_ns=env.clock.wall_ns,
-        )
+    duties = _make_duties(core, settings, log)
+    guard = _make_guard(core, settings, tokens, log)
+    replication = None if config.is_primary else _make_replication(core, remote, settings, datacenter_role, log)
     validators = Validators(http_client, env.clock)
+
+    def replication_status() -> ACLReplicationStatus:
+        return ACLReplicationStatus() if replication is None else replication.status
 
     def families(blocking: BlockingQueries) -> Sequence[EndpointProvider]:
         parts = ACLDependencies(
             store, raft, blocking, remote, datacenter_role, settings, log, env.uuid, env.clock.wall_ns
         )
-        token_endpoints = Tokens(
-            parts, tokens, ResetFile(env.files, env.blocking, config.data_dir, log), config.node_name
-        )
+        reset_file = ResetFile(env.files, env.blocking, config.data_dir, log)
+        token_endpoints = Tokens(parts, tokens, reset_file, config.node_name)
         return (
             token_endpoints,
             AuthMethods(parts, validators),
             Logins(parts, token_endpoints, validators),
             Policies(parts),
             Roles(parts),
-            TokenResolution(
-                store, blocking, lambda: ACLReplicationStatus() if replication is None else replication.status
-            ),
+            TokenResolution(store, blocking, replication_status),
             LegacyACLs(parts),
         )
 
+    replication_duties = () if replication is None else replication.duties()
     return AccessControl(
         tokens=tokens,
         basis=tokens.basis,
@@ -115,8 +82,53 @@ def build_access_control(
         default_allow=settings.default_allow,
         families=families,
         establish=(duties.establish,),
-        duties=(("access control", duties.run), *(() if replication is None else replication.duties())),
+        duties=(("access control", duties.run), *replication_duties),
         close=tokens.close,
+    )
+
+
+def _make_duties(core: Core, settings: ACLSettings, log: Log) -> ACLDuties:
+    env = core.env
+    agreed_time = AgreedTime(env.clock, lambda: server_clock_offsets(core.lan), log)
+    return ACLDuties(
+        core.store,
+        core.raft,
+        log,
+        is_primary=core.config.is_primary,
+        initial_management=settings.initial_management,
+        presented_version=core.config.presented,
+        uuid=env.uuid,
+        wall_ns=env.clock.wall_ns,
+        servers=lambda: core.directory.lan_servers,
+        agreed_ns=agreed_time.now_ns,
+    )
+
+
+def _make_guard(core: Core, settings: ACLSettings, tokens: ServerTokens, log: Log) -> Guard:
+    presented = core.config.presented
+    return Guard(
+        tokens,
+        refused=DenialRecorder(log, core.meters.refused, core.env.clock),
+        is_local=tokens.is_local,
+        basis=tokens.basis,
+        key_list_policy=settings.key_list_policy,
+        reports_filtered=presented.filtered_header,
+        names_permissions=presented.names_permissions,
+    )
+
+
+def _make_replication(
+    core: Core, remote: RemoteCaller, settings: ACLSettings, role: DatacenterRole, log: Log
+) -> ACLReplication:
+    return ACLReplication(
+        core.store,
+        core.raft,
+        remote,
+        log,
+        primary=role.primary,
+        with_tokens=settings.token_replication,
+        secret=lambda: core.tokens.replication,
+        wall_ns=core.env.clock.wall_ns,
     )
 
 

@@ -39,7 +39,8 @@ from pyconsul_agent.wire import msgpack
 EXTERNAL_CHECKS_POLL_S = 10.0
 CONNECT_POLL_S = 10.0
 GATEWAY_KINDS = (API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE)
-GATEWAYS_PAUSE_S, GATEWAYS_RETRY_S = 0.05, 5.0
+GATEWAYS_PAUSE_S = 0.05
+GATEWAYS_RETRY_S = 5.0
 
 
 def make_autopilot(core: Core, *, is_enrolled: bool) -> Autopilot:
@@ -74,7 +75,7 @@ def make_leader_loop(
 ) -> LeaderLoop:
     """Create the leader loop with all its duties. `on_ready` is called when a new leader may serve reads."""
     config, store, raft, log = core.config, core.store, core.raft, core.log
-    now, meter, connect = core.env.clock.monotonic, core.meters.duties, methods.connect
+    connect = methods.connect
     servers = partial(core.datacenters.servers_in, config.datacenter)
     migration = IntentionMigration(
         store,
@@ -84,75 +85,99 @@ def make_leader_loop(
         is_primary=config.is_primary,
         servers=servers,
     )
-    features = FeatureEnabler(
-        store,
-        raft,
-        config,
-        log,
-        servers=lambda: core.datacenters.servers_in(config.datacenter),
-        configuration=lambda: raft.configuration()[0],
-    )
-    reaper = KeyReaper(store, raft, now)
+    features = FeatureEnabler(store, raft, config, log, servers=servers, configuration=lambda: raft.configuration()[0])
 
-    async def follow_transparent_mode() -> None:
-        """Run the transparent mode duty, importing it only once the cluster has a service mesh."""
-        if not (config.presented.is_default or config.presented.virtual_ips):
-            return
-        while not connect.is_on():
-            await sleep(CONNECT_POLL_S)
-        from pyconsul_agent.server.leader.transparent_mode import TransparentMode
+    establish: list[Callable[[], Awaitable[None]]] = [
+        features.establish,
+        *access.establish,
+        partial(establish_setting, store, raft, core.history.journal, enrolling),
+    ]
+    if enrolling is not None:
+        establish.append(enrolling.establish)
+    establish.extend(InitialWrites(store, raft, config, log, servers, connect.is_on).steps())
+    establish.append(connect.establish)
 
-        await TransparentMode(store, raft, features, log, reimport=partial(loop.restart, "peering")).run()
+    def reimport() -> Awaitable[None]:
+        return loop.restart("peering")
+
+    duties: list[tuple[str, Duty]] = [
+        ("autopilot", autopilot.run),
+        *_expiry_duties(core, timers),
+        ("coordinates", methods.coordinates.run),
+        *access.duties,
+    ]
+    if enrolling is not None:
+        duties.append(("enrollment", enrolling.lead))
+    if methods.replication is not None:
+        duties.append(("replication of config entries", methods.replication.run))
+    duties += [
+        ("connect CA", connect.run),
+        ("peering", peering),
+        ("virtual IPs", partial(_follow_transparent_mode, core, connect.is_on, features, reimport)),
+        ("API gateways", partial(_control_api_gateways, core, VersionGate(config.presented, servers))),
+        ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
+    ]
 
     loop = LeaderLoop(
         raft,
-        Reconciler(
-            lambda: store,
-            raft,
-            raft,
-            autopilot,
-            log,
-            datacenter=config.datacenter,
-            own_name=config.node_name,
-            members=core.lan.members,
-            now=now,
-            measure=meter,
-            is_refused=enrolling.refuses if enrolling else lambda member: False,
-            keeps_voters=enrolling is not None,
-        ),
+        _make_reconciler(core, autopilot, enrolling),
         log,
         members=core.lan.members,
         announce=lambda: core.lan.user_event(NEW_LEADER_EVENT, config.node_name.encode()),
-        establish=(
-            features.establish,
-            *access.establish,
-            partial(establish_setting, store, raft, core.history.journal, enrolling),
-            *([enrolling.establish] if enrolling else []),
-            *InitialWrites(store, raft, config, log, servers, connect.is_on).steps(),
-            connect.establish,
-        ),
+        establish=establish,
         on_ready=on_ready,
         on_lost=timers.stop,
-        duties=(
-            ("autopilot", autopilot.run),
-            ("session timers", SessionExpiry(store, raft, timers, now, log, meter).run),
-            ("key expiry", reaper.delete_expired),
-            ("key ages", reaper.record_time),
-            ("tombstones", TombstoneReaper(store, raft, now, log, meter).run),
-            ("coordinates", methods.coordinates.run),
-            *access.duties,
-            *([("enrollment", enrolling.lead)] if enrolling else []),
-            *([("replication of config entries", methods.replication.run)] if methods.replication else []),
-            ("connect CA", connect.run),
-            ("peering", peering),
-            ("virtual IPs", follow_transparent_mode),
-            ("API gateways", partial(_control_api_gateways, core, VersionGate(config.presented, servers))),
-            ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
-        ),
+        duties=duties,
         post_reconcile_duties=(*methods.federation.duties(), ("intentions", migration.run), ("features", features.run)),
-        measure=meter,
+        measure=core.meters.duties,
     )
     return loop
+
+
+def _make_reconciler(core: Core, autopilot: Autopilot, enrolling: ServerEnrollment | None) -> Reconciler:
+    store = core.store
+    return Reconciler(
+        lambda: store,
+        core.raft,
+        core.raft,
+        autopilot,
+        core.log,
+        datacenter=core.config.datacenter,
+        own_name=core.config.node_name,
+        members=core.lan.members,
+        now=core.env.clock.monotonic,
+        measure=core.meters.duties,
+        is_refused=enrolling.refuses if enrolling else lambda member: False,
+        keeps_voters=enrolling is not None,
+    )
+
+
+def _expiry_duties(core: Core, timers: SessionTimers) -> list[tuple[str, Duty]]:
+    """Return the duties that delete sessions, keys and tombstones when they expire."""
+    store, raft, log = core.store, core.raft, core.log
+    now = core.env.clock.monotonic
+    meter = core.meters.duties
+    key_reaper = KeyReaper(store, raft, now)
+    return [
+        ("session timers", SessionExpiry(store, raft, timers, now, log, meter).run),
+        ("key expiry", key_reaper.delete_expired),
+        ("key ages", key_reaper.record_time),
+        ("tombstones", TombstoneReaper(store, raft, now, log, meter).run),
+    ]
+
+
+async def _follow_transparent_mode(
+    core: Core, connect_enabled: Callable[[], bool], features: FeatureEnabler, reimport: Callable[[], Awaitable[None]]
+) -> None:
+    """Run the transparent mode duty, importing it only once the cluster has a service mesh."""
+    presented = core.config.presented
+    if not (presented.is_default or presented.virtual_ips):
+        return
+    while not connect_enabled():
+        await sleep(CONNECT_POLL_S)
+    from pyconsul_agent.server.leader.transparent_mode import TransparentMode
+
+    await TransparentMode(core.store, core.raft, features, core.log, reimport=reimport).run()
 
 
 async def _watch_external_checks(core: Core, version_gate: VersionGate) -> None:
@@ -173,9 +198,11 @@ async def _control_api_gateways(core: Core, version_gate: VersionGate) -> None:
     """Update the statuses and bindings of API gateways after each change of a config entry. Raises RPCError."""
     store = core.store
     while True:
-        watch, change_event = WatchSet(), asyncio.Event()
+        watch = WatchSet()
+        change_event = asyncio.Event()
         entries = [config_entry.by_kind(store, watch, kind)[1] for kind in GATEWAY_KINDS]
-        if is_used := any(entries):
+        is_used = any(entries)
+        if is_used:
             watch.table(config_entry.CONFIG_ENTRIES)  # gateways also depend on certificates and service protocols
         token = store.watchers.register(watch, change_event.set)
         try:
