@@ -63,8 +63,18 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:
+    from pyconsul_agent.app.enrollment import Enrollment
     from pyconsul_agent.interfaces.ipc.handlers import IPCActions
     from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
+
+
+def _agent_env(options: Options, env: Env) -> Env:
+    """Return the environment for one agent: with its own memory budget, and cut off from other machines in a trial."""
+    if options.enrolled is not None and options.enrolled.is_trial:
+        from pyconsul_agent.env.isolation import isolated_env
+
+        env = isolated_env(env, (options.resolved.advertise, options.ports.server))
+    return replace(env, memory=AgentMemory(read_memory_limit(env.files.read)))
 
 
 class Agent:
@@ -83,11 +93,7 @@ class Agent:
         *,
         reread: Reread | None = None,
     ) -> None:
-        if options.enrolled is not None and options.enrolled.is_trial:
-            from pyconsul_agent.env.isolation import isolated_env
-
-            env = isolated_env(env, (options.resolved.advertise, options.ports.server))
-        env = replace(env, memory=AgentMemory(read_memory_limit(env.files.read)))
+        env = _agent_env(options, env)
         self.options = self._startup_options = options
         self._env = env
         self._issued_certificate: IssuedCertificate | None = None
@@ -106,17 +112,37 @@ class Agent:
         self._tasks = TaskOwner(self._log)
         self._own_tokens = factories.make_own_tokens(options, env, self._log)
         self._connectivity_changed = Notifier()
-        self._enrollment = None
-        if options.enrolled is not None:
-            from pyconsul_agent.app.enrollment import Enrollment
-
-            self._enrollment = Enrollment(
-                options, env, self._log, self._own_tokens, self._tls, self._install_certificate
-            )
+        self._enrollment = self._make_enrollment()
         self._metrics = Metrics(
             options.telemetry, env, self._log, node=options.node_name, version=options.presented.version
         )
         logs.on_event = self._metrics.count_event
+        self.delegate = self._make_node()
+        server_name = self._tls.server_name(options.datacenter) if options.server else ""
+        self._certificates = OwnCertificates(self._tls, self._log, env.clock.wall_ns, server_name=server_name)
+        self._joins = Joins(options, env, self.delegate, self._log)
+        self._make_agent_side()
+        self._config_check = ConfigCheck(options, env, reread, self._load_tls_contexts) if reread else None
+        self._proxies = xds.Proxies()
+        self._findings = self._make_findings()
+        self._make_interfaces()
+        # Watch handlers must not be sent the agent's certificate.
+        self._handler_client = factories.make_http_client(env, AgentTLS())
+        poster = HTTPPoster(self._handler_client)
+        self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
+        self._reloader = Reloader(
+            reread, env.blocking, self._registry, self._log, self._apply_reloaded_options, SystemdNotifier(env.environ)
+        )
+
+    def _make_enrollment(self) -> Enrollment | None:
+        if self.options.enrolled is None:
+            return None
+        from pyconsul_agent.app.enrollment import Enrollment
+
+        return Enrollment(self.options, self._env, self._log, self._own_tokens, self._tls, self._install_certificate)
+
+    def _make_node(self) -> factories.Node:
+        """Create the server or client that connects this agent to the cluster."""
         listeners = Listeners(
             self._on_user_event,
             self._on_server_appeared,
@@ -124,10 +150,10 @@ class Agent:
             self._on_restored,
             self._connectivity_changed.notify,
         )
-        self.delegate = factories.make_node(
-            options,
-            env,
-            storage,
+        return factories.make_node(
+            self.options,
+            self._env,
+            self._storage_factory,
             listeners,
             self._metrics,
             self._log,
@@ -137,16 +163,9 @@ class Agent:
             fatal=self._fatal,
             enrollment=self._enrollment,
         )
-        self._certificates = OwnCertificates(
-            self._tls,
-            self._log,
-            env.clock.wall_ns,
-            server_name=self._tls.server_name(options.datacenter) if options.server else "",
-        )
-        self._joins = Joins(options, env, self.delegate, self._log)
-        self._make_agent_side()
-        self._config_check = ConfigCheck(options, env, reread, self._load_tls_contexts) if reread else None
-        self._proxies = xds.Proxies()
+
+    def _make_findings(self) -> Findings:
+        """Create the agent's self-checks. Sources that do not exist yet are passed as functions."""
         sources = FindingSources(
             certificates=self._certificates,
             tokens=self._own_tokens,
@@ -163,19 +182,13 @@ class Agent:
             enrollment=self._enrollment,
             connectivity_changed=self._connectivity_changed,
         )
-        self._findings = Findings(options, env, self.delegate, self._metrics.registry, self._log, sources)
-        self._make_interfaces()
-        # Watch handlers must not be sent the agent's certificate.
-        self._handler_client = factories.make_http_client(env, AgentTLS())
-        poster = HTTPPoster(self._handler_client)
-        self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
-        self._reloader = Reloader(
-            reread, env.blocking, self._registry, self._log, self._apply_reloaded_options, SystemdNotifier(env.environ)
-        )
+        return Findings(self.options, self._env, self.delegate, self._metrics.registry, self._log, sources)
 
     def _make_agent_side(self) -> None:
         """Create this node's services, checks and events, which reach the cluster through one delegate."""
-        options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
+        options, env, log = self.options, self._env, self._log
+        node = self.delegate
+        tokens = self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
         self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
@@ -196,7 +209,9 @@ class Agent:
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""
-        options, env, log, node, tokens = self.options, self._env, self._log, self.delegate, self._own_tokens
+        options, env, log = self.options, self._env, self._log
+        node = self.delegate
+        tokens = self._own_tokens
         self._self_endpoints = AgentEndpoints(
             factories.make_identity(options, self.node_id, self.state),
             node,
@@ -382,9 +397,9 @@ class Agent:
     async def _reloadable_file_contents(self) -> object:
         """Return the current contents of the files that a reload would read, to detect changes."""
         rpc_tls, https_tls, _ = tls_settings(self.options)
-        return await self._reloader.on_disk(), file_contents(
-            self._env.files, rpc_tls, https_tls, grpc_tls_settings(self.options)
-        )
+        configuration = await self._reloader.on_disk()
+        tls_files = file_contents(self._env.files, rpc_tls, https_tls, grpc_tls_settings(self.options))
+        return configuration, tls_files
 
     async def wait_restored(self) -> None:
         """Wait until the state on disk has been loaded."""
@@ -514,7 +529,8 @@ class Agent:
 
     def _configure_notifications(self) -> None:
         """Apply the receivers and the heartbeat, if this is a server."""
-        options, node = self.options, self.delegate
+        options = self.options
+        node = self.delegate
         is_wanted = options.notifications or options.heartbeat.url
         if self._notifications is None and is_wanted and not isinstance(node, ClientNode):
             from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
@@ -525,9 +541,12 @@ class Agent:
 
     def stats(self) -> Mapping[str, Mapping[str, str]]:
         """Return the sections of `consul info`."""
+        sections = dict(self.delegate.stats())
+        if self._external:
+            sections["external_checks"] = self._external.stats()
         return info.stats(
             self.state,
-            {**self.delegate.stats(), **({"external_checks": self._external.stats()} if self._external else {})},
+            sections,
             version=self.options.presented.version,
             join_error=self._joins.lan.error,
             name_taken_by=self.delegate.name_taken_by,
