@@ -72,54 +72,39 @@ async def restore_from_archive(
 
     `raft_server` returns this server's Raft ID and address, given its node ID. Raises ConfigError.
     """
-    saved_cluster, name = await _read(env, enrollment), options.node_name.lower()
-    if (saved_cluster.trust.datacenter, saved_cluster.trust.domain) != (options.datacenter, options.domain.strip(".")):
-        raise ConfigError(
-            f"-restore: the archive needs -datacenter={saved_cluster.trust.datacenter} "
-            f"-domain={saved_cluster.trust.domain}"
-        )
-    if name in saved_cluster.machines and saved_cluster.machines[name].role != SERVER:
-        raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
-    survivors, found_down = ([], False) if enrollment.is_trial else await _probe_survivors(saved_cluster, census)
-    now_ms, public_key = env.clock.wall_ns() // 10**6, key.public_key()
+    saved_cluster = await _read(env, enrollment)
+    name = options.node_name.lower()
+    _check_options(options, saved_cluster)
+    survivors: list[str] = []
+    found_down = False
+    if not enrollment.is_trial:
+        survivors, found_down = await _probe_survivors(saved_cluster, census)
+    now_ms = env.clock.wall_ns() // 10**6
     now = now_ms // 1000
     if now < certificates.valid_from(saved_cluster.trust.authorities[0].certificate):
         raise ConfigError(
             "-restore: this machine's clock is set to before the archive's cluster was created: correct the clock"
         )
-    other_addresses = {node_name: node.address for node_name, node in saved_cluster.nodes.items() if node_name != name}
-    awaited_machines = AwaitedMachines(
-        until=now + AWAIT_MACHINES_S, names=tuple(other_addresses), hosts=tuple(other_addresses.values())
-    )
-    if enrollment.is_trial:
-        awaited_machines = AwaitedMachines()
+
+    awaited_machines = AwaitedMachines() if enrollment.is_trial else _other_machines(saved_cluster, name, now)
     try:
         env.files.write_atomic(f"{options.data_dir}/{RESTORE_FILE}", gojson.encode(awaited_machines))
-        # Reuse the node ID, or the catalog would treat the name as belonging to another node.
-        if name in saved_cluster.nodes and saved_cluster.nodes[name].id:
-            env.files.write_atomic(f"{options.data_dir}/node-id", saved_cluster.nodes[name].id.encode())
-        own_id = node_id(env, options.data_dir, options.node_id, use_host_id=not options.disable_host_node_id)
+        own_id = _restore_node_id(options, env, saved_cluster)
         await saved_cluster.write_to_storage(storage(options), raft_server(own_id), now_ms)
     except (OSError, StorageError, DecodeError) as error:
         reason = format_os_error(error) if isinstance(error, OSError) else error
         raise ConfigError(f"-restore: cannot store the state: {reason}; fix this and start again") from None
-    saved_time = format_time(GoTime(saved_cluster.saved_ms // 1000))
-    log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=saved_time)
-    if saved_cluster.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
-        log.warn(
-            "The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=saved_time
-        )
-    if survivors:
-        log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
-    if saved_cluster.lacks_connect_ca:
-        log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
+    _warn_of_missing_data(log, saved_cluster, survivors, now_ms)
+
+    public_key = key.public_key()
     trust = saved_cluster.restored_trust(name, certificates.fingerprint(public_key), now, found_down=found_down)
     servers = tuple(server.address for server in saved_cluster.meta.configuration.servers or ())
     if enrollment.is_trial:
-        trust, servers = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES)), ()
+        trust = rules.trial_trust(trust, env.token_bytes(grants.SECRET_BYTES))
+        servers = ()
     elif not found_down:
         log.warn(rules.UNCONFIRMED_WARNING)
-    elif other_addresses:
+    elif awaited_machines.names:
         log.warn(
             "The earlier servers are down, so their machines will join this server. If this is a rehearsal, stop it "
             "now, empty the data directory, and use -trial"
@@ -131,6 +116,47 @@ async def restore_from_archive(
         restored_from=enrollment.restore,
         is_trial=enrollment.is_trial,
     )
+
+
+def _check_options(options: Options, saved_cluster: SavedCluster) -> None:
+    """Raise ConfigError if a server with these options cannot be part of the archive's cluster."""
+    trust = saved_cluster.trust
+    if trust.datacenter != options.datacenter or trust.domain != options.domain.strip("."):
+        raise ConfigError(f"-restore: the archive needs -datacenter={trust.datacenter} -domain={trust.domain}")
+    name = options.node_name.lower()
+    if name in saved_cluster.machines and saved_cluster.machines[name].role != SERVER:
+        raise ConfigError(f"-restore: {name} is a client in the archive: choose another name with -node")
+
+
+def _other_machines(saved_cluster: SavedCluster, own_name: str, now: int) -> AwaitedMachines:
+    """Return the archive's other machines, which the restored server will contact."""
+    addresses = {name: node.address for name, node in saved_cluster.nodes.items() if name != own_name}
+    return AwaitedMachines(until=now + AWAIT_MACHINES_S, names=tuple(addresses), hosts=tuple(addresses.values()))
+
+
+def _restore_node_id(options: Options, env: Env, saved_cluster: SavedCluster) -> str:
+    """Store and return this server's node ID.
+
+    A name from the archive keeps its ID, or the catalog would treat the name as belonging to another node.
+    """
+    saved_node = saved_cluster.nodes.get(options.node_name.lower())
+    if saved_node is not None and saved_node.id:
+        env.files.write_atomic(f"{options.data_dir}/node-id", saved_node.id.encode())
+    return node_id(env, options.data_dir, options.node_id, use_host_id=not options.disable_host_node_id)
+
+
+def _warn_of_missing_data(log: Log, saved_cluster: SavedCluster, survivors: list[str], now_ms: int) -> None:
+    """Log what the restored cluster may lack."""
+    saved_time = format_time(GoTime(saved_cluster.saved_ms // 1000))
+    log.warn("Restoring an archive: it does not include later writes, removals or rotations", saved=saved_time)
+    if saved_cluster.saved_ms > now_ms + CLOCK_TOLERANCE_MS:
+        log.warn(
+            "The archive is dated in the future: a clock was or is wrong, so it may not be the newest", saved=saved_time
+        )
+    if survivors:
+        log.warn("Surviving servers may have newer writes, and will set their data aside", servers=" ".join(survivors))
+    if saved_cluster.lacks_connect_ca:
+        log.warn("The Connect CA is encrypted in the archive: run `snapshot restore -ca-key-file` to restore it")
 
 
 async def _read(env: Env, enrollment: Enrolled) -> SavedCluster:
