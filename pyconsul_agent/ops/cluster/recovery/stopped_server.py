@@ -17,7 +17,8 @@ from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.ops.cluster.recovery import recoverable_data, rules
 from pyconsul_agent.record import Record
-from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, LOG_FILE, SqliteRaftStorage
+from pyconsul_agent.runtime.raft.log_loading import HIGH_WATER_FILE
+from pyconsul_agent.runtime.raft.storage import LOG_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.enrollment import Identity
 from pyconsul_agent.structs.raft import Server, Suffrage
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
