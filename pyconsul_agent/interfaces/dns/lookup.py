@@ -23,7 +23,6 @@ from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import replace, set_frozen_fields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration, seconds
-from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, rows_of_peer
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
@@ -160,8 +159,10 @@ class Lookups:
             outcome: Outcome = await handler(query, plan, peer, depth)
             return outcome
         except Failed as failure:
-            if failure.rcode == NXDOMAIN and not failure.by_catalog and (peer_plan := self._retry_as_peer(plan)):
-                return await self.answer(query, peer_plan, peer, depth)
+            if failure.rcode == NXDOMAIN and not failure.by_catalog:
+                peer_plan = self._retry_as_peer(plan)
+                if peer_plan is not None:
+                    return await self.answer(query, peer_plan, peer, depth)
             outcome = Outcome(failure.rcode)
             if failure.rcode == NXDOMAIN:
                 self._add_soa(outcome, query)
@@ -197,7 +198,9 @@ class Lookups:
         config = self.config
         set_frozen_fields(request, token=config.token, allow_stale=config.allow_stale)
         try:
-            reply = await self._read_cached(method, request) if config.use_cache and may_cache else None
+            reply = None
+            if config.use_cache and may_cache:
+                reply = await self._read_cached(method, request)
             if reply is None:
                 reply = await self._caller.call(method, request)
             if request.allow_stale and seconds(reply.last_contact) > config.max_stale_s:
@@ -222,11 +225,8 @@ class Lookups:
         if kind is None or self._cache is None:
             return None
         datacenter = getattr(request, "datacenter", "")
-        if (
-            self._local_catalog is not None
-            and datacenter == config.datacenter
-            and self._local_catalog.catalog_age_s() is None
-        ):
+        local = self._local_catalog
+        if local is not None and datacenter == config.datacenter and local.catalog_age_s() is None:
             return None  # a server that has just started has cached nothing, and the cache would wait for a leader
         if kind.refreshed and self._is_local(datacenter):
             return None  # the server's own state is at least as new, and faster
@@ -236,7 +236,8 @@ class Lookups:
 
     def _is_local(self, datacenter: str) -> bool:
         """Return True if this process holds that datacenter's catalog and may answer from it."""
-        config, local = self.config, self._local_catalog
+        config = self.config
+        local = self._local_catalog
         if local is None or not config.allow_stale or datacenter != config.datacenter:
             return False
         age_s = local.catalog_age_s()
@@ -254,7 +255,8 @@ class Lookups:
             peer_name=peer_name,
         )
         config = self.config
-        if sorts_by_distance := plan.place == plans.NEAREST:
+        sorts_by_distance = plan.place == plans.NEAREST
+        if sorts_by_distance:
             set_frozen_fields(request, source=QuerySource(datacenter=config.datacenter, node=config.node_name))
         reply = await self._call(HEALTH_SERVICE_NODES, request, may_cache=not sorts_by_distance)
         peer_rows = rows_of_peer(reply.nodes or (), peer_name)
@@ -285,7 +287,8 @@ class Lookups:
             return await self._answer_nearest(query, plan, rows, ttl, depth)
         outcome = await self._answer_rows(query, self._shuffle_rows(rows), plan.datacenter, ttl, depth)
         if not self._is_cacheable(plan):
-            outcome.made_of, outcome.is_fixed = None, False
+            outcome.made_of = None
+            outcome.is_fixed = False
         elif outcome.made_of is not None and not outcome.made_of.enough:
             outcome.made_of.rows = rows
         return outcome
@@ -300,7 +303,9 @@ class Lookups:
             rows = await self._instances(lookup, plan.peer) if lookup.service else []
             ttl = resolve.service_ttl(lookup.service, self.config)
             outcome = await self._answer_rows(query, self._shuffle_rows(rows), _peer_labels(plan.peer), ttl, depth)
-        outcome.made_of, outcome.is_fixed = None, False  # the reply cache only tracks the local catalog
+        # Do not cache the reply: the cache only tracks the local catalog.
+        outcome.made_of = None
+        outcome.is_fixed = False
         return outcome
 
     async def _answer_nearest(
@@ -309,10 +314,15 @@ class Lookups:
         """Answer with `rows` in order or, if it is empty, with the instances of the nearest datacenter that has any."""
         if rows:
             outcome = await self._answer_rows(query, rows, plan.datacenter, ttl, depth, is_ranked=True)
-            outcome.is_fixed, outcome.made_of = outcome.is_fixed or outcome.made_of is not None, None
+            if outcome.made_of is not None:
+                # The order matters, so cache the reply as it is, instead of instances that would be shuffled.
+                outcome.made_of = None
+                outcome.is_fixed = True
             return outcome
+        datacenters = await self._fetch_datacenters()
+        other_datacenters = [name for name in datacenters if name != plan.datacenter]
         rcode = NXDOMAIN
-        for name in [name for name in await self._fetch_datacenters() if name != plan.datacenter][:FAILOVERS_MAX]:
+        for name in other_datacenters[:FAILOVERS_MAX]:
             try:
                 async with timeout(FAILOVER_TIMEOUT_S):
                     rows = await self._instances(replace(plan, datacenter=name, place=""))
@@ -322,16 +332,16 @@ class Lookups:
                 self._log.debug("a datacenter did not respond to a nearest-service lookup", datacenter=name)
             if rows:
                 outcome = await self._answer_rows(query, self._shuffle_rows(rows), name, ttl, depth)
-                outcome.made_of, outcome.is_fixed = None, False
+                outcome.made_of = None
+                outcome.is_fixed = False
                 return outcome
         raise Failed(rcode)
 
     async def _fetch_datacenters(self) -> Sequence[str]:
         """Return the datacenters, nearest first. Raises Failed."""
+        request = DatacentersRequest(token=self.config.token, allow_stale=True)
         try:
-            return await self._caller.call(
-                CATALOG_LIST_DATACENTERS, DatacentersRequest(token=self.config.token, allow_stale=True)
-            )
+            return await self._caller.call(CATALOG_LIST_DATACENTERS, request)
         except RPCError as error:
             raise self._failure_for(CATALOG_LIST_DATACENTERS.name, error) from error
 
@@ -379,9 +389,8 @@ class Lookups:
         hosts = resolve.hosts_to_resolve(rows, context)
         if context.omitted is not None:
             self._warn_of_invalid_address(*context.omitted)
-        outcome = Outcome(
-            NOERROR, resolve.service_answer(rows, context, await self._resolve_hosts(hosts, context.type, depth))
-        )
+        resolved_hosts = await self._resolve_hosts(hosts, context.type, depth)
+        outcome = Outcome(NOERROR, resolve.service_answer(rows, context, resolved_hosts))
         if not outcome.answers:
             self._add_soa(outcome, query)
             outcome.is_fixed = not hosts
@@ -397,10 +406,9 @@ class Lookups:
         if context.omitted is not None:
             self._warn_of_invalid_address(*context.omitted)
         resolved_hosts = await self._resolve_hosts(list(dict.fromkeys(hosts)), context.type, depth)
-        outcome = Outcome(
-            NOERROR,
-            await run_paced(large.service_answer(rows[: large.instances_needed(context)], context, resolved_hosts)),
-        )
+        needed_rows = rows[: large.instances_needed(context)]
+        records = await run_paced(large.service_answer(needed_rows, context, resolved_hosts))
+        outcome = Outcome(NOERROR, records)
         needed_count = large.instances_needed_for_udp(query, context)
         if not outcome.answers:
             self._add_soa(outcome, query)
@@ -461,10 +469,11 @@ class Lookups:
         if ttl is None:
             ttl = resolve.service_ttl(reply.service, config)
         rows = [row for row in reply.nodes or () if row.node is not None and row.service is not None]
-        outcome = await self._answer_rows(
-            query, rows, _peer_labels(reply.peer_name) or reply.datacenter or plan.datacenter, ttl, depth
-        )
-        outcome.made_of, outcome.is_fixed = None, False  # the server chooses the order, which depends on the client
+        location_labels = _peer_labels(reply.peer_name) or reply.datacenter or plan.datacenter
+        outcome = await self._answer_rows(query, rows, location_labels, ttl, depth)
+        # Do not cache the reply: the server chooses the order, which depends on the client.
+        outcome.made_of = None
+        outcome.is_fixed = False
         outcome.uses_subnet = True
         return outcome
 
@@ -503,13 +512,13 @@ class Lookups:
             servers = AnswerRecords([], [])
         query_name = query.name or ""
         if self.config.presented.dns_answers_in_asked_domain and plan.type == SOA and query_name.lower() == zone:
-            servers = AnswerRecords(
-                [record._replace(name=query_name) for record in servers.answers], servers.additional
-            )
+            renamed_records = [record._replace(name=query_name) for record in servers.answers]
+            servers = AnswerRecords(renamed_records, servers.additional)
         outcome = Outcome()
         outcome.additional = servers.additional
         if plan.type == SOA:
-            outcome.answers, outcome.authority = [self._soa(zone)], servers.answers
+            outcome.answers = [self._soa(zone)]
+            outcome.authority = servers.answers
         else:
             outcome.answers = servers.answers
         return outcome
@@ -520,19 +529,23 @@ class Lookups:
         rows = await self._instances(plans.ServiceLookup(SERVERS_SERVICE, "", config.datacenter))
         nodes = resolve.name_servers(self._shuffle_rows(rows))
         hosts = (resolve.node_host(node, ANY, config.datacenter, config) for node in nodes)
-        return resolve.name_server_records(
-            nodes, zone, config, await self._resolve_hosts([host for host in hosts if host is not None], ANY, depth)
-        )
+        resolved_hosts = await self._resolve_hosts([host for host in hosts if host is not None], ANY, depth)
+        return resolve.name_server_records(nodes, zone, config, resolved_hosts)
 
     async def _answer_reverse(self, query: Query, plan: plans.Reverse) -> Outcome:
         """Answer with the node that has this address or, failing that, the service. Raises Unanswered."""
-        record, is_definitive = None, True
+        if plan.address is None:
+            raise Unanswered
+        record = None
+        is_definitive = True
         for find in (self._find_node_ptr, self._find_service_ptr):
             try:
-                if record is None and plan.address is not None:
-                    record = await find(query, plan.address)
+                record = await find(query, plan.address)
             except Failed as failure:
-                is_definitive = is_definitive and failure.rcode != SERVFAIL
+                if failure.rcode == SERVFAIL:
+                    is_definitive = False
+            if record is not None:
+                break
         if record is None:
             raise Unanswered(is_definitive=is_definitive)
         outcome = Outcome(NOERROR, AnswerRecords([record], []))
@@ -543,11 +556,11 @@ class Lookups:
     async def _find_node_ptr(self, query: Query, address: str) -> Record | None:
         config = self.config
         reply = await self._call(CATALOG_LIST_NODES, DCSpecificRequest(datacenter=config.datacenter))
-        node: Node
         for node in reply.nodes or ():
-            if resolve.is_same_address(node.address, address) and (
-                record := resolve.ptr_record(query.name or ".", node.node, "node", config.datacenter, config)
-            ):
+            if not resolve.is_same_address(node.address, address):
+                continue
+            record = resolve.ptr_record(query.name or ".", node.node, "node", config.datacenter, config)
+            if record is not None:
                 return record
         return None
 
@@ -556,9 +569,10 @@ class Lookups:
         request = ServiceSpecificRequest(datacenter=config.datacenter, service_address=address)
         reply = await self._call(CATALOG_SERVICE_NODES, request)
         for row in reply.service_nodes or ():
-            if resolve.is_same_address(row.service_address, address) and (
-                record := resolve.ptr_record(query.name or ".", row.service_name, "service", config.datacenter, config)
-            ):
+            if not resolve.is_same_address(row.service_address, address):
+                continue
+            record = resolve.ptr_record(query.name or ".", row.service_name, "service", config.datacenter, config)
+            if record is not None:
                 return record
         return None
 
@@ -570,20 +584,25 @@ class Lookups:
         compat: Consul adds A records to a response to AAAA, and the reverse. nginx discards such a response.
         """
         other_family = {A: AAAA, AAAA: A}.get(type_)
-        return {
-            host: [record for record in await self._resolve_host(host, type_, depth) if record.type != other_family]
-            for host in hosts[:CHASED_HOSTS_MAX]
-            if host
-        }
+        resolved_hosts: dict[str, Sequence[Record]] = {}
+        for host in hosts[:CHASED_HOSTS_MAX]:
+            if host:
+                records = await self._resolve_host(host, type_, depth)
+                resolved_hosts[host] = [record for record in records if record.type != other_family]
+        return resolved_hosts
 
     async def _resolve_host(self, host: str, type_: int, depth: int) -> Sequence[Record]:
         name = host.lower()
         if not plans.in_zone(name, self.config):
-            return await self._recursor.addresses(host, AAAA if type_ == AAAA else A) if self.config.recursors else ()
+            if not self.config.recursors:
+                return ()
+            return await self._recursor.addresses(host, AAAA if type_ == AAAA else A)
         if depth < 1:
             return ()
         subquery = Query(0, 0, host, AAAA if type_ == AAAA else ANY, IN)
-        return (await self.answer(subquery, plans.plan(name, subquery.type, self.config), "", depth - 1)).answers
+        plan = plans.plan(name, subquery.type, self.config)
+        outcome = await self.answer(subquery, plan, "", depth - 1)
+        return outcome.answers
 
 
 def _subnet_address(subnet: tuple[int, int, bytes]) -> str:

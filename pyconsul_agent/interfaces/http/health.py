@@ -76,13 +76,15 @@ class Health(CachingHandlers):
         fields = self._read_fields(request, discovery=True)
         node = name_in_path(request, "/v1/health/node/", "Missing node name")
         rpc_request = NodeSpecificRequest(node=node, peer_name=parse_peer(request, self._defaults), **fields)
-        return self._checks_response(request, await read(self._caller, HEALTH_NODE_CHECKS, rpc_request), rpc_request)
+        reply = await read(self._caller, HEALTH_NODE_CHECKS, rpc_request)
+        return self._checks_response(request, reply, rpc_request)
 
     async def checks(self, request: Request) -> Response:
         """List the checks of a service."""
         rpc_request = service_request(request, self._defaults, "/v1/health/checks/", with_tags=False)
         rpc_request = replace(rpc_request, peer_name=parse_peer(request, self._defaults))
-        return self._checks_response(request, await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request), rpc_request)
+        reply = await read(self._caller, HEALTH_SERVICE_CHECKS, rpc_request)
+        return self._checks_response(request, reply, rpc_request)
 
     async def state(self, request: Request) -> Response:
         """List the checks in the given state, or all checks for `any`."""
@@ -95,9 +97,8 @@ class Health(CachingHandlers):
             peer_name=parse_peer(request, self._defaults),
             **fields,
         )
-        return self._checks_response(
-            request, await read(self._caller, HEALTH_CHECKS_IN_STATE, rpc_request), rpc_request
-        )
+        reply = await read(self._caller, HEALTH_CHECKS_IN_STATE, rpc_request)
+        return self._checks_response(request, reply, rpc_request)
 
     async def service(self, request: Request) -> Response:
         """List the instances of a service with their checks."""
@@ -116,7 +117,8 @@ class Health(CachingHandlers):
     async def _instances(self, request: Request, rpc_request: ServiceSpecificRequest) -> Response:
         is_streamed = self._is_streamed(rpc_request)
         # Consistent reads go to the leader, although Consul 1.10 serves them from the subscription.
-        if rpc_request.use_cache or (is_streamed and self._cache.streams and not rpc_request.require_consistent):
+        uses_subscription = is_streamed and self._cache.streams and not rpc_request.require_consistent
+        if rpc_request.use_cache or uses_subscription:
             cache_result = await self._cache.get(cache.HEALTH_NODES, rpc_request)
             reply = cache_result.value
             rendering = cache_result.rendering
@@ -124,17 +126,21 @@ class Health(CachingHandlers):
             is_current = cache_result.is_current
         else:
             reply = await read(self._caller, HEALTH_SERVICE_NODES, rpc_request, error_headers=False)
-            rendering, cache_headers, is_current = None, {}, None
+            rendering = None
+            cache_headers = {}
+            is_current = None
         reply = translate_addresses(reply, translation_datacenter(rpc_request), self._defaults)
         if is_streamed and not self._cache.streams:
             reply = replace(reply, known_leader=False, last_contact=Duration(0), backend=STREAMING_BACKEND)
         headers = {**meta_headers(reply, rpc_request), **cache_headers}
         nodes = rows_of_peer(reply.nodes or (), rpc_request.peer_name)
-        passing, pretty = _parse_passing(request, headers), self._defaults.pretty or "pretty" in request.query
+        passing = _parse_passing(request, headers)
+        pretty = self._defaults.pretty or "pretty" in request.query
         render_row = _newer_instance_json if self._defaults.presented.empty_peer_fields else _instance_json
         if len(nodes) > LARGE_ROW_COUNT or rendering is None:
             rows = await run_in_turn(only_passing(nodes)) if passing else nodes
             return json_response(rows, request, headers=headers, pretty=pretty, each=render_row)
+        # A cached result keeps its rendered bodies, one for each combination of options.
         render = partial(_instances_json, nodes, passing, pretty, render_row)
         body = rendering.get((bool(nodes), passing, pretty), render)
         return Response(200, body, JSON, headers, is_current=is_current)
@@ -148,14 +154,17 @@ class Health(CachingHandlers):
         return self._defaults.use_streaming and can_wait and cache.can_be_streamed(rpc_request)
 
     def _checks_response(self, request: Request, reply: IndexedHealthChecks, options: QueryOptions) -> Response:
-        checks, headers = reply.health_checks or (), meta_headers(reply, options)
+        checks = reply.health_checks or ()
+        headers = meta_headers(reply, options)
         return json_response(checks, request, headers=headers, pretty=self._defaults.pretty, each=check_json)
 
 
 def _instances_json(
     nodes: Sequence[CheckServiceNode], passing: bool, pretty: bool, render_row: Callable[[CheckServiceNode], object]
 ) -> bytes:
-    return gojson.encode(list(map(render_row, run_steps(only_passing(nodes)) if passing else nodes)), pretty=pretty)
+    if passing:
+        nodes = run_steps(only_passing(nodes))
+    return gojson.encode(list(map(render_row, nodes)), pretty=pretty)
 
 
 def _instance_json(node: CheckServiceNode) -> CheckServiceNode:

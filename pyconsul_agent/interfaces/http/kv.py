@@ -116,7 +116,8 @@ class KV:
         fields = read_fields(request, self._defaults)
         key = _key(request, self._defaults)
         query = request.query
-        if query.pairs and ("limit" in query or "after" in query) and ("keys" in query or "recurse" in query):
+        wants_page = query.pairs and ("limit" in query or "after" in query)
+        if wants_page and ("keys" in query or "recurse" in query):
             return await self._page_response(request, KeyPageRequest(prefix=key, **fields))
         if "keys" in request.query:
             return await self._list_keys(request, key, KeyListRequest(prefix=key, **fields))
@@ -150,7 +151,8 @@ class KV:
             after=request.query.get("after").encode("utf-8", "surrogateescape"),
         )
         reply = await read_page(self._caller, page_request)
-        headers, pretty = meta_headers(reply), self._defaults.pretty
+        headers = meta_headers(reply)
+        pretty = self._defaults.pretty
         if reply.entries:
             return json_response(reply.entries, request, headers=headers, pretty=pretty, each=_entry_json)
         if reply.keys or (page_request.names_only and not page_request.prefix):
@@ -162,25 +164,26 @@ class KV:
         key = _key(request, self._defaults)
         if not key:
             raise HTTPError(400, "Missing key name")
-        operation, index, session, flags = "set", 0, "", 0
+        operation = "set"
+        index = 0
+        session = ""
+        flags = 0
         query = request.query
         if query.pairs:
             _reject_conflicting_params(request, "cas", "acquire", "release")
             if "flags" in query:
                 flags = parse_parameter(parse_uint, query.get("flags"), 500)
             if "cas" in query:
-                operation, index = "cas", parse_parameter(parse_uint, query.get("cas"), 500)
+                operation = "cas"
+                index = parse_parameter(parse_uint, query.get("cas"), 500)
             if "acquire" in query:
-                operation, session = "lock", query.get("acquire")
+                operation = "lock"
+                session = query.get("acquire")
+                if session and self._defaults.presented.lock_needs_session_uuid and not UUID.fullmatch(session):
+                    raise HTTPError(500, f"raft apply failed: invalid session {quote(session)}")
             if "release" in query:
-                operation, session = "unlock", query.get("release")
-            if (
-                operation == "lock"
-                and session
-                and self._defaults.presented.lock_needs_session_uuid
-                and not UUID.fullmatch(session)
-            ):
-                raise HTTPError(500, f"raft apply failed: invalid session {quote(session)}")
+                operation = "unlock"
+                session = query.get("release")
         # Consul's buffer stays nil if the body is empty.
         value = request.body or None
         entry = DirEntry(key=key, flags=flags, value=value, session=session, modify_index=index)
@@ -208,7 +211,8 @@ class KV:
         """Delete a key, a whole prefix (`recurse`), or a key at an index (`cas`)."""
         key = _key(request, self._defaults)
         _reject_conflicting_params(request, "recurse", "cas")
-        operation, index = "delete", 0
+        operation = "delete"
+        index = 0
         if "recurse" in request.query:
             # compat: Consul ignores these and deletes everything.
             if "limit" in request.query or "after" in request.query:
@@ -217,20 +221,20 @@ class KV:
         elif not key:
             raise HTTPError(400, "Missing key name")
         if "cas" in request.query:
-            operation, index = "delete-cas", parse_parameter(parse_uint, request.query.get("cas"), 500)
+            operation = "delete-cas"
+            index = parse_parameter(parse_uint, request.query.get("cas"), 500)
         return await self._apply(request, operation, DirEntry(key=key, modify_index=index))
 
     async def _apply(self, request: Request, operation: str, entry: DirEntry) -> Response:
-        was_changed = await self._caller.call(
-            KVS_APPLY,
-            KVSRequest(
-                datacenter=request_datacenter(request, self._defaults),
-                op=operation,
-                dir_ent=entry,
-                token=request_token(request, self._defaults),
-            ),
+        rpc_request = KVSRequest(
+            datacenter=request_datacenter(request, self._defaults),
+            op=operation,
+            dir_ent=entry,
+            token=request_token(request, self._defaults),
         )
-        result = was_changed if operation in ("cas", "lock", "unlock", "delete-cas") else True
+        was_changed = await self._caller.call(KVS_APPLY, rpc_request)
+        is_conditional = operation in ("cas", "lock", "unlock", "delete-cas")
+        result = was_changed if is_conditional else True
         return json_response(result, request, pretty=self._defaults.pretty)
 
 
@@ -299,13 +303,14 @@ async def read_page(caller: Caller, page_request: KeyPageRequest) -> KeyPage:
         return convert_struct(names, KeyPage, keys=keys)
     list_request = convert_struct(page_request, KeyRequest, key=page_request.prefix)
     list_reply = await read(caller, KVS_LIST, list_request, error_headers=False)
-    return convert_struct(
-        list_reply, KeyPage, entries=_paginate(list_reply.entries, page_request, lambda entry: entry.key)
-    )
+    entries = _paginate(list_reply.entries, page_request, lambda entry: entry.key)
+    return convert_struct(list_reply, KeyPage, entries=entries)
 
 
 def _paginate(
     rows: tuple[RowT, ...] | None, page_request: KeyPageRequest, key: Callable[[RowT], bytes]
 ) -> tuple[RowT, ...]:
-    start = bisect_right(rows or (), page_request.after, key=key)
-    return (rows or ())[start : start + page_request.limit if page_request.limit else None]
+    rows = rows or ()
+    start = bisect_right(rows, page_request.after, key=key)
+    end = start + page_request.limit if page_request.limit else None
+    return rows[start:end]

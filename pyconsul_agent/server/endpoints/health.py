@@ -49,7 +49,8 @@ class Health(StoreService):
         self, index: int, rows: list[HealthCheck], source: QuerySource, text: str, caller: ResolvedToken
     ) -> Steps[IndexedHealthChecks]:
         rows = self._distance_sorter.sort(source, rows, lambda check: check.node, caller.authorizer)
-        return IndexedHealthChecks(index=index, health_checks=(yield from filter_rows(text, HealthCheck, rows)))
+        checks = yield from filter_rows(text, HealthCheck, rows)
+        return IndexedHealthChecks(index=index, health_checks=checks)
 
     @query_handler(methods.HEALTH_CHECKS_IN_STATE, View, use_cache=True)
     def checks_in_state(
@@ -112,9 +113,8 @@ class Health(StoreService):
         rows = self._distance_sorter.sort(
             request.source, rows, lambda row: row.node.node if row.node else "", caller.authorizer
         )
-        return IndexedCheckServiceNodes(
-            index=index, nodes=(yield from filter_rows(request.filter, CheckServiceNode, rows))
-        )
+        nodes = yield from filter_rows(request.filter, CheckServiceNode, rows)
+        return IndexedCheckServiceNodes(index=index, nodes=nodes)
 
     def _instances(
         self, store: Store, request: ServiceSpecificRequest, watch: WatchSet
