@@ -70,7 +70,8 @@ def tick(s: State, now: float) -> None:
         s.event("raft_election_again")
         _campaign(s, now)
         return
-    last_contact_at, timeout = s.trusted_contact, s.config.heartbeat_timeout_s
+    last_contact_at = s.trusted_contact
+    timeout = s.config.heartbeat_timeout_s
     if last_contact_at is not None and now - last_contact_at < timeout:
         s.timer_at = max(last_contact_at + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
         return
@@ -115,11 +116,9 @@ def can_campaign(s: State) -> bool:
     """Return whether we may campaign: as a voter that is not replacing its log and has not yielded to
     another cluster.
     """
-    if s.yielded:
+    if s.yielded or s.installing or s.reverting or s.stopped:
         return False
-    return (is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)) and not (
-        s.installing or s.reverting or s.stopped
-    )
+    return is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)
 
 
 def _is_removal_uncommitted(s: State) -> bool:
@@ -133,9 +132,8 @@ def _is_removal_uncommitted(s: State) -> bool:
     if len(s.configurations) < 2 or s.latest_index <= s.commit_index:
         return False
     index, configuration = s.configurations[-2]
-    return (0 < index <= s.commit_index or s.missed_configuration_index == s.latest_index) and is_voter(
-        configuration, s.me.id
-    )
+    is_last_committed = 0 < index <= s.commit_index or s.missed_configuration_index == s.latest_index
+    return is_last_committed and is_voter(configuration, s.me.id)
 
 
 def _record_missing_configuration(s: State, request: RequestVoteRequest | RequestPreVoteRequest) -> None:
@@ -200,15 +198,20 @@ def _request_pre_votes(s: State) -> None:
     message = RequestPreVoteRequest(
         **messages.header(s), term=s.term + 1, last_log_index=s.log.last, last_log_term=s.log.last_term
     )
-    other_voters = (server for server in _voters(s) if server.id != s.me.id)
-    s.pre_vote = PreVote({s.me.id}, {s.request(server, message): server.id for server in other_voters})
+    requests = {}
+    for server in _voters(s):
+        if server.id != s.me.id:
+            sequence = s.request(server, message)
+            requests[sequence] = server.id
+    s.pre_vote = PreVote({s.me.id}, requests)
 
 
 def handle_pre_vote_reply(
     s: State, pre_vote: PreVote, sequence: int, reply: RaftResponse | str | None, now: float
 ) -> None:
     """Count a response in this pre-vote round. Any response from a voter without pre-vote support counts as a grant."""
-    voter, proposed_term = pre_vote.requests.pop(sequence), s.term + 1
+    voter = pre_vote.requests.pop(sequence)
+    proposed_term = s.term + 1
     if isinstance(reply, RequestPreVoteResponse):
         if reply.weak_vote:
             pre_vote.weak_votes[voter] = reply.weak_vote
@@ -246,7 +249,9 @@ def _become_candidate(s: State) -> None:
     clear_leader(s)
     s.role = Role.CANDIDATE
     set_term(s, s.term + 1)
-    s.vote_term, s.voted_for, s.voted_id = s.term, s.address_bytes, s.me.id
+    s.vote_term = s.term
+    s.voted_for = s.address_bytes
+    s.voted_id = s.me.id
     s.votes.clear()
     s.weak_votes.clear()
     s.vote_requests.clear()
@@ -261,7 +266,8 @@ def _become_candidate(s: State) -> None:
     )
     for server in _voters(s):
         if server.id != s.me.id:
-            s.vote_requests[s.request(server, message)] = server.id
+            sequence = s.request(server, message)
+            s.vote_requests[sequence] = server.id
 
 
 def count_own_vote(s: State, now: float) -> None:
@@ -290,15 +296,20 @@ def handle_vote_reply(s: State, sequence: int, reply: RequestVoteResponse, now: 
 
 
 def _tally_votes(s: State, now: float) -> None:
-    if s.me.id in s.votes and _is_quorum(s, s.votes, s.weak_votes):
-        tally = sum(server.id in s.votes for server in s.current_voters())
-        s.votes.clear()
-        s.vote_requests.clear()
-        s.event("raft_election_won", tally=tally)
-        if len(s.weak_votes) + (s.log_state != LogState.COMPLETE) >= quorum_size(len(_voters(s))):
-            s.event("raft_elected_by_empty_logs", last_index=s.log.last)
-        s.event("raft_leader", address=s.me.address)
-        replication.become_leader(s, now)
+    """Become the leader if our own vote is durable and a quorum has voted for us."""
+    if s.me.id not in s.votes or not _is_quorum(s, s.votes, s.weak_votes):
+        return
+    tally = sum(server.id in s.votes for server in s.current_voters())
+    s.votes.clear()
+    s.vote_requests.clear()
+    s.event("raft_election_won", tally=tally)
+    incomplete_logs = len(s.weak_votes)
+    if s.log_state != LogState.COMPLETE:
+        incomplete_logs += 1
+    if incomplete_logs >= quorum_size(len(_voters(s))):
+        s.event("raft_elected_by_empty_logs", last_index=s.log.last)
+    s.event("raft_leader", address=s.me.address)
+    replication.become_leader(s, now)
 
 
 def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: float) -> None:
@@ -307,12 +318,13 @@ def handle_vote_request(s: State, token: int, request: RequestVoteRequest, now: 
     candidate_id = (request.id or b"").decode("utf-8", "replace")
     _record_missing_configuration(s, request)
     is_granted, is_durable = _decide_vote(s, request, candidate, candidate_id, now)
+    log_state: int = LogState.COMPLETE
     if is_granted:
         s.trusted_contact = s.last_contact = now
         s.pre_vote = None
-    log_state = _log_state_for_vote(s, request) if is_granted else LogState.COMPLETE
-    if is_granted and not log_state:
-        s.mark_log_complete()
+        log_state = _log_state_for_vote(s, request)
+        if log_state == LogState.COMPLETE:
+            s.mark_log_complete()
     response = RequestVoteResponse(
         **messages.header(s), term=s.term, granted=is_granted and not log_state, weak_vote=log_state
     )
@@ -364,8 +376,11 @@ def _find_candidate(s: State, candidate_id: str) -> Server | None:
     A former leader may have replicated the candidate's removal only to us. If another voter is down, this candidate may
     be the only one that can win, and it needs our vote.
     """
-    matches = (find_server(configuration, candidate_id) for _, configuration in reversed(s.configurations))
-    return next((server for server in matches if server is not None), None)
+    for _, configuration in reversed(s.configurations):
+        server = find_server(configuration, candidate_id)
+        if server is not None:
+            return server
+    return None
 
 
 def _deny_vote(s: State, address: str, reason: str) -> tuple[bool, bool]:
@@ -418,7 +433,8 @@ def handle_pre_vote_request(s: State, token: int, request: RequestPreVoteRequest
 
 def _avoid_split_vote(s: State, request: RequestPreVoteRequest, rival_id: str, now: float, *, granted: bool) -> None:
     """Avoid a split vote between two candidates: the newer log campaigns first, and the lower ID breaks a tie."""
-    rival_position, own_position = (request.last_log_term, request.last_log_index), (s.log.last_term, s.log.last)
+    rival_position = (request.last_log_term, request.last_log_index)
+    own_position = (s.log.last_term, s.log.last)
     if granted:
         s.timer_at = max(s.timer_at, _quick_retry_deadline(s, now))
         if s.pre_vote is not None and (rival_position > own_position or rival_id < s.me.id):
@@ -438,7 +454,8 @@ def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: fl
     is_outdated = bool(sender and s.leader_address and sender != s.leader_address)
     if s.role is not Role.LEADER and can_campaign(s) and not is_outdated:
         if request.stalls > 0:
-            s.stalls, s.stalled_at = min(request.stalls, STALLS_MAX), now
+            s.stalls = min(request.stalls, STALLS_MAX)
+            s.stalled_at = now
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
     # The response may be sent before our vote is durable, because it contains neither term nor vote.
     s.reply(token, TimeoutNowResponse(**messages.header(s)))
@@ -487,4 +504,7 @@ def on_bootstrap(s: State, now: float) -> None:
         return
     s.quick_tries = QUICK_TRIES
     lowest_voter_id = min(server.id for server in voters(s.latest))
-    s.timer_at = now if s.me.id == lowest_voter_id else now + s.random_timeout(BOOTSTRAP_DELAY_S)
+    if s.me.id == lowest_voter_id:
+        s.timer_at = now
+    else:
+        s.timer_at = now + s.random_timeout(BOOTSTRAP_DELAY_S)

@@ -75,7 +75,8 @@ def append_entries(s: State, token: int, request: AppendEntriesRequest, now: flo
         s.caught_up_index = s.caught_up_index or commit
         s.mark_log_complete()
     if s.unproven and commit >= s.unproven:
-        s.unproven, s.settle = 0, True
+        s.unproven = 0
+        s.settle = True
     if commit > s.commit_index:
         s.commit_index = commit
         membership.on_commit(s)
@@ -98,9 +99,11 @@ def _note_leader_commit(s: State, leader_commit: int, now: float) -> None:
     if not leader_commit:
         return  # the heartbeats of Consul and of older releases carry none
     if s.awaited_commit is not None and s.commit_index >= s.awaited_commit[0]:
-        s.current_at, s.awaited_commit = s.awaited_commit[1], None
+        s.current_at = s.awaited_commit[1]
+        s.awaited_commit = None
     if s.commit_index >= leader_commit:
-        s.current_at, s.awaited_commit = now, None
+        s.current_at = now
+        s.awaited_commit = None
     elif s.awaited_commit is None:
         s.awaited_commit = leader_commit, now
 
@@ -260,7 +263,9 @@ def _configuration_of(request: InstallSnapshotRequest) -> tuple[Configuration, i
 def finish_snapshot_install(s: State, completed_work: CompletedWork, now: float) -> None:
     """Finish an InstallSnapshot after the driver has replaced the log and the state machine, or failed to."""
     assert s.installing is not None
-    token, meta, is_unproven = s.installing.effect.token, s.installing.effect.meta, s.installing.effect.unproven
+    token = s.installing.effect.token
+    meta = s.installing.effect.meta
+    is_unproven = s.installing.effect.unproven
     s.installing = None
     if not completed_work.installed:
         refuse_snapshot(
@@ -272,7 +277,8 @@ def finish_snapshot_install(s: State, completed_work: CompletedWork, now: float)
     s.log.reset(meta.index, meta.term)
     s.configurations = [(meta.configuration_index, meta.configuration)]
     s.commit_index = s.applying_index = meta.index
-    s.unproven, s.settle = meta.index if is_unproven else 0, False
+    s.unproven = meta.index if is_unproven else 0
+    s.settle = False
     for proposal in s.tickets:
         s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()

@@ -30,7 +30,8 @@ SLOW_WRITE_THRESHOLD_S = 4.0
 """The total time of consecutive slow writes, the current one included, after which the leader hands over."""
 RETRY_S = 5.0
 """The pause between the end of a failed handover and the next attempt."""
-PATIENCE_S, PATIENCE_S_MAX = 8.0, 300.0
+PATIENCE_S = 8.0
+PATIENCE_S_MAX = 300.0
 """How long a leader may commit nothing: at first, and after repeated handovers for that reason."""
 STALL_HISTORY_S = 3 * PATIENCE_S_MAX
 

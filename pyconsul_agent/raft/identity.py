@@ -133,7 +133,8 @@ def _has_diverged(s: State, request: AppendEntriesRequest) -> bool:
     This detects divergence in logs that have no ID yet, and between the two halves of a cluster that continued
     separately after a recovery. Consul before 1.10 drops entry timestamps, so a missing time is not compared.
     """
-    leader_digest, index = request.prev_log_digest, request.prev_log_entry
+    leader_digest = request.prev_log_digest
+    index = request.prev_log_entry
     own_digest = stored_digest(s, index) if s.log.term(index) == request.prev_log_term else None
     if leader_digest is None or own_digest is None:
         return False
@@ -155,7 +156,8 @@ def _is_known_voter(s: State, request: AppendEntriesRequest | InstallSnapshotReq
 
     If a real leader is unknown here because we lag, we follow it as soon as the former leader is silent.
     """
-    sender, address = _sender(request), (request.addr or request.leader or b"").decode("utf-8", "replace")
+    sender = _sender(request)
+    address = (request.addr or request.leader or b"").decode("utf-8", "replace")
     known_voters = [server for _, configuration in s.configurations for server in voters(configuration)]
     if not known_voters:
         return True

@@ -127,7 +127,8 @@ class Swim:
         Raises ValueError if the node metadata is too long.
         """
         self._members.announce(self._local_meta(), now)
-        config, jitter = self._config, self._rng.random
+        config = self._config
+        jitter = self._rng.random
         self._prober.start(now + jitter() * config.probe_interval_s)
         self._next_gossip_at = now + jitter() * config.gossip_interval_s
         self._next_push_pull_at = now + jitter() * config.push_pull_interval_s + self._push_pull_interval()

@@ -71,7 +71,8 @@ class ExtraPings:
 
     def _next_watched(self, excluded_name: str) -> list[Node]:
         """Return the watched member whose turn it is, unless it is `excluded_name` or has gone."""
-        local_name, nodes = self._members.name, self._members.nodes
+        local_name = self._members.name
+        nodes = self._members.nodes
         if not self._watched_to_ping:
             candidates = [
                 (name < local_name, name) for name, node in nodes.items() if name != local_name and not node.is_gone

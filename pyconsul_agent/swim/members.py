@@ -444,7 +444,8 @@ class Membership:
 
     def expire(self, name: str, now: float) -> None:
         """Declare `name` dead, because it did not refute its suspicion."""
-        suspicion, node = self.suspicions.get(name), self.nodes.get(name)
+        suspicion = self.suspicions.get(name)
+        node = self.nodes.get(name)
         if suspicion is None or node is None or node.state != NodeState.SUSPECT:
             return
         self._emit(log_event("marked_failed", name=name, confirmations=suspicion.confirmations))

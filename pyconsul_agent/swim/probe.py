@@ -33,7 +33,8 @@ from pyconsul_agent.wire.gossip import (
 from pyconsul_agent.wire.gossip_stream import encode_stream
 
 SEQUENCE_MODULUS = 1 << 32
-PROTOCOL_TCP_PING, PROTOCOL_NACK = 3, 4
+PROTOCOL_TCP_PING = 3
+PROTOCOL_NACK = 4
 FOLLOW_UPS_MAX = 32
 """The maximum number of concurrent follow-up probes. Further silent members are left to other nodes."""
 
@@ -230,29 +231,15 @@ class Prober:
         return None
 
     def _probe_indirectly(self, probe: _Probe, now: float) -> None:
+        """Ask other members to ping the target, and ping it over TCP."""
         probe.sent_indirect_pings = True
-        node, config = probe.node, self._config
+        node = probe.node
+        config = self._config
         peers = self._members.choose(
             config.indirect_checks, lambda peer: peer.name != node.name and peer.state == NodeState.ALIVE
         )
         for peer in peers:
-            wants_nack = peer.protocol_max >= PROTOCOL_NACK
-            probe.nacks_expected += wants_nack
-            address, port = self._members.advertise
-            request = IndirectPing(
-                probe.sequence_number,
-                address_bytes(node.address),
-                node.port,
-                node.name,
-                wants_nack,
-                address_bytes(address),
-                port,
-                self._members.name,
-            )
-            if node.state == NodeState.ALIVE:
-                self._sender.send(encode_message(request), peer.endpoint)
-            else:  # include the suspicion, so that a peer with newer information can correct it
-                self._sender.send_to_node([encode_message(request), self._encode_suspect(node)], peer)
+            self._request_indirect_ping(probe, peer)
         if config.tcp_pings and node.protocol_max >= PROTOCOL_TCP_PING:
             request_bytes = self.encode_stream_ping(node.name, probe.sequence_number)
             self._streams.open(
@@ -264,16 +251,33 @@ class Prober:
                 sequence=probe.sequence_number,
             )
 
+    def _request_indirect_ping(self, probe: _Probe, peer: Node) -> None:
+        node = probe.node
+        wants_nack = peer.protocol_max >= PROTOCOL_NACK
+        if wants_nack:
+            probe.nacks_expected += 1
+        address, port = self._members.advertise
+        request = IndirectPing(
+            probe.sequence_number,
+            address_bytes(node.address),
+            node.port,
+            node.name,
+            wants_nack,
+            address_bytes(address),
+            port,
+            self._members.name,
+        )
+        if node.state == NodeState.ALIVE:
+            self._sender.send(encode_message(request), peer.endpoint)
+        else:  # include the suspicion, so that a peer with newer information can correct it
+            self._sender.send_to_node([encode_message(request), self._encode_suspect(node)], peer)
+
     def _on_probe_timeout(self, probe: _Probe, now: float) -> None:
+        """End a probe that got no UDP ack. Suspect the target, unless it responded over TCP or this node stalled."""
         node = probe.node
         if probe.tcp_answered:
-            self._emit(
-                log_line(
-                    LogLevel.WARN,
-                    "Was able to connect to node but other probes failed, network may be misconfigured",
-                    node=node.name,
-                )
-            )
+            warning = "Was able to connect to node but other probes failed, network may be misconfigured"
+            self._emit(log_line(LogLevel.WARN, warning, node=node.name))
             self._complete_probe(probe, now)
             return
         self._remove_probe(probe)
@@ -361,7 +365,8 @@ class Prober:
     def _expire_relays(self, now: float) -> None:
         if not self._relays:
             return
-        for number in [number for number, relay in self._relays.items() if relay.ends_at <= now]:
+        expired_numbers = [number for number, relay in self._relays.items() if relay.ends_at <= now]
+        for number in expired_numbers:
             relay = self._relays.pop(number)
             if relay.wants_nack:
                 self._sender.send(encode_message(Nack(relay.sequence_number)), relay.requester)
@@ -380,7 +385,9 @@ class Prober:
 
     def encode_stream_ping(self, node: str, number: int | None = None) -> bytes:
         """Encode a ping for a stream."""
-        return encode_stream(self._ping_message(self._next_sequence_number() if number is None else number, node))
+        if number is None:
+            number = self._next_sequence_number()
+        return encode_stream(self._ping_message(number, node))
 
     def _next_sequence_number(self) -> int:
         self._sequence_number = (self._sequence_number + 1) % SEQUENCE_MODULUS

@@ -11,7 +11,8 @@ NANOSECONDS_PER_SECOND = 1_000_000_000
 MILLISECOND_NS = 1_000_000
 CACHED_POOL_SIZES_MAX = 256
 """The number of pool sizes for which `extra_pings` is cached."""
-DETECTION_INTERVALS, UNPROBED_PROBABILITY_MAX = 3, 1e-6
+DETECTION_INTERVALS = 3
+UNPROBED_PROBABILITY_MAX = 1e-6
 """The detection target: a number of intervals, and the maximum probability that a dead member goes unpinged so long."""
 
 
@@ -31,7 +32,8 @@ def suspicion_span_ns(confirmations: int, confirmations_needed: int, min_ns: int
     if confirmations_needed < 1:
         return min_ns
     fraction = math.log(confirmations + 1.0) / math.log(confirmations_needed + 1.0)
-    max_s, min_s = max_ns / NANOSECONDS_PER_SECOND, min_ns / NANOSECONDS_PER_SECOND
+    max_s = max_ns / NANOSECONDS_PER_SECOND
+    min_s = min_ns / NANOSECONDS_PER_SECOND
     return max(min_ns, math.floor(1000.0 * (max_s - fraction * (max_s - min_s))) * MILLISECOND_NS)
 
 

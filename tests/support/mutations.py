@@ -114,7 +114,7 @@ MUTANTS = (
     Mutant("half_is_a_quorum", "raft/quorum.py", "return count // 2 + 1", "return (count + 1) // 2"),
     Mutant("shorter_log_wins", "raft/election.py", "return (term, index) >= (s.log.last_term, s.log.last)", "return term >= s.log.last_term"),
     Mutant("longer_log_of_an_older_term_wins", "raft/election.py", "return (term, index) >= (s.log.last_term, s.log.last)", "return index >= s.log.last"),
-    Mutant("nonvoter_campaigns", "raft/election.py", "return (is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)) and", "return"),
+    Mutant("nonvoter_campaigns", "raft/election.py", "return is_voter(s.latest, s.me.id) or _is_removal_uncommitted(s)", "return True"),
     Mutant("removed_server_disrupts", "raft/election.py", "if not request.leadership_transfer and (has_recent_leader(s, address, now) or is_bound_by_lease(s, address, now)):", "if False:"),
     Mutant("lease_promise_forgotten_at_restart", "raft/core.py", "            s.lease_bound_until = now + config.read_lease_s\n", "            pass\n"),
     Mutant("own_vote_counted_before_fsync", "raft/election.py", "if s.role is Role.CANDIDATE and not s.hard_dirty and", "if s.role is Role.CANDIDATE and"),
@@ -139,7 +139,7 @@ MUTANTS = (
     Mutant("leadership_handed_to_a_leaver", "raft/election.py", "if s.leaving and sender:", "if False:", "failover"),
     # --- one cluster at any address -------------------------------------------------------------------------------
     Mutant("vote_for_an_address_given_twice", "raft/election.py", "if s.voted_for == candidate and s.voted_id == candidate_id:", "if s.voted_for == candidate:"),
-    Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations))", "for configuration in [s.latest])"),
+    Mutant("vote_refused_for_an_uncommitted_removal", "raft/election.py", "for _, configuration in reversed(s.configurations):", "for configuration in [s.latest]:"),
     Mutant("removal_that_waits_for_the_dead", "raft/membership.py", "not _has_active_quorum(s, configuration, now)", "False"),
     Mutant("vote_of_another_server_counted", "runtime/raft/peers.py", "is_right = peer_id == server.id if peer_id else self._was_seen_at(server.id, host, port)", "is_right = True", "peers"),
     Mutant("dead_voter_outlasts_its_replacement", "server/leader/autopilot.py", "self._wake.set()  # with a dead", "pass  # with a dead", "moves"),
