@@ -128,11 +128,17 @@ def _grpc_port(options: Options) -> int:
 
 
 def _network_fields(options: Options) -> dict[str, Any]:
-    addresses, ports = options.resolved, options.ports
-    lan, wan = addresses.advertise, addresses.advertise_wan or addresses.advertise
-    lan_family, wan_family = (6 if ":" in text else 4 for text in (lan, wan))
+    addresses = options.resolved
+    ports = options.ports
+    lan = addresses.advertise
+    wan = addresses.advertise_wan or addresses.advertise
+    lan_family = 6 if ":" in lan else 4
+    wan_family = 6 if ":" in wan else 4
     tagged_addresses = {"lan": lan, f"lan_ipv{lan_family}": lan, "wan": wan, f"wan_ipv{wan_family}": wan}
     has_wan = options.server and ports.serf_wan > 0
+    grpc_tls_fields = {}
+    if ports.grpc_tls > 0:
+        grpc_tls_fields = {"GRPCTLSAddrs": _tcp(addresses.grpc_tls, ports.grpc_tls), "GRPCTLSPort": ports.grpc_tls}
     return {
         "AdvertiseAddrLAN": lan,
         "AdvertiseAddrWAN": wan,
@@ -140,11 +146,7 @@ def _network_fields(options: Options) -> dict[str, Any]:
         "ClientAddrs": list(addresses.client),
         "GRPCAddrs": _tcp(addresses.grpc, ports.grpc),
         "GRPCPort": _grpc_port(options),
-        **(
-            {"GRPCTLSAddrs": _tcp(addresses.grpc_tls, ports.grpc_tls), "GRPCTLSPort": ports.grpc_tls}
-            if ports.grpc_tls > 0
-            else {}
-        ),
+        **grpc_tls_fields,
         "RPCAdvertiseAddr": f"tcp://{endpoint(lan, ports.server)}",
         "RPCBindAddr": f"tcp://{endpoint(addresses.bind, ports.server)}",
         "SerfAdvertiseAddrLAN": f"tcp://{endpoint(lan, ports.serf_lan)}",
@@ -165,7 +167,9 @@ def _join_fields(options: Options) -> dict[str, Any]:
 
 
 def _security_fields(options: Options) -> dict[str, Any]:
-    acl, tls, https = options.acl, options.tls.internal_rpc, options.tls.https
+    acl = options.acl
+    tls = options.tls.internal_rpc
+    https = options.tls.https
     verify_incoming = bool(options.tls.defaults.verify_incoming)
     return {
         "ACLDatacenter": options.primary_datacenter or options.datacenter,
@@ -248,7 +252,9 @@ def _raft_fields(options: Options) -> dict[str, Any]:
 
 
 def _dns_fields(options: Options) -> dict[str, Any]:
-    dns, hosts, port = options.dns_config, options.resolved.dns, options.ports.dns
+    dns = options.dns_config
+    hosts = options.resolved.dns
+    port = options.ports.dns
     return {
         "DNSAddrs": _tcp(hosts, port) + _tcp(hosts, port, "udp"),
         "DNSSOA": {
@@ -262,7 +268,9 @@ def _dns_fields(options: Options) -> dict[str, Any]:
 
 
 def _http_fields(options: Options) -> dict[str, Any]:
-    ports, addresses, ui = options.ports, options.resolved, options.ui_config
+    ports = options.ports
+    addresses = options.resolved
+    ui = options.ui_config
     return {
         "HTTPAddrs": _tcp(addresses.http, ports.http),
         "HTTPSAddrs": _tcp(addresses.https, ports.https),

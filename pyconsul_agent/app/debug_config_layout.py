@@ -59,7 +59,8 @@ LIMIT_MODES = ("disabled", "permissive", "enforcing")
 
 def to_grouped_layout(flat_config: Mapping[str, Any], options: Options) -> dict[str, Any]:
     """Convert `flat_config` from the keys of Consul 1.10.11 to those of 1.16.4."""
-    limits, tls = options.limits.request_limits, options.tls
+    limits = options.limits.request_limits
+    tls = options.tls
     return {
         "GRPCTLSAddrs": [],
         "GRPCTLSPort": -1,

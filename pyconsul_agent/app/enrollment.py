@@ -78,7 +78,8 @@ class Enrollment:
         self._install_certificate = install_certificate
         self._lifetime_s = int(options.enrollment.certificate_ttl)
         self._peers = PeerAuthorizer(trust)
-        tls.accepts, tls.accepts_user = self._peers.admit, self._peers.admit_user
+        tls.accepts = self._peers.admit
+        tls.accepts_user = self._peers.admit_user
         self._lan: GossipPool | None = None
         self._service: EnrollmentService | None = None
         self._backups: Backups | None = None
@@ -87,7 +88,8 @@ class Enrollment:
         self._fatal: Callable[[BaseException], None] | None = None
         self._renewal: Renewal | None = None
         self._survivor: SurvivingNode | None = None
-        key, path = load_machine_key(env.files, options.data_dir, make=False), f"{options.data_dir}/{IDENTITY_FILE}"
+        key = load_machine_key(env.files, options.data_dir, make=False)
+        path = f"{options.data_dir}/{IDENTITY_FILE}"
         self._identity_store = IdentityStore(identity, key, path, env.files, env.blocking, env.clock, self._apply_grant)
         self.is_founding = identity.founding
         if options.server:
@@ -156,12 +158,14 @@ class Enrollment:
         on_fatal_error: Callable[[BaseException], None],
     ) -> None:
         """Start the background tasks. The node's gossip pool must already be running."""
-        options, env, identity_store, log = self._options, self._env, self._identity_store, self._log
+        options, env, log = self._options, self._env, self._log
+        identity_store = self._identity_store
         self._lan = lan = node.lan
         self._fatal = on_fatal_error = with_stop_recording(env.files, options.data_dir, log, on_fatal_error)
         seeds = configured_seeds(options, env, resolve_addresses)
         exchange = create_enrollment_client(options, env, identity_store.key)
-        prober, record = ServerProber(exchange, seeds), LeaderRecord(env, options.data_dir, log)
+        prober = ServerProber(exchange, seeds)
+        record = LeaderRecord(env, options.data_dir, log)
         renewal = Renewal(identity_store, exchange, seeds, lan, env, log, identity_store.accept_grant, on_fatal_error)
         survivor = SurvivingNode(
             options,
@@ -175,7 +179,8 @@ class Enrollment:
             lacks_log=self._lacks_raft_log,
             fatal=on_fatal_error,
         )
-        self._renewal, self._survivor = renewal, survivor
+        self._renewal = renewal
+        self._survivor = survivor
         tasks.start(renewal.persist_changes(), "enrollment's file")
         if options.enrollment.ca_copy:
             tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")

@@ -165,7 +165,8 @@ def make_auto_encrypt(
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 
     dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
-    cert_request, logger = certificate_request(options), log.named("auto_config")
+    cert_request = certificate_request(options)
+    logger = log.named("auto_config")
     return AutoEncrypt(
         cert_request,
         dialer,

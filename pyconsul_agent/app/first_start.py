@@ -190,7 +190,8 @@ def configured_seeds(options: Options, env: Env, resolve_addresses: ResolveAddre
 
 
 def _create_cluster(options: Options, env: Env, key: issuing.Key) -> Identity:
-    now, public_key = env.clock.wall_ns() // 10**9, key.public_key()
+    now = env.clock.wall_ns() // 10**9
+    public_key = key.public_key()
     trust = grants.initial_trust(
         options.datacenter, options.domain.strip("."), certificates.fingerprint(public_key), now, env.token_bytes
     )

@@ -22,6 +22,7 @@ from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.heap import HeapTuner
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.signals import on_signals
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
@@ -40,7 +41,9 @@ NS_PER_SECOND = 1_000_000_000
 EARLIEST_PLAUSIBLE_NS = 1_767_225_600 * NS_PER_SECOND
 """The earliest plausible time, 2026-01-01. It predates this program, so a clock that is earlier must be wrong."""
 
-INTERRUPT, TERMINATED, HANGUP = "interrupt", "terminated", "hangup"
+INTERRUPT = "interrupt"
+TERMINATED = "terminated"
+HANGUP = "hangup"
 
 
 def run(options: Options, env: Env, *, reread: Reread | None = None) -> int:
@@ -95,15 +98,19 @@ def storage_factory(env: Env, logs: LogStream, scratch_dir: str) -> Callable[[Op
 
 
 async def _main(options: Options, env: Env, reread: Reread | None) -> int:
-    if options.data_dir:
-        while (exit_code := await _run(options, env, "", reread)) == EXIT_RESTART:
+    """Run an agent, and a new one whenever it asks for a restart. Return the last one's exit code."""
+    if not options.data_dir:
+        with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch_dir:
+            return await _run(options, env, scratch_dir, reread)
+    while True:
+        exit_code = await _run(options, env, "", reread)
+        if exit_code != EXIT_RESTART:
+            return exit_code
+        if reread is not None:
             try:
-                options = reread() if reread else options
+                options = reread()
             except ConfigError as error:
                 _warn(f"Restarting with the previous configuration, because the current one is invalid: {error}\n")
-        return exit_code
-    with tempfile.TemporaryDirectory(prefix="pyconsul-dev-", dir=_scratch_parent()) as scratch_dir:
-        return await _run(options, env, scratch_dir, reread)
 
 
 def _scratch_parent() -> str | None:
@@ -116,13 +123,20 @@ def _scratch_parent() -> str | None:
 
 
 async def _run(options: Options, env: Env, scratch_dir: str, reread: Reread | None) -> int:
+    """Create one agent, run it until it stops, and return the exit code."""
     logs = log_stream(options, env)
     log = logs.logger()
     signals: asyncio.Queue[str] = asyncio.Queue(16)
     systemd_notifier = SystemdNotifier(env.environ)
-    restore_handlers = on_signals(lambda word: None if signals.full() else signals.put_nowait(word))
+
+    def queue_signal(word: str) -> None:
+        if not signals.full():
+            signals.put_nowait(word)
+
+    restore_handlers = on_signals(queue_signal)
     agent: Agent | None = None
-    exit_code, stop_code = 1, 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
+    exit_code = 1
+    stop_code = 0 if env.environ.get(CLEAN_STOP_ENV_VAR) == "1" else 1
     stack = contextlib.ExitStack()
     try:
         stack.enter_context(log_sinks(options, logs, env.clock.wall_ns))
@@ -131,7 +145,8 @@ async def _run(options: Options, env: Env, scratch_dir: str, reread: Reread | No
         check_options(options, env.environ)
         check_ca_file(options, env.files)
         if options.resolved.missing_network and reread is not None:
-            exit_code = EXIT_RESTART if await _wait_for_network(options, reread, env, signals, logs) else stop_code
+            has_network = await _wait_for_network(options, reread, env, signals, logs)
+            exit_code = EXIT_RESTART if has_network else stop_code
             return exit_code
         if options.enrolled is not None and not await _enroll(options, env, signals, logs):
             return stop_code
@@ -143,18 +158,7 @@ async def _run(options: Options, env: Env, scratch_dir: str, reread: Reread | No
             _write(banner(options, node_id=agent.node_id, encrypted=agent.delegate.gossip_encrypted))
             logs.release()
         if await _start(agent, signals, logs):
-            tasks = TaskOwner(log)
-            stack.callback(tasks.start_task(HeapTuner().run(agent.wait_restored), "heap").cancel)
-            if env.environ.get(preload.PRELOAD_ENV_VAR) != "0":
-                stack.callback(tasks.start_task(preload.preload(options, log), "preload").cancel)
-            stack.enter_context(pid_file(options.pid_file, log))
-            if options.enrolled is not None:
-                from pyconsul_agent.app.network import remember_address
-
-                remember_address(options, env, log)
-            log.event("agent_running")
-            if address := ui_address(options):
-                log.event("web_interface", address=address)
+            _finish_startup(agent, options, env, log, stack)
             systemd_notifier.ready()
             exit_code = await _run_until_stopped(agent, signals, logs, systemd_notifier, stop_code)
             if agent.failure and logs.format == "classic":
@@ -175,6 +179,24 @@ async def _run(options: Options, env: Env, scratch_dir: str, reread: Reread | No
             log.event("exit_code", code=exit_code)
         stack.close()
     return exit_code
+
+
+def _finish_startup(agent: Agent, options: Options, env: Env, log: Log, stack: contextlib.ExitStack) -> None:
+    """Start the process's background tasks, and announce that the agent is running. `stack` undoes this."""
+    tasks = TaskOwner(log)
+    heap_task = tasks.start_task(HeapTuner().run(agent.wait_restored), "heap")
+    stack.callback(heap_task.cancel)
+    if env.environ.get(preload.PRELOAD_ENV_VAR) != "0":
+        preload_task = tasks.start_task(preload.preload(options, log), "preload")
+        stack.callback(preload_task.cancel)
+    stack.enter_context(pid_file(options.pid_file, log))
+    if options.enrolled is not None:
+        from pyconsul_agent.app.network import remember_address
+
+        remember_address(options, env, log)
+    log.event("agent_running")
+    if address := ui_address(options):
+        log.event("web_interface", address=address)
 
 
 async def _stop(agent: Agent, logs: LogStream) -> None:
@@ -204,7 +226,7 @@ def _report_failure(logs: LogStream, error: Exception, *, started: bool) -> int:
     return EXIT_REMOVED if isinstance(error, Removed) else 1
 
 
-def _log_warnings(options: Options, log: Any, wall_ns: int) -> None:
+def _log_warnings(options: Options, log: Log, wall_ns: int) -> None:
     if wall_ns < EARLIEST_PLAUSIBLE_NS:
         log.warn(
             "this host's clock is set in the past: certificates will not be valid yet",
@@ -230,10 +252,9 @@ async def _wait_for_network(
     from pyconsul_agent.app.network import wait_for_network
 
     logs.release()
-    return (
-        await _race_with_signal(_wait_for_termination(signals), wait_for_network(options, reread, env, logs.logger()))
-        is None
-    )
+    waiting = wait_for_network(options, reread, env, logs.logger())
+    word = await _race_with_signal(_wait_for_termination(signals), waiting)
+    return word is None
 
 
 async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs: LogStream) -> bool:
@@ -242,17 +263,15 @@ async def _enroll(options: Options, env: Env, signals: asyncio.Queue[str], logs:
 
     if options.enrolled is not None and options.enrolled.join_token:
         logs.release()  # enrollment can take a long time, and the log explains why
-    return (
-        await _race_with_signal(
-            _wait_for_termination(signals), enroll(options, env, logs.logger(), storage_factory(env, logs, ""))
-        )
-        is None
-    )
+    enrolling = enroll(options, env, logs.logger(), storage_factory(env, logs, ""))
+    word = await _race_with_signal(_wait_for_termination(signals), enrolling)
+    return word is None
 
 
 async def _start(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> bool:
     """Start the agent, and then print the classic banner. Return False if a signal interrupted it."""
-    if (word := await _race_with_signal(_wait_for_termination(signals), agent.start())) is not None:
+    word = await _race_with_signal(_wait_for_termination(signals), agent.start())
+    if word is not None:
         logs.release()
         logs.logger().event("signal", name=word)
         return False
@@ -288,14 +307,17 @@ async def _run_until_stopped(
             agent.request_reload()
             continue
         systemd_notifier.stopping()
-        options = agent.options
-        is_graceful = (word == INTERRUPT and not options.skip_leave_on_interrupt) or (
-            word == TERMINATED and bool(options.leave_on_terminate)
-        )
-        if not is_graceful:
+        if not _leaves_on(word, agent.options):
             log.event("graceful_disabled")
             return stopped
         return await _leave(agent, signals, logs)
+
+
+def _leaves_on(word: str, options: Options) -> bool:
+    """Return whether this signal makes the agent leave the cluster before it stops."""
+    if word == INTERRUPT:
+        return not options.skip_leave_on_interrupt
+    return word == TERMINATED and bool(options.leave_on_terminate)
 
 
 async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> int:
@@ -320,14 +342,15 @@ async def _leave(agent: Agent, signals: asyncio.Queue[str], logs: LogStream) -> 
 
 async def _race_with_signal(signal: Coroutine[Any, Any, str], operation: Coroutine[Any, Any, Any]) -> str | None:
     """Return the signal's name if it arrives first, or None if `operation` finishes first. Its errors propagate."""
-    a, b = asyncio.ensure_future(signal), asyncio.ensure_future(operation)
+    signal_task = asyncio.ensure_future(signal)
+    operation_task = asyncio.ensure_future(operation)
     try:
-        await asyncio.wait({a, b}, return_when=asyncio.FIRST_COMPLETED)
-        if b.done():
-            b.result()
+        await asyncio.wait({signal_task, operation_task}, return_when=asyncio.FIRST_COMPLETED)
+        if operation_task.done():
+            operation_task.result()
         # Prefer the signal if both finished in the same iteration, or it would be lost.
-        return a.result() if a.done() else None
+        return signal_task.result() if signal_task.done() else None
     finally:
-        for task in (a, b):
-            task.cancel()
-        await asyncio.gather(a, b, return_exceptions=True)
+        signal_task.cancel()
+        operation_task.cancel()
+        await asyncio.gather(signal_task, operation_task, return_exceptions=True)

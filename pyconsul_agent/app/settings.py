@@ -281,7 +281,8 @@ def client_config(options: Options, node_id: str) -> ClientConfig:
 
 def node_info(options: Options, node_id: str) -> NodeInfo:
     """Return this node's own catalog registration."""
-    lan, wan = options.resolved.advertise, options.resolved.advertise_wan or options.resolved.advertise
+    lan = options.resolved.advertise
+    wan = options.resolved.advertise_wan or lan
     tagged_addresses = dict(options.tagged_addresses)
     tagged_addresses.update(
         {"lan": lan, f"lan_ipv{_ip_version(lan)}": lan, "wan": wan, f"wan_ipv{_ip_version(wan)}": wan}

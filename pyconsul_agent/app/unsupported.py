@@ -38,7 +38,8 @@ def ignored_option_warnings(options: Options) -> list[str]:
 
 
 def _ports_without_certificate(options: Options) -> Iterator[str]:
-    tls, is_issued = options.tls, options.auto_encrypt.tls
+    tls = options.tls
+    is_issued = options.auto_encrypt.tls
     if options.ports.https > 0 and not (tls.https.cert_file or is_issued):
         yield "ports.https refuses connections: tls.https has no certificate"
     if options.ports.grpc_tls > 0 and not (tls.grpc.cert_file or (is_issued and tls.grpc.use_auto_cert)):
@@ -56,7 +57,8 @@ def _services_without_address(options: Options) -> Iterator[str]:
 
 def ca_warnings(options: Options) -> list[str]:
     """Return warnings about the CA's settings. They are not fatal, since they apply only until the cluster has a CA."""
-    connect, set_keys = options.connect, [name for name in CA_KEYS if _is_set(options, name)]
+    connect = options.connect
+    set_keys = [name for name in CA_KEYS if _is_set(options, name)]
     if not set_keys or not connect.enabled:
         return [f"{name} is set, but has no effect without connect.enabled" for name in set_keys]
     if (provider := connect.ca_provider) not in ("consul", "vault"):
@@ -69,5 +71,6 @@ def ca_warnings(options: Options) -> list[str]:
 
 
 def _is_set(options: Options, name: str) -> bool:
-    value, default = attrgetter(name)(options), attrgetter(name)(DEFAULT_OPTIONS)
+    value = attrgetter(name)(options)
+    default = attrgetter(name)(DEFAULT_OPTIONS)
     return bool(value != default)

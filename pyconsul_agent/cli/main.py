@@ -425,19 +425,26 @@ def _dispatch(context: Context, argv: list[str], program: str) -> int:
         context.err.write(_missing_command_message(_top_usage(program).removesuffix("\n"), program, "", argv))
         return 127
     entry = COMMANDS[name]
-    if entry.old_form and remaining_args and remaining_args[0].replace("--", "-", 1).startswith(entry.old_form[1]):
-        entry = Entry(entry.synopsis, entry.old_form[0])
+    if entry.old_form and remaining_args:
+        old_target, old_flags = entry.old_form
+        if remaining_args[0].replace("--", "-", 1).startswith(old_flags):
+            entry = Entry(entry.synopsis, old_target)
     if not entry.target:
-        usage = _group_usage(program, name, entry)
-        if remaining_args and remaining_args[0] in HELP_FLAGS:
-            context.out.write(usage)
-            return 0
-        context.err.write(_missing_command_message(usage, program, name, remaining_args))
-        return 1
+        return _print_group_usage(context, entry, remaining_args, program, name)
     command = load(entry)
     if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
     return _run(context, command, remaining_args, program, name)
+
+
+def _print_group_usage(context: Context, entry: Entry, arguments: Sequence[str], program: str, name: str) -> int:
+    """Handle a group of commands, such as `acl`, that was run without one of its subcommands."""
+    usage = _group_usage(program, name, entry)
+    if arguments and arguments[0] in HELP_FLAGS:
+        context.out.write(usage)
+        return 0
+    context.err.write(_missing_command_message(usage, program, name, arguments))
+    return 1
 
 
 def load(entry: Entry) -> Command:
@@ -449,8 +456,10 @@ def load(entry: Entry) -> Command:
 
 
 def _run(context: Context, command: Command, arguments: Sequence[str], program: str, name: str) -> int:
+    """Parse a command's flags, run it, and return its exit code."""
+    example = f"{name} {EXAMPLES[name]}".strip() if name in EXAMPLES else ""
     context.program = program
-    context.usage = command.usage_text(program, f"{name} {EXAMPLES[name]}".strip() if name in EXAMPLES else "")
+    context.usage = command.usage_text(program, example)
     context.flag_hint = lambda flag: command.usage_hint(f"{program} {name}", flag)
     flags = command.all_flags()
     try:
@@ -459,11 +468,9 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         if any(word in HELP_FLAGS for word in unparsed_words):
             raise HelpRequested
         if command.flags_follow and remaining_args:
-            end = next(
-                (index for index in range(1, len(remaining_args)) if remaining_args[index].startswith("-")),
-                len(remaining_args),
-            )
-            trailing_flags, remaining_args[end:] = parse(flags, remaining_args[end:])
+            flags_start = _first_flag_position(remaining_args)
+            trailing_flags, trailing_args = parse(flags, remaining_args[flags_start:])
+            remaining_args = [*remaining_args[:flags_start], *trailing_args]
             context.given = {**context.given, **trailing_flags}
     except HelpRequested:
         context.out.write(context.usage)
@@ -480,15 +487,26 @@ def _run(context: Context, command: Command, arguments: Sequence[str], program: 
         return context.print_error(f"Error connecting to Consul agent: {error}")
     if exit_code and name not in SELF_DIAGNOSING_COMMANDS:
         _print_advice(context, name)
-    flag_names = {flag.name for flag in flags}
-    misplaced_flags = [
-        word for word in unparsed_words if word.startswith("-") and word.lstrip("-").partition("=")[0] in flag_names
-    ]
-    if exit_code and misplaced_flags and not command.flags_follow:
-        context.print_error(
-            f"Flags must come before arguments: move {misplaced_flags[0].partition('=')[0]} before the first argument."
-        )
+    if exit_code and not command.flags_follow:
+        _warn_of_misplaced_flag(context, {flag.name for flag in flags}, unparsed_words)
     return exit_code
+
+
+def _first_flag_position(arguments: Sequence[str]) -> int:
+    """Return the position of the first flag after the first argument, or the number of arguments if there is none."""
+    for position in range(1, len(arguments)):
+        if arguments[position].startswith("-"):
+            return position
+    return len(arguments)
+
+
+def _warn_of_misplaced_flag(context: Context, flag_names: set[str], unparsed_words: Sequence[str]) -> None:
+    """Point out the first of the command's flags that was taken for an argument."""
+    for word in unparsed_words:
+        flag = word.partition("=")[0]
+        if flag.startswith("-") and flag.lstrip("-") in flag_names:
+            context.print_error(f"Flags must come before arguments: move {flag} before the first argument.")
+            return
 
 
 def _print_advice(context: Context, name: str) -> None:
@@ -525,12 +543,14 @@ def _before_double_dash(arguments: Sequence[str], remaining_args: Sequence[str])
 
 def _find_command(argv: Sequence[str]) -> tuple[str, list[str]]:
     """Return the longest command name that the words start with, and the remaining words."""
-    name, word_count = "", 0
+    name = ""
+    word_count = 0
     for count in range(1, len(argv) + 1):
         candidate = " ".join(argv[:count])
         if candidate not in COMMANDS:
             break
-        name, word_count = candidate, count
+        name = candidate
+        word_count = count
     return name, list(argv[word_count:])
 
 

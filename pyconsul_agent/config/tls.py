@@ -37,7 +37,8 @@ def resolve_tls_options(options: Options) -> Options:
     )
     tls_options = options.tls
     defaults = _with_defaults(tls_options.defaults, top_level_tls)
-    rpc_tls, https_tls = _with_defaults(tls_options.internal_rpc, defaults), _with_defaults(tls_options.https, defaults)
+    rpc_tls = _with_defaults(tls_options.internal_rpc, defaults)
+    https_tls = _with_defaults(tls_options.https, defaults)
     if options.verify_incoming_rpc and tls_options.internal_rpc.verify_incoming is None:
         rpc_tls = replace(rpc_tls, verify_incoming=True)
     if options.verify_incoming_https and tls_options.https.verify_incoming is None:
@@ -55,9 +56,11 @@ def resolve_tls_options(options: Options) -> Options:
             auto_encrypt = replace(options.auto_encrypt, allow_tls=False)
             options = replace(options, auto_encrypt=auto_encrypt, warnings=(*options.warnings, warning))
         options = replace(options, connect=replace(options.connect, enabled=True))
-    ports_with_own_files = (https_tls,) if https_tls.cert_file else ()  # the other ports get their CA from enrollment
-    for port in ports_with_own_files if options.enrolled else (rpc_tls, https_tls):
-        _validate_authorities(port)
+    # On an enrolled agent, a port without a certificate file gets its CA from enrollment.
+    if not options.enrolled:
+        _validate_authorities(rpc_tls)
+    if not options.enrolled or https_tls.cert_file:
+        _validate_authorities(https_tls)
     tls = TLS(
         defaults=_validate_port(defaults),
         internal_rpc=_validate_port(rpc_tls),

@@ -437,17 +437,25 @@ def decode_key(text: str) -> bytes:
 
 def _apply_defaults(options: Options) -> Options:
     """Fill in the defaults that depend on the agent's mode, and apply the multiplier to the Raft timeouts."""
-    leave_on_terminate, skip_leave_on_interrupt = options.leave_on_terminate, options.skip_leave_on_interrupt
-    allows_any_key, connect = options.disable_kv_key_validation, options.connect
+    leave_on_terminate = options.leave_on_terminate
+    if leave_on_terminate is None:
+        leave_on_terminate = not options.server
+    skip_leave_on_interrupt = options.skip_leave_on_interrupt
+    if skip_leave_on_interrupt is None:
+        skip_leave_on_interrupt = options.server
+    allows_any_key = options.disable_kv_key_validation
+    if allows_any_key is None:
+        allows_any_key = not options.presented.validates_keys
+    connect = options.connect
     # With the default version, the cluster state decides (see `ConnectSwitch`).
     if connect.enabled is None and not options.presented.is_default:
         connect = replace(connect, enabled=options.presented.connect_by_default)
     return replace(
         options,
         connect=connect,
-        disable_kv_key_validation=not options.presented.validates_keys if allows_any_key is None else allows_any_key,
-        leave_on_terminate=not options.server if leave_on_terminate is None else leave_on_terminate,
-        skip_leave_on_interrupt=options.server if skip_leave_on_interrupt is None else skip_leave_on_interrupt,
+        disable_kv_key_validation=allows_any_key,
+        leave_on_terminate=leave_on_terminate,
+        skip_leave_on_interrupt=skip_leave_on_interrupt,
         enable_local_script_checks=options.enable_local_script_checks or options.enable_script_checks,
         log_format="json" if options.log_json else options.log_format,
         log_json=options.log_json or options.log_format == "json",

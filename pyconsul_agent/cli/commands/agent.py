@@ -225,7 +225,8 @@ def sources_from_flags(given_flags: Mapping[str, Value], environ: Mapping[str, s
         for section in sections:
             target = target.setdefault(section, {})
         target[leaf_key] = given_flags[name]
-    paths, fragments = given_flags.get("paths", []), given_flags.get("hcl", [])
+    paths = given_flags.get("paths", [])
+    fragments = given_flags.get("hcl", [])
     return Sources(
         flags=flags,
         list_flags=list_flags,
@@ -236,13 +237,17 @@ def sources_from_flags(given_flags: Mapping[str, Value], environ: Mapping[str, s
         environ=environ,
         warnings=warnings,
         init=given_flags.get("init") is True,
-        init_file=str(given_flags["init-file"]) if "init-file" in given_flags else None,
-        restore=str(given_flags["restore"]) if "restore" in given_flags else None,
-        backup_key_file=str(given_flags["backup-key-file"]) if "backup-key-file" in given_flags else None,
+        init_file=_text_if_given(given_flags, "init-file"),
+        restore=_text_if_given(given_flags, "restore"),
+        backup_key_file=_text_if_given(given_flags, "backup-key-file"),
         trial=given_flags.get("trial") is True,
-        join_token=str(given_flags["join-token"]) if "join-token" in given_flags else None,
-        join_token_file=str(given_flags["join-token-file"]) if "join-token-file" in given_flags else None,
+        join_token=_text_if_given(given_flags, "join-token"),
+        join_token_file=_text_if_given(given_flags, "join-token-file"),
     )
+
+
+def _text_if_given(given_flags: Mapping[str, Value], name: str) -> str | None:
+    return str(given_flags[name]) if name in given_flags else None
 
 
 def build_options(sources: Sources, env: Env) -> Options:
