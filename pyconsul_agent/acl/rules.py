@@ -136,8 +136,9 @@ def _decode_rules(text: str, is_legacy: bool, warnings: ParseWarnings) -> Rules:
     text = text.removeprefix("\ufeff")
     is_json = text.lstrip().startswith("{")
     reader = _RuleReader("" if is_json else text, warnings)
+    all_items = json_to_hcl_items(text) if is_json else parse(text).items
     items_by_kind: dict[str, list[Item]] = {}
-    for item in json_to_hcl_items(text) if is_json else parse(text).items:
+    for item in all_items:
         items_by_kind.setdefault(item.keys[0].lower(), []).append(item)
     kinds = NAMED_RESOURCES if is_legacy else [kind for base in NAMED_RESOURCES for kind in (base, f"{base}_prefix")]
     named_rules = {kind: reader.rules(kind, items_by_kind[kind]) for kind in kinds if kind in items_by_kind}

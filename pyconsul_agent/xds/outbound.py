@@ -167,11 +167,11 @@ def _hash_source(policy: HashPolicy) -> Document | None:
 def route_action_fields(destination: ServiceRouteDestination) -> Document:
     """Return the fields of a route's action for its rewrite, timeouts and retries."""
     status_codes = list(destination.retry_on_status_codes or ())
-    retry_conditions = [
-        *(destination.retry_on or ()),
-        *(["connect-failure"] if destination.retry_on_connect_failure else []),
-    ]
-    retry_conditions += ["retriable-status-codes"] if status_codes else []
+    retry_conditions = list(destination.retry_on or ())
+    if destination.retry_on_connect_failure:
+        retry_conditions.append("connect-failure")
+    if status_codes:
+        retry_conditions.append("retriable-status-codes")
     retry_policy = {
         "retry_on": ",".join(dict.fromkeys(retry_conditions)),
         "num_retries": destination.num_retries or None,

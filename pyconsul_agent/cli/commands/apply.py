@@ -103,7 +103,8 @@ def reading_cluster(api: API) -> Iterator[None]:
 
 def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
     """Compare the directory with the cluster, and return the plan with its scope. Raises Failure."""
-    plan, prune = Plan(errors=list(directory.errors), notes=list(directory.notes)), context.on("prune")
+    plan = Plan(errors=list(directory.errors), notes=list(directory.notes))
+    prune = context.on("prune")
     has_manifest = directory.manifest is not None
     if not (plan.errors or has_manifest or any((directory.root / section).is_dir() for section in SECTIONS)):
         raise Failure(f"Error! {directory.root} contains none of the directories {', '.join(SECTIONS)}")
@@ -118,7 +119,8 @@ def _build_plan(context: Context, directory: Directory) -> tuple[Plan, Scope]:
         plan.notes += contents.exclusion_notes(scope)
     if plan.errors:  # the invalid files' settings are missing, so a comparison would report spurious errors
         return plan, scope
-    api, force = context.api(), context.on("force")
+    api = context.api()
+    force = context.on("force")
     with reading_cluster(api):
         access.plan_access(api, contents.access, scope, plan, prune=prune, force=force, is_stated=has_manifest)
         entries.plan_entries(api, contents.entries, scope, plan, prune=prune, is_stated=has_manifest)

@@ -33,7 +33,9 @@ def run_datacenters(context: Context, arguments: Sequence[str]) -> int:
 def run_nodes(context: Context, arguments: Sequence[str]) -> int:
     """Print a table of nodes in the order of the response: by name or by distance."""
     check_max_arguments(arguments, 0)
-    near, meta, expression = context.text("near"), _node_meta(context), context.text("filter")
+    near = context.text("near")
+    meta = _node_meta(context)
+    expression = context.text("filter")
     if service := context.text("service"):
         list_call = call(Catalog.service, service, near=near, node_meta=meta, filter=expression)
     else:
@@ -47,7 +49,9 @@ def run_nodes(context: Context, arguments: Sequence[str]) -> int:
         return 0
     nodes_by_name = {node["Node"]: node for node in nodes}
     rows = [_node_row(node, context.on("detailed")) for node in nodes_by_name.values()]
-    header = ["Node", "ID", "Address", "DC", *(["TaggedAddresses", "Meta"] if context.on("detailed") else [])]
+    header = ["Node", "ID", "Address", "DC"]
+    if context.on("detailed"):
+        header += ["TaggedAddresses", "Meta"]
     context.print_line(columnize([header, *rows]))
     return 0
 

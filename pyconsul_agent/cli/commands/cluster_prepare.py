@@ -34,8 +34,10 @@ DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Write any missing files, starting with `init.secret` because the others are derived from it."""
     check_max_arguments(arguments, 0)
-    datacenter, domain = context.text("datacenter").lower(), context.text("domain").strip(".")
-    ttl_s, now = int(seconds(parse_duration(context.text("ttl")))), int(time.time())
+    datacenter = context.text("datacenter").lower()
+    domain = context.text("domain").strip(".")
+    ttl_s = int(seconds(parse_duration(context.text("ttl"))))
+    now = int(time.time())
     if not context.text("out"):
         raise Failure("-out is missing: specify the directory for the files")
     if not 0 < ttl_s <= JOIN_TOKEN_TTL_S_MAX:
@@ -45,19 +47,21 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     directory = Path(context.text("out"))
     with fail_on_os_error("Error preparing the cluster: "):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        if is_new := not any(os.path.lexists(directory / name) for name in (SECRET_FILE, *TOKEN_FILES)):
+        is_new = not any(os.path.lexists(directory / name) for name in (SECRET_FILE, *TOKEN_FILES))
+        if is_new:
             new_secret = generate_init_secret(datacenter, domain, now, ttl_s, secrets.token_bytes)
             _create_private_file(directory / SECRET_FILE, gojson.encode(new_secret, pretty=True))
         init_secret = _complete_directory(directory, datacenter, domain)
     expiry_text = format_utc(init_secret.ends)
     if not is_new:
-        context.print_line(
-            f"{directory} is already prepared. "
-            f"Its files {'expire' if now < init_secret.ends else 'expired'} {expiry_text}"
-        )
+        verb = "expire" if now < init_secret.ends else "expired"
+        context.print_line(f"{directory} is already prepared. Its files {verb} {expiry_text}")
         return 0
-    names = [f" -{flag} {value}" for flag, value in (("datacenter", datacenter), ("domain", domain))]
-    extra_flags = "".join(name for name in names if name not in (" -datacenter dc1", " -domain consul"))
+    extra_flags = ""
+    if datacenter != "dc1":
+        extra_flags += f" -datacenter {datacenter}"
+    if domain != "consul":
+        extra_flags += f" -domain {domain}"
     context.print_line(f"""\
 Prepared a cluster. Until {expiry_text}, start each agent with -retry-join for every server, and:
   the first server:  -init -init-file {directory / SECRET_FILE}{extra_flags}

@@ -63,22 +63,26 @@ def _options(context: Context, api: API, print_banner: Callable[[str], None]) ->
     def line(name: str, value: str) -> None:
         print_banner(f"{name:>22}: {value}")
 
-    proxy_id, sidecar_for, service = context.text("proxy-id"), context.text("sidecar-for"), context.text("service")
+    proxy_id = context.text("proxy-id")
+    sidecar_for = context.text("sidecar-for")
+    service = context.text("service")
     if not (proxy_id or sidecar_for or service):
         proxy_id = context.environ.get("CONNECT_PROXY_ID", "")
         sidecar_for = context.environ.get("CONNECT_SIDECAR_FOR", "")
     if proxy_id or sidecar_for:
-        if flag := next((flag for flag in MANUAL_FLAGS if context.values[flag]), None):  # compat: Consul ignores it
-            raise ConfigError(
-                f"-{flag} cannot be used with -proxy-id or -sidecar-for: the proxy's registration sets it"
-            )
+        for flag in MANUAL_FLAGS:
+            if context.values[flag]:  # compat: Consul ignores it
+                raise ConfigError(
+                    f"-{flag} cannot be used with -proxy-id or -sidecar-for: the proxy's registration sets it"
+                )
         line("Configuration mode", "Agent API")
         if not proxy_id:
             line("Sidecar for ID", sidecar_for)
             proxy_id = find_sidecar_id(api, sidecar_for)
         line("Proxy ID", proxy_id)
         return Options(proxy_id=proxy_id, datacenter=context.text("datacenter"))
-    listen_address, local = context.text("listen"), context.text("service-addr")
+    listen_address = context.text("listen")
+    local = context.text("service-addr")
     if context.on("register") and not (service and listen_address):
         raise ConfigError("-register may only be specified with -service and -listen")
     config = from_flags(service, listen_address, local, context.flag_values("upstream"), context.text("datacenter"))

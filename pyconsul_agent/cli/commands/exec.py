@@ -41,15 +41,18 @@ SCRIPT_BYTES_MAX = 384 * 1024
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Validate the arguments, then run the job."""
-    command, script, argv = " ".join(arguments), b"", list(arguments)
-    if command == "-":
+    # A job is a script from stdin, a command line for the shell, or a program with its arguments.
+    script = b""
+    command = ""
+    argv = []
+    if list(arguments) == ["-"]:
         if not context.on("shell"):
             return context.print_error("Cannot configure -shell=false when reading from stdin")
-        command, argv, script = "", [], context.stdin.read(SCRIPT_BYTES_MAX)
-    elif not context.on("shell"):
-        command = ""
+        script = context.stdin.read(SCRIPT_BYTES_MAX)
+    elif context.on("shell"):
+        command = " ".join(arguments)
     else:
-        argv = []
+        argv = list(arguments)
     if not command and not script and not argv:
         return context.usage_error("Must specify a command to execute")
     recipient_filters(context)

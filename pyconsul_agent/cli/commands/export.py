@@ -88,7 +88,9 @@ def _export(context: Context, root: Path) -> int:
     if errors:
         return report_errors(context, errors)
     manifest = _scope_with_flags(context, directory.manifest)
-    api, export, scope = context.api(), Export(), manifest or FULL_SCOPE
+    api = context.api()
+    export = Export()
+    scope = manifest or FULL_SCOPE
     for file in contents.files_out_of_scope(scope):
         export.notes.append(f"Warning: {file.display_path}: {OUT_OF_SCOPE_ERROR}")
     export.notes += contents.exclusion_notes(scope)
@@ -114,12 +116,19 @@ def _export(context: Context, root: Path) -> int:
         _write(context, directory, export, manifest, outdated_files, is_partial=bool(hidden_parts))
     except OSError as error:
         raise Failure(f"Error! The export is incomplete: {printable(format_os_error(error))}") from None
-    counts = ", ".join(
-        f"{sum(name.startswith(f'{section}/') for name in export.files)} in {section}/" for section in SECTIONS
-    )
-    skipped_note = f"; {export.skipped} skipped" if export.skipped else ""
-    report(context, [f"{'Partial export' if hidden_parts else 'Exported'} to {root}: {counts}{skipped_note}."])
+    report(context, [_summary(root, export, is_partial=bool(hidden_parts))])
     return 0
+
+
+def _summary(root: Path, export: Export, *, is_partial: bool) -> str:
+    """Return the line that says how many files each directory of the export has."""
+    counts = []
+    for section in SECTIONS:
+        file_count = sum(name.startswith(f"{section}/") for name in export.files)
+        counts.append(f"{file_count} in {section}/")
+    heading = "Partial export" if is_partial else "Exported"
+    skipped_note = f"; {export.skipped} skipped" if export.skipped else ""
+    return f"{heading} to {root}: {', '.join(counts)}{skipped_note}."
 
 
 def _scope_with_flags(context: Context, existing: Scope | None) -> Scope | None:

@@ -101,16 +101,18 @@ def _to_json(row: Change | Version | ConfigVersion) -> str:
 
 def show_changes(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """Print the newest changes and, with -follow, new ones as they happen."""
-    options, names = _selectors(context), ActorNames(consul)
+    options = _selectors(context)
+    names = ActorNames(consul)
     options["actor"] = names.find(options["actor"])
-    changes, as_json = _newest_changes(context, consul, options), _is_json(context)
+    changes = _newest_changes(context, consul, options)
+    as_json = _is_json(context)
     with_actors = any(change.actor not in (UNKNOWN, "hidden") and ":" not in change.actor for change in changes)
     with_actors |= context.on("actors")
     actors = names if with_actors and not as_json else None
-    rows = [
-        (*TABLE_HEADER[:5], *("Actor",) * with_actors, TABLE_HEADER[5]),
-        *(_fields(change, actors) for change in changes),
-    ]
+    header = list(TABLE_HEADER)
+    if with_actors:
+        header.insert(-1, "Actor")
+    rows = [header, *(_fields(change, actors) for change in changes)]
     if as_json:
         context.out.writelines(f"{_to_json(change)}\n" for change in changes)
     elif changes:
@@ -455,18 +457,23 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
     versions = consul.config.history(kind, name, limit=context.number("limit"), stale=context.on("stale"))
     if not versions:
         return context.print_error(f"Error! The journal has no version of {kind}/{name}")
-    previous_value, names = b"", ActorNames(consul)
+    previous_value = b""
+    names = ActorNames(consul)
     for version in versions:
         if _is_json(context):
             context.print_line(_to_json(version))
             continue
-        note = "  (deleted)" if version.deleted else "  (not kept)" if version.entry is None else ""
-        context.print_line(
-            f"=== {version.index}  {_time_text(version.time)}  {printable(names.name_for(version.actor))}{note}"
-        )
+        note = ""
+        if version.deleted:
+            note = "  (deleted)"
+        elif version.entry is None:
+            note = "  (not kept)"
+        actor = printable(names.name_for(version.actor))
+        context.print_line(f"=== {version.index}  {_time_text(version.time)}  {actor}{note}")
         entry_fields = {key: value for key, value in (version.entry or {}).items() if not key.endswith("Index")}
         text = f"{json.dumps(entry_fields, indent=2)}\n".encode() if entry_fields else b""
-        context.out.writelines(f"{line}\n" for line in (() if note else diff_lines(previous_value, text)))
+        if not note:
+            context.out.writelines(f"{line}\n" for line in diff_lines(previous_value, text))
         previous_value = text
     return 0
 

@@ -23,7 +23,9 @@ SERVICE_CHECK_PREFIX = "_service_maintenance:"
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Enable, disable or show maintenance mode."""
-    enable, disable, service = context.on("enable"), context.on("disable"), context.text("service")
+    enable = context.on("enable")
+    disable = context.on("disable")
+    service = context.text("service")
     if enable and disable:
         return context.print_error("Only one of -enable or -disable may be provided")
     if not enable and context.text("reason"):
@@ -47,9 +49,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             maintenance_call = call(
                 LocalAgent.maintenance, enable, service_id=service or None, reason=context.text("reason")
             )
-            context.api().perform(
-                error_prefix, maintenance_call if enable else maintenance_call.with_query({"reason": None})
-            )
+            if disable:
+                maintenance_call = maintenance_call.with_query({"reason": None})
+            context.api().perform(error_prefix, maintenance_call)
     except Failure as failure:
         if candidates := _instance_ids(context, node, service):
             raise Failure(f"{failure}\n-service takes an ID. The instances of that service are: {candidates}") from None

@@ -40,7 +40,9 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         return context.print_error(f"Error fetching a snapshot (this requires a management token): {error}")
     except (DecodeError, OSError) as error:
         return context.print_error(f"Error reading snapshot: {error}")
-    features, refusals, notes = unsupported_features(store), [], []
+    features = unsupported_features(store)
+    refusals = []
+    notes = []
     if not paths:
         notes.append("No configuration files were specified, so none were checked.")
     else:
@@ -56,18 +58,22 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         )
     if context.wants_json():
         context.print_json({"WouldStop": blockers, "Unknown": list(uncertain_features(store)), "Notes": notes})
-        return EXIT_INCOMPATIBLE if blockers else 0
-    for title, lines in (
-        ("Would stop working:", blockers),
-        (MANUAL_CHECKS_NOTICE, uncertain_features(store)),
-        ("Notes:", notes),
-    ):
-        if lines:
-            context.print_line("\n".join([title, *(f"  - {_printable(line)}" for line in lines)]))
-    context.print_line(
-        f"Things that would stop working: {len(blockers)}" if blockers else "Nothing found that would stop working."
-    )
+    else:
+        _print_report(context, blockers, list(uncertain_features(store)), notes)
     return EXIT_INCOMPATIBLE if blockers else 0
+
+
+def _print_report(context: Context, blockers: list[str], manual_checks: list[str], notes: list[str]) -> None:
+    sections = {"Would stop working:": blockers, MANUAL_CHECKS_NOTICE: manual_checks, "Notes:": notes}
+    for title, lines in sections.items():
+        if lines:
+            context.print_line(title)
+        for line in lines:
+            context.print_line(f"  - {_printable(line)}")
+    if blockers:
+        context.print_line(f"Things that would stop working: {len(blockers)}")
+    else:
+        context.print_line("Nothing found that would stop working.")
 
 
 def _read(context: Context) -> Store:

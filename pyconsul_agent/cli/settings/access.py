@@ -298,18 +298,21 @@ def plan_access(
 
     Raises APIError.
     """
-    has_files, owns_any = bool(files.policies or files.roles), bool(scope.policies or scope.roles)
+    has_files = bool(files.policies or files.roles)
+    owns_any = bool(scope.policies or scope.roles)
     if not (has_files or prune) or (is_stated and not owns_any):
         return
     if not check_permissions(api, [("acl", "", "read")])[0]:
         if owns_any:
             plan.deny("The directory owns policies or roles, but the token lacks acl:read", blocks_dry_run=True)
         return
-    if (policies := cluster.read_policies(api, scope)) is None:
+    policies = cluster.read_policies(api, scope)
+    if policies is None:
         if has_files:
             plan.errors.append("The directory has policies or roles, but ACLs are disabled in this cluster")
         return
-    planner, prior_step_count = _Planner(api, plan, policies, force=force), len(plan.steps)
+    planner = _Planner(api, plan, policies, force=force)
+    prior_step_count = len(plan.steps)
     for file, policy in files.policies.values():
         planner.write_policy(file, policy)
     pruned_names = planner.prune(files, scope, is_stated=is_stated) if prune else set()
