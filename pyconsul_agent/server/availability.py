@@ -67,19 +67,29 @@ class LeaderPortWatch:
 
     async def run(self) -> None:
         """Ping the leader until cancelled."""
-        raft, now = self._core.raft, self._core.env.clock.monotonic
-        watched_id, reached_at, reported_id = "", 0.0, ""
+        raft = self._core.raft
+        now = self._core.env.clock.monotonic
+        watched_id = ""
+        reported_id = ""
+        reached_at = 0.0
         unreachable_count = 0
         while True:
             await next_tick()
-            leader_id, leader = raft.leader_id, self._leader()
+            leader_id = raft.leader_id
+            leader = self._leader()
             if leader_id != watched_id:
-                unreachable_count += bool(reported_id)
-                watched_id, reached_at, reported_id = leader_id, now(), ""
+                if reported_id:
+                    unreachable_count += 1
+                watched_id = leader_id
+                reached_at = now()
+                reported_id = ""
             if leader is None:
-                reached_at, reported_id = now(), ""
+                reached_at = now()
+                reported_id = ""
             elif await self._is_reachable(leader):
-                reached_at, reported_id, unreachable_count = now(), "", 0
+                reached_at = now()
+                reported_id = ""
+                unreachable_count = 0
             elif now() - reached_at >= backoff_s(unreachable_count, UNREACHABLE_AFTER_S, UNREACHABLE_AFTER_S_MAX):
                 reported_id = leader_id
             raft.leader_unreachable(reported_id)

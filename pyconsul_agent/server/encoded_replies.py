@@ -62,8 +62,9 @@ class EncodedReplies:
                 return (yield from encode_in_steps(reply, reserve))
             self._templates.put(key, template, (1 + ROW_MEMORY_FACTOR) * sum(map(len, template.parts)))
         template.content = content  # equal rows may be newer objects, which the next comparison will meet
-        parts, gaps, pack = template.parts, template.gaps, self._packer.pack
-        parts[gaps["Index"]], parts[gaps["LastContact"]] = pack(reply.index), pack(reply.last_contact)
+        parts = template.parts
+        parts[template.gaps["Index"]] = self._packer.pack(reply.index)
+        parts[template.gaps["LastContact"]] = self._packer.pack(reply.last_contact)
         return b"".join(parts)
 
     def clear(self) -> None:
@@ -72,8 +73,11 @@ class EncodedReplies:
 
     def _build(self, content: object, previous_lists: dict[str, EncodedList]) -> Steps[_Template | None]:
         """Return the template, or None if the reply is too large to be cached."""
-        template, packer, fields = _Template(content), self._packer, msgpack.to_plain_shallow(content)
-        parts, is_large = template.parts, count_rows(content) > LARGE_ROW_COUNT
+        template = _Template(content)
+        parts = template.parts
+        packer = self._packer
+        fields = msgpack.to_plain_shallow(content)
+        is_large = count_rows(content) > LARGE_ROW_COUNT
         if is_large:
             yield  # allocate nothing before the request has its turn
         list_bytes = 0
@@ -87,9 +91,8 @@ class EncodedReplies:
                 parts[-1] += packer.pack(value)
             elif is_long_list(value):
                 parts[-1] += packer.pack_array_header(len(value))
-                encoded_list = template.lists[name] = previous_lists.get(name) or EncodedList(
-                    _encode_rows, self._budget.list_bytes_max
-                )
+                encoded_list = previous_lists.get(name) or EncodedList(_encode_rows, self._budget.list_bytes_max)
+                template.lists[name] = encoded_list
                 for batch in encoded_list.batches(value):
                     parts += batch
                     list_bytes += sum(map(len, batch))

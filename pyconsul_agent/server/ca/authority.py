@@ -214,15 +214,20 @@ class Authority:
 
     async def _replace_signing_key(self, new_config: CAConfiguration) -> None:
         """Install a new signing key under the provider's root, or under the primary datacenter's."""
-        provider, config = self._provider_for(new_config), self._prepare_check_and_set(new_config)
-        (index, known_roots), old_root = self._tables.roots(), self._tables.active_root()
+        provider = self._provider_for(new_config)
+        config = self._prepare_check_and_set(new_config)
+        index, known_roots = self._tables.roots()
+        old_root = self._tables.active_root()
         if self._primary is None:
             root, pair = await self._root_from_provider(provider, config, old_root)
         else:
             primary_roots = await self._primary.roots()
             config = replace(config, cluster_id=primary_roots.trust_domain.removesuffix(".consul"))
-            known_roots = list({root.id: root for root in (*(primary_roots.roots or ()), *known_roots)}.values())
-            root, pair = next(root for root in primary_roots.roots or () if root.active), KeyPair("")
+            roots_of_primary = primary_roots.roots or ()
+            roots_by_id = {root.id: root for root in (*roots_of_primary, *known_roots)}
+            known_roots = list(roots_by_id.values())
+            root = next(root for root in roots_of_primary if root.active)
+            pair = KeyPair("")
         intermediate = ""
         if self._primary is not None or not provider.root_signs_leaves:
             pair = await self._create_intermediate(provider, root, trust_domain(config.cluster_id))

@@ -159,7 +159,8 @@ class History(RPCService):
         if request.actor not in ("", UNKNOWN) and ":" not in request.actor and not caller.authorizer.acl_read():
             raise PermissionDenied("Permission denied: searching by token needs acl:read")
         selection = self._selection(journal, request, caller.authorizer)
-        after, deadline = request.after, self._blocking.deadline(request)
+        after = request.after
+        deadline = self._blocking.deadline(request)
         can_block = request.follows and request.min_query_index > 0 and not request.before
 
         def on_wait_end() -> None:
@@ -177,8 +178,10 @@ class History(RPCService):
             if reason := self._foreign_position_reason(journal, request):
                 return self._gone_reply(journal, reason)
             selection.oldest_ns = journal.oldest_ns
-            page, end_index = Page(request, selection), request.after if request.rest else journal.head
-            end_index = min(end_index, request.before - 1) if request.before else end_index
+            page = Page(request, selection)
+            end_index = request.after if request.rest else journal.head
+            if request.before:
+                end_index = min(end_index, request.before - 1)
             if not await _fill_page(page, reader, journal, request, after - bool(request.rest), end_index):
                 if request.follows:
                     return self._gone_reply(journal, _dropped_message(journal))
@@ -190,7 +193,8 @@ class History(RPCService):
                 after = max(after, end_index)
                 can_block = await self._blocking.sleep(request, selection.watch(), deadline, on_wait_end)
             else:
-                after, can_block = max(after, end_index), asyncio.get_running_loop().time() < deadline
+                after = max(after, end_index)
+                can_block = asyncio.get_running_loop().time() < deadline
 
     def _selection(self, journal: Journal, request: ChangesRequest, authorizer: Authorizer) -> Selection:
         return Selection(request, authorizer, journal.values, journal.oldest_ns, lists=self._key_list_policy)

@@ -67,20 +67,22 @@ class ExpiringKeys(RPCService):
     @rpc_handler(KVS_EXPIRIES)
     async def expiries(self, request: KeyExpiryRequest, *, caller: ResolvedToken) -> IndexedKeyExpiries:
         """Return the timers of the selected keys that the caller may read."""
-        timers, authorizer = self._store.expiries, caller.authorizer
+        timers = self._store.expiries
+        authorizer = caller.authorizer
         may_see = authorizer.key_list if request.recurse and self._key_list_policy else authorizer.key_read
 
         def describe(keys: Sequence[bytes]) -> list[KeyExpiry]:
-            now, wall_ns, expiries = self._clock.monotonic(), self._clock.wall_ns(), []
+            now = self._clock.monotonic()
+            wall_ns = self._clock.wall_ns()
+            expiries = []
             for key in keys:
-                if key in timers.rows and may_see(key):
-                    remaining = duration(timers.remaining_s(key, now))
-                    expires_at = to_go_time(wall_ns + remaining)
-                    expiries.append(
-                        KeyExpiry(
-                            key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=expires_at
-                        )
-                    )
+                if key not in timers.rows or not may_see(key):
+                    continue
+                remaining = duration(timers.remaining_s(key, now))
+                expires_at = to_go_time(wall_ns + remaining)
+                expiries.append(
+                    KeyExpiry(key=key, expire_after=timers.rows[key].after, remaining=remaining, expires_at=expires_at)
+                )
             return expiries
 
         keys = sorted(key for key in timers.rows if key.startswith(request.key)) if request.recurse else [request.key]

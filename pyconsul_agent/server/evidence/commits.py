@@ -70,10 +70,13 @@ class CommitProbe:
             self.stopwatch = Stopwatch()
 
     def _sample(self) -> None:
-        raft, stopwatch, now = self._raft, self.stopwatch, self._now()
+        raft = self._raft
+        stopwatch = self.stopwatch
+        now = self._now()
         has_committed = raft.applied_index != self._applied_index
         if has_committed:
-            self._applied_index, self._committed_at = raft.applied_index, now
+            self._applied_index = raft.applied_index
+            self._committed_at = now
         if stopwatch.is_running:
             if raft.applied_index < self._awaited_index:
                 self._last_seen_pending_at = now

@@ -78,13 +78,17 @@ class EntryReplication:
 
     async def run(self) -> None:
         """Replicate until cancelled."""
-        index, failures = 0, 0
+        index = 0
+        failures = 0
         while True:
             try:
-                index, failures = await self._replicate_once(index), 0
+                index = await self._replicate_once(index)
             except RPCError as error:
                 self._log.warn("config entry replication error (will retry if still leader)", error=str(error))
-                index, failures = 0, failures + 1
+                index = 0
+                failures += 1
+            else:
+                failures = 0
             await sleep(backoff_s(failures, PAUSE_S, PAUSE_MAX_S))
 
     async def _replicate_once(self, after_index: int) -> int:
@@ -151,22 +155,19 @@ class EntryReplication:
 
         An intention that would become more permissive on an older server is changed to deny.
         """
-        from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
         from pyconsul_agent.structs.header_patterns import entry_for_older_agents
 
-        storable_entries, logged_lines, self._logged_refusals = [], self._logged_refusals, set()
+        storable_entries = []
+        logged_lines, self._logged_refusals = self._logged_refusals, set()
         lacks_mesh_fields = self._version_gate.lacking_server("later_mesh_fields", "")
         for original in entries:
             entry = entry_for_older_agents(original) if lacks_mesh_fields else original
-            problem = (part := first_newer_part(entry)) and self._version_gate.refusal("later_entries", part)
-            if not problem and (requirement := required_feature(entry)) and requirement[0] != "later_entries":
-                problem = self._version_gate.lacking_server(*requirement)
-            if getattr(entry, "private_key", None) == HIDDEN:
-                problem = "the replication token needs mesh:write or acl:write to read the private key"
+            problem = self._storage_problem(entry)
             if not problem:
                 storable_entries.append(entry)
                 continue
-            self._logged_refusals.add(line := f"{entry_kind(entry)}/{entry_name(entry)}: {problem}")
+            line = f"{entry_kind(entry)}/{entry_name(entry)}: {problem}"
+            self._logged_refusals.add(line)
             if line not in logged_lines:
                 self._log.error("a config entry from the primary datacenter cannot be replicated in full", error=line)
             if isinstance(entry, ServiceIntentionsConfigEntry):
@@ -174,6 +175,20 @@ class EntryReplication:
             elif stored_entry := config_entry.get(self._store, WatchSet(), entry_kind(entry), entry_name(entry))[1]:
                 storable_entries.append(stored_entry)
         return storable_entries
+
+    def _storage_problem(self, entry: ConfigEntry) -> str | None:
+        """Return why this datacenter cannot store the entry as it is, or None if it can."""
+        from pyconsul_agent.structs.config_effect import first_newer_part, required_feature
+
+        if getattr(entry, "private_key", None) == HIDDEN:
+            return "the replication token needs mesh:write or acl:write to read the private key"
+        newer_part = first_newer_part(entry)
+        if newer_part and (refusal := self._version_gate.refusal("later_entries", newer_part)):
+            return refusal
+        requirement = required_feature(entry)
+        if requirement and requirement[0] != "later_entries":
+            return self._version_gate.lacking_server(*requirement)
+        return None
 
     async def _apply_all(self, changes: list[tuple[str, ConfigEntry]]) -> list[tuple[str, ConfigEntry]]:
         """Apply the changes, and return those that failed. Entries depend on each other, so retry while any succeed."""

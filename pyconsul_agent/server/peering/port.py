@@ -102,16 +102,19 @@ class PeeringPort:
 
         A root rotation alone does not trigger a renewal, because a disconnected peer still trusts only the old root.
         """
-        core, leaf = self._core, self._leaf
-        bundle, root = own_trust_bundle(core.store), connect_ca.active_root(core.store)
+        core = self._core
+        leaf = self._leaf
+        bundle = own_trust_bundle(core.store)
+        root = connect_ca.active_root(core.store)
         if bundle is None or root is None:
             raise ValueError("the Connect CA has no root certificate")
         name = server_name(core.config.datacenter, bundle.trust_domain)
-        has_root = leaf is not None and any(root.id == leaf.root_id for root in core.store.tables.ca_roots.scan())
-        # A certificate from the future was signed while a clock was ahead.
-        is_current = leaf is not None and leaf.valid_from_s <= core.agreed_time.estimate_s() < leaf.renew_at_s
-        if leaf is not None and has_root and leaf.name == name and is_current:
-            return
+        if leaf is not None:
+            has_root = any(known_root.id == leaf.root_id for known_root in core.store.tables.ca_roots.scan())
+            # A certificate from the future was signed while a clock was ahead.
+            is_current = leaf.valid_from_s <= core.agreed_time.estimate_s() < leaf.renew_at_s
+            if has_root and leaf.name == name and is_current:
+                return
         key = issuing.make_key()
         uri = Identity(bundle.trust_domain, core.config.datacenter, "", role=SERVER).uri
         try:
@@ -122,7 +125,8 @@ class PeeringPort:
         context = material.server(verify=False, alpn=("h2",))
         if context is None:
             raise ValueError("the CA did not return a certificate")
-        valid_from_s, valid_until_s = issued_cert.valid_after.unix_seconds, issued_cert.valid_before.unix_seconds
+        valid_from_s = issued_cert.valid_after.unix_seconds
+        valid_until_s = issued_cert.valid_before.unix_seconds
         self._leaf = _LeafCertificate(
             name, root.id, context, valid_from_s=valid_from_s, renew_at_s=(valid_from_s + valid_until_s) / 2
         )

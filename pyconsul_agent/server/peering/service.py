@@ -21,7 +21,7 @@ from pyconsul_agent.server.peering.acceptor import Acceptor, exchange_secret
 from pyconsul_agent.server.peering.leader import PeeringStreams, new_link_status
 from pyconsul_agent.server.peering.port import PeeringPort
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret
-from pyconsul_agent.server.peering.status import STORE_DURATION_S_MAX
+from pyconsul_agent.server.peering.status import STORE_DURATION_S_MAX, LinkStatus
 from pyconsul_agent.server.peering.tokens import PeeringLifecycle
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs import methods
@@ -165,31 +165,34 @@ class PeeringService:
             return replace(peering, stream_status=StreamStatus(cause="the peer has deleted the peering"))
         if peering.has_ended:
             return replace(peering, stream_status=StreamStatus())
-        core, streams = self._core, self._streams
-        if streams is None:
+        core = self._core
+        if self._streams is None:
             link = new_link_status(core.store, core.env.clock, core.log, peering)
         else:
-            link = streams.link(peering)
+            link = self._streams.link(peering)
+        state, cause = self._state_and_cause(peering, link)
+        return replace(peering, state=state, stream_status=link.status(cause))
+
+    def _state_and_cause(self, peering: Peering, link: LinkStatus) -> tuple[PeeringState, str]:
+        """Return the state of a peering that has not ended, and its explanation."""
         secrets = self.rows.secrets(peering.id)
         if link.is_stalled():
-            state = PeeringState.FAILING
             cause = f"this cluster is taking more than {STORE_DURATION_S_MAX:.0f} s to store an update"
-        elif link.is_up:
-            state, cause = PeeringState.ACTIVE, link.problem
-        elif peering.dial_addresses and not secrets.active:
-            state = PeeringState.ESTABLISHING
+            return PeeringState.FAILING, cause
+        if link.is_up:
+            return PeeringState.ACTIVE, link.problem
+        if peering.dial_addresses and not secrets.active:
             cause = "the token has not been exchanged. If this persists, establish the peering again"
-        elif peering.dial_addresses and not link.cause:
-            state, cause = PeeringState.ESTABLISHING, "connecting"
-        elif secrets.active:
-            state, cause = PeeringState.FAILING, link.cause or "the peer has not connected to this leader"
-        elif secrets.pending and not secrets.establishment:
-            state, cause = PeeringState.PENDING, "the token was used, but the peer has not connected"
-        elif self.tokens.has_token_expired(peering.id):
-            state, cause = PeeringState.PENDING, "the token expired before it was used"
-        else:
-            state, cause = PeeringState.PENDING, "the token has not been used"
-        return replace(peering, state=state, stream_status=link.status(cause))
+            return PeeringState.ESTABLISHING, cause
+        if peering.dial_addresses and not link.cause:
+            return PeeringState.ESTABLISHING, "connecting"
+        if secrets.active:
+            return PeeringState.FAILING, link.cause or "the peer has not connected to this leader"
+        if secrets.pending and not secrets.establishment:
+            return PeeringState.PENDING, "the token was used, but the peer has not connected"
+        if self.tokens.has_token_expired(peering.id):
+            return PeeringState.PENDING, "the token expired before it was used"
+        return PeeringState.PENDING, "the token has not been used"
 
     def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Yield the leader's gauges for each established peering that has not been terminated or deleted."""

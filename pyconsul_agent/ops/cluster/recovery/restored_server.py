@@ -90,10 +90,13 @@ class RestoreRejoin:
         self._awaited_machines = self._stored_machines = self._load_awaited()
         self._store_lock = asyncio.Lock()
         self._poll_lock = asyncio.Lock()
-        self._rival, self._probe_cached_until = "", 0.0
-        self._contested_by, self._contested_until = "", -math.inf
+        self._rival = ""
+        self._probe_cached_until = 0.0
+        self._contested_by = ""
+        self._contested_until = -math.inf
         self._rival_addresses: list[str] = []
-        self._removed_rival, self._removed_rival_until = "", -math.inf
+        self._removed_rival = ""
+        self._removed_rival_until = -math.inf
 
     def _load_awaited(self) -> AwaitedMachines:
         """Read RESTORE_FILE.

@@ -84,15 +84,20 @@ class SurvivingNode:
 
     async def run(self) -> None:
         """Search for a restored cluster until cancelled. In a healthy cluster, there are no candidates to contact."""
-        clock, due_at, search_count, candidates = self._env.clock.monotonic, 0.0, 0, set[str]()
+        clock = self._env.clock.monotonic
+        due_at = 0.0
+        search_count = 0
+        candidates: set[str] = set()
         while True:
             await next_tick()
-            previous_candidates, candidates = candidates, self._restore_candidates()
+            previous_candidates = candidates
+            candidates = self._restore_candidates()
             is_recovering = self._identity_store.identity.is_recovering
             if clock() >= due_at or is_recovering or candidates - previous_candidates:
                 with_seeds = not self._leader_record.has_leader and search_count % SEARCHES_PER_LOOKUP == 1
                 await self._find_restored_cluster(candidates | self._missing_servers(), with_seeds)
-                due_at, search_count = clock() + SEARCH_INTERVAL_S, search_count + 1
+                due_at = clock() + SEARCH_INTERVAL_S
+                search_count += 1
 
     def _restore_candidates(self) -> set[str]:
         """Return the servers that may have been restored.

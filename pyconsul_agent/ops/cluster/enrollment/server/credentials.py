@@ -14,6 +14,7 @@ from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
 from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows
 from pyconsul_agent.ops.cluster.enrollment.server.stages import rotation_due_at, secrets_digest
+from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (
@@ -48,7 +49,8 @@ class Issuer(RPCService):
     @rpc_handler(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
         """Create or renew credentials. Renewals reuse the key, so that removing a name revokes all its certificates."""
-        name, role = request.subject, request.role
+        name = request.subject
+        role = request.role
         if role not in (CONSUL, HTTPS) or not NODE_NAME_PATTERN.fullmatch(name) or request.ttl_s <= 0:
             raise RPCError(
                 "credentials need a name of up to 128 letters, digits, dots, - and _, the role consul or https, "
@@ -68,17 +70,23 @@ class Issuer(RPCService):
                 raise RPCError("a rotation or removal is in progress: try again when it has finished")
             digest = secrets_digest(trust, role)
             await self._rows.put(Machine(name=name, role=role, fingerprint=fingerprint, ends=expires_at, holds=digest))
-        is_agent, seed = role == CONSUL, trust.seeds[-1]
-        return Credentials(
+        is_agent = role == CONSUL
+        credentials = Credentials(
             datacenter=trust.datacenter,
             domain=trust.domain,
             authority=trust.authorities[0].certificate,
             certificate=certificates.sign(trust, CLIENT if is_agent else HTTPS, key, expires_at),
             ends=expires_at,
             servers=self._server_addresses(),
-            gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode() if is_agent else "",
-            agent_token=grants.token_secret(seed, fingerprint) if is_agent else "",
-            dns_token=grants.token_secret(seed, grants.DNS) if is_agent else "",
+        )
+        if not is_agent:
+            return credentials
+        seed = trust.seeds[-1]
+        return replace(
+            credentials,
+            gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode(),
+            agent_token=grants.token_secret(seed, fingerprint),
+            dns_token=grants.token_secret(seed, grants.DNS),
         )
 
     def _refuse_conflict(self, trust: Trust, candidate: Machine) -> None:

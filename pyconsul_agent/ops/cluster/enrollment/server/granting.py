@@ -226,7 +226,8 @@ class GrantService:
 
         A blocking request first waits for a newer generation of the trust record.
         """
-        identity_store, fingerprint = self._identity_store, certificates.fingerprint(key)
+        identity_store = self._identity_store
+        fingerprint = certificates.fingerprint(key)
         if request.wait_ms > 0:
             deadline = self._env.clock.monotonic() + min(request.wait_ms / 1000, WAIT_S)
             await identity_store.changed.until(lambda: identity_store.trust.generation > request.generation, deadline)
@@ -236,21 +237,19 @@ class GrantService:
             return REMOVED_REPLY
         # The machine may already have received a newer generation from a server that is ahead of this one. A grant from
         # here would then contain outdated secrets, so make it try again.
-        if (
-            not (role := self._role_of_key(request.name, fingerprint))
-            or identity_store.trust.generation < request.generation
-        ):
+        role = self._role_of_key(request.name, fingerprint)
+        if not role or identity_store.trust.generation < request.generation:
             raise RPCError(NOT_CAUGHT_UP_ERROR)
         if request.wait_ms > 0 and identity_store.trust.generation == request.generation:
             return GrantReply()
-        lifetime_s, names = self._lifetime_s, self._https_names
-        if role == CLIENT and (machine := self._rows.machine(request.name)) is not None:
-            return GrantReply(
-                grant=grants.client_grant(identity_store.trust, machine, key, identity_store.now, lifetime_s, names)
-            )
-        return GrantReply(
-            grant=grants.make_grant(identity_store.trust, role, key, identity_store.now, lifetime_s, names)
-        )
+        trust = identity_store.trust
+        now = identity_store.now
+        machine = self._rows.machine(request.name) if role == CLIENT else None
+        if machine is not None:
+            grant = grants.client_grant(trust, machine, key, now, self._lifetime_s, self._https_names)
+        else:
+            grant = grants.make_grant(trust, role, key, now, self._lifetime_s, self._https_names)
+        return GrantReply(grant=grant)
 
     def _is_from_earlier_cluster(self, request: GrantRequest, fingerprint: str) -> bool:
         trust = self._identity_store.trust
