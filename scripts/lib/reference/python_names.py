@@ -64,10 +64,53 @@ def class_section(title: str, kind: type) -> Iterator[str]:
         yield f"\nFields: {', '.join(field_texts)}.\n" if field_texts else ""
     elif "__init__" in vars(kind) and title.removeprefix("sync.") in CONSTRUCTED:
         yield f"\n`{title}{signature(kind.__init__)}`\n"
-        yield f"\n{prose(title, kind.__init__.__doc__)}\n" if kind.__init__.__doc__ else ""
-    names = dict.fromkeys(name for base in own_bases for name in vars(base) if name[0] != "_")
-    members = [line for name in sorted(names) if (line := member(title, kind, name))]
-    yield "\n" + "".join(members) if members else ""
+        yield constructor_text(title, kind)
+    own_names = {name for base in own_bases for name in vars(base) if name[0] != "_"}
+    yield from member_list(title, kind, sorted(own_names))
+
+
+def async_version(kind: type) -> type | None:
+    """Return the exported class of which `kind` is the blocking version, if there is one."""
+    name = kind.__name__.removeprefix("Blocking")
+    if name not in pyconsul_agent.__all__:
+        return None
+    other = getattr(pyconsul_agent, name)
+    return other if inspect.isclass(other) and other is not kind else None
+
+
+def link(kind: type) -> str:
+    """Return a link to an exported class's section."""
+    return f"[{kind.__name__}](#{kind.__name__.lower()})"
+
+
+def constructor_text(title: str, kind: Any) -> str:
+    """Render a constructor's description, or refer to the async class if that has the same one."""
+    docstring = kind.__init__.__doc__
+    if not docstring:
+        return ""
+    other: Any = async_version(kind)
+    if other is not None and other.__init__.__doc__ == docstring:
+        return f"\nThe arguments are described under {link(other)}.\n"
+    return f"\n{prose(title, docstring)}\n"
+
+
+def member_list(title: str, kind: type, names: list[str]) -> Iterator[str]:
+    """Render a class's members. Those that its async version describes in the same words are only named."""
+    other = async_version(kind)
+    shared_names = []
+    lines = []
+    for name in names:
+        line = member(title, kind, name)
+        if not line:
+            continue
+        if other is not None and hasattr(other, name) and member(title, other, name) == line:
+            shared_names.append(f"`{name}`")
+        else:
+            lines.append(line)
+    if other is not None and shared_names:
+        yield f"\nAs in {link(other)}: {', '.join(shared_names)}.\n"
+    if lines:
+        yield "\n" + "".join(lines)
 
 
 CONSTRUCTED = ("Agent", "Cluster", "Consul", "Txn", "Check", "WebService", "ServiceResolver")
