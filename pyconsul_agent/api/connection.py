@@ -201,7 +201,8 @@ def _basic_auth_header(credentials: str) -> str:
 
 def _token_from_env(environ: Mapping[str, str]) -> str:
     """Read the token from the environment. A token file takes precedence over CONSUL_HTTP_TOKEN."""
-    token, path = environ.get("CONSUL_HTTP_TOKEN", ""), environ.get("CONSUL_HTTP_TOKEN_FILE", "")
+    token = environ.get("CONSUL_HTTP_TOKEN", "")
+    path = environ.get("CONSUL_HTTP_TOKEN_FILE", "")
     if not path:
         return token
     from pyconsul_agent.wire.go.documents import decode_text

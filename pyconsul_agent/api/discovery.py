@@ -80,7 +80,11 @@ def service_name(host: str) -> ServiceName | None:
     if match := NAME_PATTERN.fullmatch(host):
         return ServiceName(match["service"], (match["tag"],) if match["tag"] else (), match["dc"] or "", "")
     if match := LOCALITY_HOST_PATTERN.fullmatch(host):
-        tags = () if not match["tag"] else (match["tag"],) if match["place"] else tuple(match["tag"].split("."))
+        tags: tuple[str, ...] = ()
+        if match["tag"] and match["place"]:
+            tags = (match["tag"],)
+        elif match["tag"]:
+            tags = tuple(match["tag"].split("."))
         return ServiceName(match["service"], tags, match["dc"] or "", (match["place"] or "").lower())
     return None
 

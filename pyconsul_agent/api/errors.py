@@ -140,8 +140,11 @@ def no_response_error(url: str, method: str, target: str, cause: Exception, *, w
         reason = "that port does not speak HTTP/1"
     is_outcome_unknown = was_sent and _is_write(method)
     caveat = "; the write may have been applied" if is_outcome_unknown else ""
-    error = (RequestTimeout if is_timeout else NoAnswer)(f"{url} did not respond: {reason}{caveat}")
-    error.method, error.target, error.outcome_unknown = method, target, is_outcome_unknown
+    error_class = RequestTimeout if is_timeout else NoAnswer
+    error = error_class(f"{url} did not respond: {reason}{caveat}")
+    error.method = method
+    error.target = target
+    error.outcome_unknown = is_outcome_unknown
     return error
 
 
@@ -208,6 +211,9 @@ _MESSAGE_REWRITES: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] 
 _JOURNAL_PATHS = ("/v1/changes", "/v1/changes/rollback")
 
 
+_UNKNOWN_TOKEN_STATUSES = (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR)
+
+
 def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
     if target.partition("?")[0] in _JOURNAL_PATHS and (gone_error := _parse_changes_gone(status, body)) is not None:
@@ -221,9 +227,7 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
     had_no_effect = find_code(body_text, ErrorCode.LEADER_NOT_REACHED)
     if status >= 500 and (had_no_effect or find_code(body_text, ErrorCode.LEADER_LOST_DURING_CALL)):
         kind = NoLeader
-    elif status in (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERROR) and find_code(
-        text, ErrorCode.UNKNOWN_TOKEN
-    ):
+    elif status in _UNKNOWN_TOKEN_STATUSES and find_code(text, ErrorCode.UNKNOWN_TOKEN):
         kind = TokenNotFound
     elif kind is APIError and body.startswith(b"Bad request"):
         kind = BadRequest

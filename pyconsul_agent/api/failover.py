@@ -101,12 +101,15 @@ class Route:
     """
 
     def __init__(self, agents: Agents, method: str, target: str, timeout: Duration | None) -> None:
-        self._agents, self._method, self._target = agents, method, target
-        self.method, self.target, self.timeout = method, target, timeout
+        self._agents = agents
+        self._method = self.method = method
+        self._target = self.target = target
+        self.timeout = timeout
         self.patience_s: float | None = None
         """How long the agent may be silent before the attempt is abandoned, or None for the transport's own limits."""
         self.is_probe = False
-        count, pinned_position = len(agents.connections), _PINNED_AGENT.get()
+        count = len(agents.connections)
+        pinned_position = _PINNED_AGENT.get()
         self.position = (pinned_position or HOME_POSITION) % count
         self._is_agent_fixed = count == 1 or pinned_position is not None or _is_agent_specific(target)
         if self._is_agent_fixed:
@@ -117,7 +120,9 @@ class Route:
         self._slow_agent: int | None = None
         """The first agent that was abandoned for its silence. It gets the remaining time if all others fail."""
         if agents.claim_probe():
-            self.is_probe, self.method, self.target = True, "GET", LEADER_PATH
+            self.is_probe = True
+            self.method = "GET"
+            self.target = LEADER_PATH
             self.timeout = min(PROBE_TIMEOUT_S, self._timeout_s / 4)
         else:
             self._start(elapsed_s=0)

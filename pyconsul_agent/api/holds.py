@@ -169,21 +169,26 @@ class Hold(ABC):
         self._loss_reason = ""
 
     async def _wait_to_acquire(self) -> None:
-        caller, wait_s, errors = self._caller, 0.0, 0
+        caller = self._caller
+        wait_s = 0.0
+        errors = 0
         while True:
             failure = None
             try:
                 next_wait_s = await self._attempt(wait_s)
                 if next_wait_s is None:
                     return
-                wait_s, errors = next_wait_s, 0
+                wait_s = next_wait_s
+                errors = 0
             except RequestFailed as error:
-                failure, errors = error, errors + 1
+                failure = error
+                errors += 1
                 if not self._should_retry(error, errors):
                     raise
                 if errors == 1:
                     LOG.warning("the lock %s is waiting for Consul: %s", self.key, error)
-                wait_s, self._renew_at = 0, -math.inf  # the session may have ended
+                wait_s = 0
+                self._renew_at = -math.inf  # the session may have ended
                 await caller.pause(max(min(RETRY_DELAY_S, self._acquire_deadline - caller.now()), 0))
             if caller.now() >= self._acquire_deadline:
                 text = f"the lock {self.key} could not be acquired within {self._settings.timeout_s:g} s"
@@ -270,12 +275,14 @@ class Hold(ABC):
 
     async def _read_keys(self, caller: Caller, wait_s: float, timeout_margin_s: float) -> list[Entry]:
         """Read the lock's keys, blocking for up to `wait_s` if they have not changed since the last read."""
-        call, index, self._index = self._read(), self._index, 0
+        call = self._read()
+        index, self._index = self._index, 0
         wait_s = min(wait_s, WAIT_S) if index and wait_s > 0 else 0
         target = call.target(index=index, wait=wait_text(wait_s)) if wait_s else call.target()
         reply = await caller.send("GET", target, b"", wait_s * JITTER + timeout_margin_s)
         entries = call.result(reply)
-        self._index, self._last_read_at = max(reply.index, 1) if reply.index >= index else 0, caller.now()
+        self._index = max(reply.index, 1) if reply.index >= index else 0
+        self._last_read_at = caller.now()
         return entries
 
     def _exceeds_error_limit(self, errors: int) -> bool:

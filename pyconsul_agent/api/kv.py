@@ -104,7 +104,9 @@ class KV(Group[M]):
         index (0 for a missing key). Raises NotFound if the version was not retained, or LockConflict if a session has
         locked the key.
         """
-        index, cas, read_options = validate_unsigned("index", index), validate_index(cas), cast("ReadOptions", options)
+        index = validate_unsigned("index", index)
+        cas = validate_index(cas)
+        read_options = cast("ReadOptions", options)
         entry = await self._caller.perform(read_any_key(key, read_options))
         current_index = 0 if entry is None else entry.index
         if cas not in (None, current_index):

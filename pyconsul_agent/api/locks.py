@@ -77,7 +77,8 @@ class _LockBase:
         self._pid = os.getpid()
 
     async def _wait_lost(self, timeout: Duration | None) -> bool:
-        hold, end = self._hold, self._caller.now() + (math.inf if timeout is None else to_seconds(timeout))
+        hold = self._hold
+        end = self._caller.now() + (math.inf if timeout is None else to_seconds(timeout))
         while self.held and self._hold is hold:
             left_s = end - self._caller.now()
             if left_s <= 0:

@@ -191,23 +191,25 @@ class Table(Generic[T]):
 
         Raises ConsulError if the client is closed.
         """
-        failures, index = 0, self._index if self._is_watch_healthy else 0
+        failures = 0
+        index = self._index if self._is_watch_healthy else 0
         wait_s = longest_wait_s(caller)
         leader_check = _LeaderCheck(self._service, str(self._call.query.get("dc") or ""), caller.now())
         while (started_at := caller.now()) - self._used_at < IDLE_TIMEOUT_S:
+            timeout_s = CONNECT_TIMEOUT_S + (wait_s * JITTER if index else 0)
             try:
-                new_index = await self._read(
-                    caller, CONNECT_TIMEOUT_S + (wait_s * JITTER if index else 0), index=index, stale=True
-                )
+                new_index = await self._read(caller, timeout_s, index=index, stale=True)
             except RequestFailed as error:
                 self._is_watch_healthy = False
                 self._record_failure(error)
                 if self._value is None:
                     return
                 await caller.pause(backoff_s(failures, PAUSE_S, BACKOFF_S_MAX) * random.uniform(0.5, 1))  # noqa: S311
-                failures, index = failures + 1, 0  # Consul may come back with a lower index
+                failures += 1
+                index = 0  # Consul may come back with a lower index
                 continue
-            self._is_watch_healthy, waited_s = True, caller.now() - started_at
+            self._is_watch_healthy = True
+            waited_s = caller.now() - started_at
             if index or not new_index:  # with streaming, plain reads can succeed while every blocking query fails
                 failures = 0
                 self._note_recovery()

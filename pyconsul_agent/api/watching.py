@@ -56,9 +56,11 @@ class Watch(Generic[T]):
 
         Raises APIError for permanent errors, or RequestTimeout when the call's timeout expires.
         """
-        caller, call = self._caller, self._call
+        caller = self._caller
+        call = self._call
         end = caller.now() + (math.inf if call.timeout_s is None else call.timeout_s)
-        index, failures = 0, 0  # since the last value Consul may have restarted with a lower index
+        index = 0  # since the last value Consul may have restarted with a lower index
+        failures = 0
         while True:
             started_at = caller.now()
             try:
@@ -71,7 +73,9 @@ class Watch(Generic[T]):
                     from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
 
                     LOG.warning("the watch of %s is waiting for Consul: %s", call.path, error)
-                index, pause_s, failures = 0, backoff_s(failures, PAUSE_S, PAUSE_S_MAX), failures + 1
+                index = 0
+                pause_s = backoff_s(failures, PAUSE_S, PAUSE_S_MAX)
+                failures += 1
             else:
                 self.failure = None
                 comparison_key = value if call.essence is None else call.essence(value)
@@ -81,7 +85,9 @@ class Watch(Generic[T]):
                 if caller.now() >= end:
                     raise RequestTimeout(f"{call.path} did not change within {call.timeout_s:g} s")
                 waited_s = caller.now() - started_at if new_index == index else math.inf
-                pause_s, failures = POLL_S if waited_s < POLL_S or not new_index else 0, 0  # Consul did not wait
+                has_blocked = new_index and waited_s >= POLL_S
+                pause_s = 0 if has_blocked else POLL_S
+                failures = 0
                 # A snapshot restore ends the wait early with the old result, and the new index may be lower.
                 index = 0 if new_index < index or waited_s < self._wait_s - POLL_S else new_index
             if pause_s:

@@ -109,7 +109,8 @@ def _parse_headers(value: Any) -> Sequence[tuple[str, str]]:
         raise InvalidWatchError("Failed to parse 'http_handler_config': header: expected a map")
     pairs = []
     for name, values in value.items():
-        for text in [values] if isinstance(values, str) else values if isinstance(values, list) else [None]:
+        texts = values if isinstance(values, list) else [values]
+        for text in texts:
             if not isinstance(text, str):
                 raise InvalidWatchError(
                     f"Failed to parse 'http_handler_config': header {name}: expected a list of strings"

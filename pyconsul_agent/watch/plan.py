@@ -96,7 +96,9 @@ class Plan(MutableRecord):
 
     def _result_if_changed(self, index: int, value: Any) -> WatchUpdate | None:
         self._failures = 0
-        is_first, previous_value, last_index = not self._has_result, self._last_value, self._index
+        is_first = not self._has_result
+        previous_value = self._last_value
+        last_index = self._index
         if not is_first and index == last_index:
             return None
         if self.kind == "event":
@@ -112,7 +114,8 @@ class Plan(MutableRecord):
             self._index = 0 if index < last_index else index
             if not is_first and value == previous_value:
                 return None
-        self._has_result, self._last_value = True, value
+        self._has_result = True
+        self._last_value = value
         return WatchUpdate(value, index)
 
 

@@ -109,7 +109,10 @@ class TLSSession:
 
         The result is valid until the next call in this thread.
         """
-        incoming, plaintext, size, is_last = _BUFFERS.incoming, _BUFFERS.plaintext, 0, False
+        incoming = _BUFFERS.incoming
+        plaintext = _BUFFERS.plaintext
+        size = 0
+        is_last = False
         tls = self._tls
         # Skip the peer check on each record, since `handshake` has already done it.
         read: Callable[..., Any] = ssl.SSLObject.read
@@ -117,7 +120,8 @@ class TLSSession:
             incoming.write(data)
             while incoming.pending and not is_last:
                 count = read(tls, RECORD_BYTES, plaintext[size:])
-                size, is_last = size + count, not count
+                size += count
+                is_last = count == 0
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:

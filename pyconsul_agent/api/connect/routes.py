@@ -114,10 +114,14 @@ class Outbound:
         If the servers do not respond within half of the connect timeout, keep the last known instances and leave the
         other half for dialing.
         """
-        now, upstream = asyncio.get_running_loop().time, self._upstream
+        now = asyncio.get_running_loop().time
+        upstream = self._upstream
+        started_at = now()
         try:
             async with timeout(upstream.connect_timeout_s / 2 if self._known_instances else None):
-                self._refreshed_at, self._known_instances, self._is_outdated = now(), await self._instances(), False
+                self._known_instances = await self._instances()
+                self._refreshed_at = started_at
+                self._is_outdated = False
         except (APIError, TimeoutError) as error:
             if isinstance(error, APIError) and not is_passing(error):
                 self._known_instances = []
@@ -125,7 +129,8 @@ class Outbound:
                 raise
             if not self._is_outdated:
                 LOG.warning("using the last known instances of %s: %s", upstream.name, describe(error))
-            self._refreshed_at, self._is_outdated = now(), True
+            self._refreshed_at = now()
+            self._is_outdated = True
 
     async def _connect_tls(self, address: Address, expected_identity: Identity) -> TLSSession:
         sock = await dial(address)

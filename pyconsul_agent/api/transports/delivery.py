@@ -60,8 +60,11 @@ class Delivery:
         `patience_s` is given if another agent could take the request. It limits the time to connect and, for a read,
         the time in the queue and the agent's silence. A write that was sent keeps waiting, as it cannot be sent again.
         """
-        self._connection, self._url, self._lanes = connection, connection.url, lanes
-        self.method, self.target = method, target
+        self._connection = connection
+        self._url = connection.url
+        self._lanes = lanes
+        self.method = method
+        self.target = target
         self._own_headers = {} if token is None else {"X-Consul-Token": token}
         self.headers = connection.headers | self._own_headers
         self.lane = lanes.of(method, target)
