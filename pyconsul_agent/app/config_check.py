@@ -50,7 +50,8 @@ class ConfigCheck:
                     new_options = await worker(self._reread)
                     with add_error_locations(new_options.origins):
                         self._load_tls(new_options)
-                    self._options, validated_files = new_options, files_on_disk
+                    self._options = new_options
+                    validated_files = files_on_disk
             except (ConfigError, OSError, ValueError) as error:
                 self.error = str(error)
             else:

@@ -134,7 +134,9 @@ class API:
             with self._exchange(call, file) as response:
                 return build_reply(response.status, response.getheader, response.read())
         self.contact.reset()
-        transport, target, timeout_s = HTTPTransport(self.connection, idle_max=0), self.target(call), self.timeout_s
+        transport = HTTPTransport(self.connection, idle_max=0)
+        target = self.target(call)
+        timeout_s = self.timeout_s
         try:
             if self.limited_s is not None and self.limited_s < timeout_s:
                 # The transport retries a 429 until its timeout. An agent that is only slow gets the remaining time.

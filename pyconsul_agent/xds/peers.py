@@ -71,7 +71,9 @@ def imported_meta(instances: Sequence[CheckServiceNode], trust: PeerTrust | None
 
 def peer_chain(upstream: Upstream, datacenter: str, exported_protocol: str) -> CompiledDiscoveryChain:
     """Build a single-target discovery chain for an upstream in a peer cluster. Raises ValueError."""
-    settings, name, peer = Settings(upstream.config), upstream.destination_name, upstream.destination_peer
+    settings = Settings(upstream.config)
+    name = upstream.destination_name
+    peer = upstream.destination_peer
     key = f"{name}.default.default.external.{peer}"
     timeout = Duration(settings.ms_as_ns("connect_timeout_ms") or 0)
     return CompiledDiscoveryChain(

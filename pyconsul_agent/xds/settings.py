@@ -32,7 +32,9 @@ class Settings:
     def texts(self, key: str) -> list[str]:
         """Return a list of strings. A single string counts as a list of one."""
         value = self._values.get(_fold_key(key))
-        return [str(item) for item in value] if isinstance(value, list | tuple) else [self.text(key)] if value else []
+        if isinstance(value, list | tuple):
+            return [str(item) for item in value]
+        return [self.text(key)] if value else []
 
     def number(self, key: str, maximum: int = NUMBER_MAX) -> int | None:
         """Return an integer, which may be given as a string, or None if it is not set."""

@@ -43,7 +43,9 @@ def parameters(*configs: MeshDirectionalTLSConfig | GatewayTLSConfig | None) -> 
 
 def application_protocols(protocol: str) -> list[str]:
     """Return the ALPN protocols that a listener offers."""
-    return ["h2", "http/1.1"] if protocol in HTTP2_PROTOCOLS else ["http/1.1"] if protocol in HTTP_PROTOCOLS else []
+    if protocol in HTTP2_PROTOCOLS:
+        return ["h2", "http/1.1"]
+    return ["http/1.1"] if protocol in HTTP_PROTOCOLS else []
 
 
 def secrets(snapshot: ProxySnapshot) -> Iterator[Document]:

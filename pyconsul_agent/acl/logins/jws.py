@@ -108,7 +108,8 @@ def parse(text: str) -> SignedToken:
     if protected_header is None:
         raise ValueError("square/go-jose: the header is not a JSON object")
     header = unprotected_header | {name: value for name, value in protected_header.items() if value is not None}
-    algorithm, key_id = header.get("alg", ""), header.get("kid", "")
+    algorithm = header.get("alg", "")
+    key_id = header.get("kid", "")
     if header.get("crit", []) not in ([], ["b64"]) or not (isinstance(algorithm, str) and isinstance(key_id, str)):
         raise ValueError("square/go-jose: unsupported header")
     is_unencoded = protected_header.get("b64") is False  # RFC 7797

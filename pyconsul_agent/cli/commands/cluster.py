@@ -120,7 +120,8 @@ def run_token(context: Context, arguments: Sequence[str]) -> int:
                 f"{revoked_token['Uses']}"
             )
         else:
-            role, ttl_s = "server" if context.on("server") else "client", seconds(parse_duration(context.text("ttl")))
+            role = "server" if context.on("server") else "client"
+            ttl_s = seconds(parse_duration(context.text("ttl")))
             body = {"Subject": role, "TTL": int(ttl_s), "Uses": context.number("uses")}
             if retire_after_s := _retire_after_s(context):
                 body["RetireAfter"] = retire_after_s
@@ -393,7 +394,9 @@ def _follow_rotation(context: Context, progress: Any) -> None:
 def _follow_stage(context: Context, progress: Any) -> Any:
     """Report progress until the current stage ends, and return the first progress report after it."""
     context.print_line(f"==> {STAGE_LABELS.get(progress['Stage'], progress['Stage'])}")
-    generation, printed_names, poll_count = progress["Generation"], set[str](), 0
+    generation = progress["Generation"]
+    printed_names: set[str] = set()
+    poll_count = 0
     while progress["Stage"] and progress["Generation"] == generation:
         agents = [machine for machine in progress["Machines"] if not machine.get("Ends")]
         for name in (agent["Name"] for agent in agents if agent["Current"] and agent["Name"] not in printed_names):

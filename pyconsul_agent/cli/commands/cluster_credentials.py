@@ -39,7 +39,9 @@ def run_credentials(context: Context, arguments: Sequence[str]) -> int:
         return 0
     if len(arguments) != 1 or not context.text("out"):
         return context.usage_error("Specify exactly one name and -out")
-    name, role, directory = arguments[0], HTTPS if context.on("https") else CONSUL, Path(context.text("out")).absolute()
+    name = arguments[0]
+    role = HTTPS if context.on("https") else CONSUL
+    directory = Path(context.text("out")).absolute()
     ttl_s = int(seconds(parse_duration(context.text("ttl"))))
     body = {"Subject": name, "Role": role, "TTL": ttl_s, "CSR": _certificate_request(context, directory)}
     with fail_on_error("Error", APIError):

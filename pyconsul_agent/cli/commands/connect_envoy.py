@@ -51,7 +51,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 def _proxy_id(context: Context, api: API) -> str:
     """Return the proxy's ID, first registering the gateway if `-register` is set."""
-    kind, proxy_id, parent = gateways.gateway_kind(context), context.text("proxy-id"), context.text("sidecar-for")
+    kind = gateways.gateway_kind(context)
+    proxy_id = context.text("proxy-id")
+    parent = context.text("sidecar-for")
     if not proxy_id and not parent:
         proxy_id, parent = (context.environ.get(name, "") for name in ("CONNECT_PROXY_ID", "CONNECT_SIDECAR_FOR"))
     if context.on("register"):

@@ -35,7 +35,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _expose(context: Context, api: API, gateway: str, service: str) -> int:
-    port, protocol, hosts = context.number("port"), context.text("protocol").lower(), context.flag_values("host")
+    port = context.number("port")
+    protocol = context.text("protocol").lower()
+    hosts = context.flag_values("host")
     with fail_on_error("Error fetching existing ingress gateway configuration", APIError):
         entry = api.json(call(ConfigEntries.get, INGRESS_GATEWAY_KIND, gateway), absent=404) or {
             "Kind": INGRESS_GATEWAY_KIND,

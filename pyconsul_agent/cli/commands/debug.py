@@ -206,7 +206,9 @@ class _Capture:
             self._warn(f"failed to collect metrics: {error}")
 
     def _capture_logs(self, directory: str, length_s: float) -> None:
-        path, end, written_bytes = self._directory / directory / "consul.log", time.monotonic() + length_s, 0
+        path = self._directory / directory / "consul.log"
+        end = time.monotonic() + length_s
+        written_bytes = 0
         try:
             with _create_private_file(path) as file:
                 for line in self._api.lines(command_calls.monitor("DEBUG")):

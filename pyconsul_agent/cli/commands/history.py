@@ -192,7 +192,8 @@ def _omission_notes(changes: Changes, options: ChangeOptions) -> list[str]:
     if not (changes and changes.since_index):
         return lines
     # Rows can be missing only up to `since_index`. That includes the rows of servers that did not respond.
-    since, is_full_of_recent = options.get("since"), changes.more and changes.changes[0].index > changes.since_index
+    since = options.get("since")
+    is_full_of_recent = changes.more and changes.changes[0].index > changes.since_index
     if not is_full_of_recent and (since is None or since < changes.since_time):
         lines.append(f"The journal may be incomplete before {_time_text(changes.since_time)}\n")
     return lines
@@ -312,7 +313,9 @@ def _newest_restore_or_forget(context: Context, consul: BlockingClient, selectio
 
 
 def _format_value(version: Version) -> str:
-    return "(deleted)" if version.deleted else "(not kept)" if version.value is None else preview(version.value)
+    if version.deleted:
+        return "(deleted)"
+    return "(not kept)" if version.value is None else preview(version.value)
 
 
 def _show_differences(context: Context, versions: Sequence[Version], names: ActorNames) -> None:
@@ -480,7 +483,8 @@ def show_entry_versions(context: Context, arguments: Sequence[str], consul: Bloc
 
 def roll_back_entry(context: Context, arguments: Sequence[str], consul: BlockingClient) -> int:
     """Restore an earlier version of a config entry."""
-    (kind, name), index = _entry_name(context), _parse_index(arguments[0], "config history")
+    kind, name = _entry_name(context)
+    index = _parse_index(arguments[0], "config history")
     if not consul.config.rollback(kind, name, index):
         return context.print_error(f"Error! Did not roll back {kind}/{name}: it was modified concurrently")
     context.print_line(f"Success! Rolled back {kind}/{name} to version {index}")

@@ -370,7 +370,9 @@ def _wait_until_healthy(context: Context, options: Options, old_invocation: str 
     `old_invocation` is the systemd invocation from before the restart, which is expected to exit. Raises Failure if no
     agent is running.
     """
-    started_at, invocation, has_printed_notice = time.monotonic(), "", False
+    started_at = time.monotonic()
+    invocation = ""
+    has_printed_notice = False
     while True:
         now = systemd.state()
         is_restarting = now.invocation == old_invocation and now.is_wanted

@@ -27,7 +27,9 @@ def run_holders(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error(
             "-show and -break take the lock's prefix or key, and cannot be combined with a command"
         )
-    api, prefix, as_json = context.api(), arguments[0].strip("/"), context.wants_json()
+    api = context.api()
+    prefix = arguments[0].strip("/")
+    as_json = context.wants_json()
     with fail_on_api_error(api, "key:read on the prefix", "Error reading the lock"):
         holders = _fetch_holders(api, prefix)
     if context.on("break"):

@@ -22,7 +22,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the estimated round-trip time."""
     if len(arguments) not in (1, 2):
         return context.usage_error("One or two node names must be specified")
-    api, names, wan = context.api(), list(arguments), context.on("wan")
+    api = context.api()
+    names = list(arguments)
+    wan = context.on("wan")
     with fail_on_error("Unable to look up agent info", APIError):
         if len(names) == 1:
             names.append(_fetch_local_node_name(api, wan))

@@ -182,7 +182,8 @@ class Authority:
 
     async def _prune_old_roots(self) -> None:
         """Delete roots that have been inactive for twice the leaf certificate TTL."""
-        (index, roots), (_, _, provider) = self._tables.roots(), self.active()
+        index, roots = self._tables.roots()
+        _, _, provider = self.active()
         cutoff = self._agreed_time_ns() // NANOSECONDS_PER_SECOND - 2 * seconds(provider.settings.leaf_ttl)
         retained_roots = tuple(
             root

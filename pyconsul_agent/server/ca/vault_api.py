@@ -47,7 +47,9 @@ class VaultAPI:
         self._logged_in_at = float("-inf")
         self._login_lock = asyncio.Lock()
         self._refused_logins = refusals
-        self._failures, self._failure, self._retry_at = 0, "", float("-inf")
+        self._failures = 0
+        self._failure = ""
+        self._retry_at = float("-inf")
 
     async def read(self, path: str, *, absent: tuple[int, ...] = ()) -> tuple[int, str]:
         """Send a GET, and return its status and text. The text is empty if the status is in `absent`."""

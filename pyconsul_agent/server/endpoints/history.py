@@ -248,7 +248,9 @@ class History(RPCService):
         # Freeze the keys before reading the journal. A client may write a key while the journal is being read. The
         # operations compare each key's index with this frozen state, so that write makes the transaction fail and is
         # not overwritten.
-        keys, index, generation = self._store.tables.kvs.frozen(), self._applied_index(), self._store.generation
+        keys = self._store.tables.kvs.frozen()
+        index = self._applied_index()
+        generation = self._store.generation
         rpc_request = ChangesRequest(
             token=request.token,
             follows=True,
@@ -411,7 +413,9 @@ class History(RPCService):
         """Return the position of this server's journal, after waiting for it to erase values up to `erased_through`."""
         if self._journal_and_reader is None:
             return JournalHead(has_erased=True)
-        journal, erased_through, loop = self._journal_and_reader[0], request.erased_through, asyncio.get_running_loop()
+        journal = self._journal_and_reader[0]
+        erased_through = request.erased_through
+        loop = asyncio.get_running_loop()
         deadline = loop.time() + ERASE_WAIT_S
         while not journal.has_erased(erased_through) and loop.time() < deadline:
             await sleep(ERASE_POLL_S)

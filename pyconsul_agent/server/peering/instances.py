@@ -159,7 +159,11 @@ def _overall_check(node: Node, service: NodeService, checks: Sequence[HealthChec
     if not checks:
         return None
     statuses = {check.status for check in checks}
-    status = "critical" if statuses - {"passing", "warning"} else "warning" if "warning" in statuses else "passing"
+    status = "passing"
+    if statuses - {"passing", "warning"}:
+        status = "critical"
+    elif "warning" in statuses:
+        status = "warning"
     return HealthCheck(
         node=node.node,
         check_id=f"{service.id}:overall-check",

@@ -131,7 +131,9 @@ class PeeringService:
 
     async def sign(self, request: PeeringSignRequest) -> IssuedCert:
         """Sign a server's peering certificate on the leader. Raises RPCError for any other kind of certificate."""
-        core, ca, bundle = self._core, self._connect_switch.ca(), identity.own_trust_bundle(self._core.store)
+        core = self._core
+        ca = self._connect_switch.ca()
+        bundle = identity.own_trust_bundle(core.store)
         if not is_same_secret(self.rows.signing_key(), request.key):
             raise PermissionDenied
         if ca is None or bundle is None:

@@ -85,7 +85,10 @@ class LinkStatus:
             self._log.warn("no connection to a cluster peer", peer=self._name, cause=cause)
         if self.is_up:
             self._state_since = self._now()
-        self.is_up, self.is_listed, self.cause, self.problem = False, False, cause, ""
+        self.is_up = False
+        self.is_listed = False
+        self.cause = cause
+        self.problem = ""
         self.changed.notify()
 
     def record_duplicate(self) -> None:

@@ -35,7 +35,9 @@ class RecoveryService:
         awaited_names: Callable[[], tuple[str, ...]],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        self._env, self._raft, self._config = core.env, core.raft, core.config
+        self._env = core.env
+        self._raft = core.raft
+        self._config = core.config
         self._log = core.log.named("recovery")
         self._identity_store = identity_store
         self._backups = backups
@@ -61,7 +63,9 @@ class RecoveryService:
         return report
 
     async def _build_report(self) -> ServerReport:
-        raft, trust, own_server = self._raft, self._identity_store.trust, self._config.raft_server
+        raft = self._raft
+        trust = self._identity_store.trust
+        own_server = self._config.raft_server
         report = ServerReport(
             name=self._config.node_name,
             id=own_server.id,

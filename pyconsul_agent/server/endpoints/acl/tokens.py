@@ -343,7 +343,8 @@ class Tokens(ACLService):
         """Issue the first management token. Repeating this requires the last bootstrap's index in the reset file."""
         if not self._datacenter_role.is_primary:
             raise RPCError(ACLS_DISABLED_ERROR)
-        bootstrap_index, reset_index = acl_reads.bootstrap_index(self._store), await self._reset_file.index()
+        bootstrap_index = acl_reads.bootstrap_index(self._store)
+        reset_index = await self._reset_file.index()
         if bootstrap_index and not reset_index:
             raise RPCError(f"{acl.BOOTSTRAP_NOT_ALLOWED} (reset index: {bootstrap_index})")
         if bootstrap_index and reset_index != bootstrap_index:

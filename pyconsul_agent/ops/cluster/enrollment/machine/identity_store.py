@@ -41,7 +41,8 @@ def write_identity(files: Files, path: str, identity: Identity) -> None:
         files.write_atomic(
             posixpath.join(posixpath.dirname(path), takeover_file(identity.grant.trust.restored)), takeover_terms
         )
-    extras, extras_path = encode_extras(identity.grant), posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
+    extras = encode_extras(identity.grant)
+    extras_path = posixpath.join(posixpath.dirname(path), EXTRAS_FILE)
     if extras or files.exists(extras_path):
         files.write_atomic(extras_path, extras)
     files.write_atomic(path, data)

@@ -118,7 +118,9 @@ class Rotation(RPCService):
         """Perform a dry run of a machine's removal, and return its effects or raise the error that it would raise."""
         if not self._is_ready():
             raise NoLeader
-        trust, machine, now = self._rows.trust(), self._rows.machine(request.subject), self._identity_store.now
+        trust = self._rows.trust()
+        machine = self._rows.machine(request.subject)
+        now = self._identity_store.now
         if machine is None:
             if request.subject.lower() in map(str.lower, trust.leaving):
                 return RemovalPlan(name=request.subject)
