@@ -51,7 +51,7 @@ from pyconsul_agent.wire.read_shortcuts import CachedReply
 QUESTIONS_MAX = 16
 """The limit on prepared replies for one lookup. Questions differ in their type, flags, EDNS and letter case."""
 EAGER_QUESTIONS_MAX = 4
-"""This many are prepared without waiting for a repeat. Resolvers that randomize letter case cannot use up the rest."""
+"""This many are prepared without waiting for a repeat, unless they have the mixed case of a randomizing resolver."""
 REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
 INSTANCE_BYTES = 3072
@@ -297,9 +297,8 @@ class DNSShortcuts:
         question = _question_key(query)
         if source is None or len(lookup.replies) >= QUESTIONS_MAX:
             return None
-        if not (
-            self._known_lookups.admits(question) or (lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS_MAX)
-        ):
+        will_repeat = lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS_MAX and (query.name or "").islower()
+        if not (self._known_lookups.admits(question) or will_repeat):
             return None
         # Pass the key, because the lookup itself would form a reference cycle.
         add_bytes = partial(self._add_lookup_bytes, (lookup.plan, lookup.is_direct))
