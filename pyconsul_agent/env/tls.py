@@ -100,6 +100,13 @@ class TLSMaterial(Record):
             context.set_alpn_protocols(alpn)
         return context
 
+    def rpc_server(self, *, verify: bool, alpn: tuple[str, ...] = ()) -> ssl.SSLContext | None:
+        """Return a context for the server port. It issues no session tickets, which are costly and no agent uses."""
+        context = self.server(verify=verify, alpn=alpn)
+        if context is not None:
+            context.num_tickets = 0
+        return context
+
     def client(self, *, check_hostname: bool, any_curve: bool = False) -> ssl.SSLContext:
         """Return a client context that trusts these CAs, or the system's CAs if there are none."""
         context = self._configure_context(ClientContext(), any_curve=any_curve)
@@ -244,7 +251,7 @@ class AgentTLS:
             authorities=[*material.authorities, *(root_der for root in roots for root_der in certificates(root)[:1])],
         )
         if self._admission_context is None or self._admission_context[0] != admission_material:
-            self._admission_context = admission_material, admission_material.server(verify=True)
+            self._admission_context = admission_material, admission_material.rpc_server(verify=True)
         return self._admission_context[1]
 
     def server_name(self, datacenter: str) -> str:
@@ -284,7 +291,7 @@ def load_contexts(
             )
     native_rpc_context = None
     if rpc_material.authorities:
-        native_rpc_context = rpc_material.server(verify=True, alpn=tuple(RPC_PROTOCOLS))
+        native_rpc_context = rpc_material.rpc_server(verify=True, alpn=tuple(RPC_PROTOCOLS))
     check_material = replace(
         rpc_material,
         authorities=rpc_material.authorities + (issued_certificate.mesh_authorities if issued_certificate else []),
@@ -293,8 +300,8 @@ def load_contexts(
         rpc_settings=rpc_tls,
         rpc_material=rpc_material,
         https_material=https_material,
-        rpc=rpc_material.server(verify=rpc_tls.verify_incoming),
-        rpc_anonymous=rpc_material.server(verify=False),
+        rpc=rpc_material.rpc_server(verify=rpc_tls.verify_incoming),
+        rpc_anonymous=rpc_material.rpc_server(verify=False),
         rpc_native=native_rpc_context,
         rpc_calls=rpc_material.client(check_hostname=rpc_tls.verify_server_hostname)
         if rpc_tls.verify_outgoing
