@@ -16,10 +16,13 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.structs.raft import Server
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
-INTERVAL_S = 5.0
-"""The interval between checks of a working link. A new or failed link is checked at every tick."""
+INTERVAL_S = 10.0
+"""The interval between checks of a working link. A new or failed link is checked at every tick.
+
+Each check is a TLS handshake, which costs as much as several seconds of heartbeats.
+"""
 PROBE_TIMEOUT_S = 3.0
-RESULT_TTL_S = 15.0
+RESULT_TTL_S = 20.0
 """How long the result of a link check stays valid."""
 
 
