@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import itertools
 import random
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import partial
@@ -27,11 +28,11 @@ from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import LEADING, Change, Event, LostWrites, Outgoing, Ready, Reply, TicketResult
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_or_raise
 from pyconsul_agent.runtime.raft.disk import Persister
-from pyconsul_agent.runtime.raft.incoming import IncomingConnections, OpenRequests, request_kind
+from pyconsul_agent.runtime.raft.incoming import IncomingConnections, ReplyCallback, request_kind
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import AddressCheck, Peers, close_writer
 from pyconsul_agent.runtime.raft.proposals import ProposalLimiter, appended_at, needs_chunking, split_command
@@ -58,6 +59,12 @@ RESTART_AFTER_S = 10.0
 
 Corruption that is found sooner has slipped past the startup checks, and would do so again.
 """
+
+
+class _OpenRequest(Record):
+    on_reply: ReplyCallback
+    kind: str
+    received_at: float
 
 
 class RaftNode(RaftStatus):
@@ -125,7 +132,9 @@ class RaftNode(RaftStatus):
         self._unstored_count = 0
         self._stored_event = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
-        self._open_requests = OpenRequests()
+        self._open_requests: dict[int, _OpenRequest] = {}
+        """The peers' requests that the core has not responded to yet, by token."""
+        self._request_tokens = itertools.count(1)
         self._pending_verifies: list[PendingResult[TicketResult]] = []
         self._proposal_limiter = ProposalLimiter()
         self._leadership_watch = LeadershipWatch()
@@ -551,13 +560,21 @@ class RaftNode(RaftStatus):
 
     def _send(self, messages: Iterable[Outgoing]) -> None:
         for message in messages:
-            if not isinstance(message, Reply):
+            if isinstance(message, Reply):
+                self._respond(message)
+            else:
                 self._peers.send(message)
-                continue
-            sink = self._disk.sinks.pop(message.token, None)
-            if sink is not None:
-                self._tasks.start(sink.abort(), "raft snapshot abort")
-            self._open_requests.answer(message)
+
+    def _respond(self, reply: Reply) -> None:
+        sink = self._disk.sinks.pop(reply.token, None)
+        if sink is not None:
+            self._tasks.start(sink.abort(), "raft snapshot abort")
+        request = self._open_requests.pop(reply.token, None)
+        if request is None:
+            return
+        request.on_reply(reply)
+        if request.kind:
+            self._meter.request(request.kind, self._clock.monotonic() - request.received_at)
 
     def _log_event(self, event: Event) -> None:
         self._log.event(event.name, **dict(event.fields))
@@ -570,21 +587,13 @@ class RaftNode(RaftStatus):
 
     # -- input from peers -----------------------------------------------------------------------------------------
 
-    def _submit_request(self, request: RaftRequest, sink: SnapshotSink | None) -> asyncio.Future[Reply]:
-        token, future = self._open_requests.open()
+    def _submit_request(self, request: RaftRequest, sink: SnapshotSink | None, on_reply: ReplyCallback) -> None:
+        token = next(self._request_tokens)
+        self._open_requests[token] = _OpenRequest(on_reply, request_kind(request), self._clock.monotonic())
         if sink is not None:
             self._disk.sinks[token] = sink
-        kind, started_at = request_kind(request), self._clock.monotonic()
-
-        def answered(reply: asyncio.Future[Reply]) -> None:
-            if not reply.cancelled():
-                self._meter.request(kind, self._clock.monotonic() - started_at)
-
-        if kind:
-            future.add_done_callback(answered)
         self._raft.receive(token, request, self._clock.boottime())
         self.kick()
-        return future
 
     def _identify_server(self, id_: bytes, address: bytes) -> Server | None:
         for server in self._raft.configuration.servers or ():

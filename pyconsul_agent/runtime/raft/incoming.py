@@ -8,10 +8,11 @@ because the sender would not understand a response in the middle of the stream.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
@@ -23,6 +24,7 @@ from pyconsul_agent.runtime.raft.peers import (
     close_writer,
     describe_error,
     read_some,
+    write_or_abort,
 )
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.structs.raft import (
@@ -48,8 +50,9 @@ SNAPSHOTS_MAX = 2
 More than one is allowed so that a new leader's transfer need not wait for a dead leader's to time out.
 """
 
-Submit = Callable[[RaftRequest, SnapshotSink | None], "asyncio.Future[Reply]"]
-"""Passes a request to the core and returns a future for its Reply. The driver takes ownership of the sink."""
+ReplyCallback = Callable[[Reply], None]
+Submit = Callable[[RaftRequest, SnapshotSink | None, ReplyCallback], None]
+"""Passes a request to the core, whose Reply goes to the callback. The driver takes ownership of the sink."""
 
 
 class _Peer(MutableRecord):
@@ -59,28 +62,39 @@ class _Peer(MutableRecord):
     server: Server | None = None
 
 
-class OpenRequests:
-    """Requests that the core has received but not yet responded to."""
+class _Slot(MutableRecord):
+    reply: Reply | None = None
 
-    def __init__(self) -> None:
-        self._futures: dict[int, asyncio.Future[Reply]] = {}
-        self._last_token = 0
 
-    def open(self) -> tuple[int, asyncio.Future[Reply]]:
-        """Return a token for a new request, and a future for its Reply."""
-        self._last_token += 1
-        token = self._last_token
-        future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._futures[token] = future
-        # Remove the entry even if the future is cancelled, so that a closed connection leaks nothing.
-        future.add_done_callback(lambda _: self._futures.pop(token, None))
-        return token, future
+class ReplyQueue:
+    """Writes the responses of one connection as soon as they are known, in the order of their requests."""
 
-    def answer(self, reply: Reply) -> None:
-        """Deliver the core's response, or drop it if its caller has gone."""
-        future = self._futures.pop(reply.token, None)
-        if future is not None and not future.done():
-            future.set_result(reply)
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+        self._slots: deque[_Slot] = deque()
+        self._has_written = asyncio.Event()
+
+    def reserve(self) -> ReplyCallback:
+        """Reserve the next place, and return the function that fills it."""
+        slot = _Slot()
+        self._slots.append(slot)
+        return partial(self._fill, slot)
+
+    async def wait_for_room(self) -> None:
+        """Wait until another request may be read. Raises TimeoutError if the peer does not read its responses."""
+        while len(self._slots) >= PENDING_REPLIES_MAX:
+            self._has_written.clear()
+            await self._has_written.wait()
+        if self._writer.transport.get_write_buffer_size():
+            async with timeout(WRITE_TIMEOUT_S):
+                await self._writer.drain()
+
+    def _fill(self, slot: _Slot, reply: Reply) -> None:
+        slot.reply = reply
+        while self._slots and (next_reply := self._slots[0].reply) is not None:
+            self._slots.popleft()
+            write_or_abort(self._writer, encode_reply(next_reply.error, next_reply.message))
+        self._has_written.set()
 
 
 class IncomingConnections:
@@ -105,9 +119,8 @@ class IncomingConnections:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer_text: str) -> None:
         """Serve requests until the connection closes. The caller has read the mode byte."""
         peer = _Peer(peer_text)
-        replies: asyncio.Queue[asyncio.Future[Reply]] = asyncio.Queue(PENDING_REPLIES_MAX)
         try:
-            await run_until_first_done(self._read(reader, peer, replies), _write(writer, replies))
+            await self._read(reader, peer, ReplyQueue(writer))
         except CONNECTION_ERRORS as error:
             level = self._log.debug if isinstance(error, ConnectionLost | OSError) else self._log.warn
             level("incoming raft connection ended", peer=peer.text, error=describe_error(error))
@@ -116,17 +129,16 @@ class IncomingConnections:
             if peer.server is not None:
                 self._peers.on_disconnected(peer.server)
 
-    async def _read(
-        self, reader: asyncio.StreamReader, peer: _Peer, replies: asyncio.Queue[asyncio.Future[Reply]]
-    ) -> None:
+    async def _read(self, reader: asyncio.StreamReader, peer: _Peer, replies: ReplyQueue) -> None:
         decoder = RequestDecoder()
         while True:
             request = await _next_request(reader, decoder)
             self._identify_peer(peer, request)
             if isinstance(request, InstallSnapshotRequest):
-                await replies.put(await self._handle_snapshot(reader, decoder, request))
+                await self._handle_snapshot(reader, decoder, request, replies.reserve())
             else:
-                await replies.put(self._submit(request, None))
+                self._submit(request, None, replies.reserve())
+            await replies.wait_for_room()
 
     def _identify_peer(self, peer: _Peer, request: RaftRequest) -> None:
         if peer.server is not None:
@@ -143,10 +155,14 @@ class IncomingConnections:
     # -- snapshots ------------------------------------------------------------------------------------------------
 
     async def _handle_snapshot(
-        self, reader: asyncio.StreamReader, decoder: RequestDecoder, request: InstallSnapshotRequest
-    ) -> asyncio.Future[Reply]:
+        self,
+        reader: asyncio.StreamReader,
+        decoder: RequestDecoder,
+        request: InstallSnapshotRequest,
+        on_reply: ReplyCallback,
+    ) -> None:
         sink: SnapshotSink | None = None
-        error = ""
+        error: str | None = None
         was_submitted = False
         self._snapshots += 1
         try:
@@ -163,12 +179,13 @@ class IncomingConnections:
                 if not chunk:
                     raise ConnectionLost("short read")
                 remaining_bytes -= len(chunk)
-                if sink is not None and not error:
+                if sink is not None and error is None:
                     error = await self._write_chunk(sink, chunk)
-            if sink is not None and not error:
+            if sink is not None and error is None:
                 await sink.finish()
                 was_submitted = True
-                return self._submit(request, sink)
+                self._submit(request, sink, on_reply)
+                return
         except StorageError as failure:
             error = str(failure)
         finally:
@@ -176,16 +193,15 @@ class IncomingConnections:
             if sink is not None and not was_submitted:
                 await sink.abort()
         self._log.error("cannot receive a snapshot", index=request.last_log_index, size=request.size, error=error)
-        error_reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        error_reply.set_result(Reply(0, InstallSnapshotResponse(), error))
-        return error_reply
+        assert error is not None
+        on_reply(Reply(0, InstallSnapshotResponse(), error))
 
-    async def _write_chunk(self, sink: SnapshotSink, chunk: bytes) -> str:
+    async def _write_chunk(self, sink: SnapshotSink, chunk: bytes) -> str | None:
         try:
             await sink.write(chunk)
         except StorageError as error:
             return str(error)
-        return ""
+        return None
 
 
 def request_kind(request: RaftRequest) -> str:
@@ -195,15 +211,6 @@ def request_kind(request: RaftRequest) -> str:
     if isinstance(request, InstallSnapshotRequest):
         return "installSnapshot"
     return "requestVote" if isinstance(request, RequestVoteRequest | RequestPreVoteRequest) else ""
-
-
-async def _write(writer: asyncio.StreamWriter, replies: asyncio.Queue[asyncio.Future[Reply]]) -> None:
-    while True:
-        reply = await (await replies.get())
-        writer.write(encode_reply(reply.error, reply.message))
-        if writer.transport.get_write_buffer_size():
-            async with timeout(WRITE_TIMEOUT_S):
-                await writer.drain()
 
 
 async def _next_request(reader: asyncio.StreamReader, decoder: RequestDecoder) -> RaftRequest:

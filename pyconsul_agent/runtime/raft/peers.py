@@ -14,6 +14,7 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Protocol
 
 from pyconsul_agent.backoff import backoff_s
@@ -132,8 +133,13 @@ class Peers:
         self.dial_errors: dict[str, str] = {}
         """The last dial error by server ID. It is cleared when a dial reaches the right server."""
 
+    @cached_property
+    def now(self) -> Callable[[], float]:
+        """The event loop's clock. It is cached, because looking up the loop makes a system call in Python 3.11."""
+        return asyncio.get_running_loop().time
+
     def send(self, request: Request) -> None:
-        """Queue a request. Its outcome is reported through `events.replied`."""
+        """Send a request. Its outcome is reported through `events.replied`."""
         if self._closed:
             return
         self._servers[request.to.id] = request.to
@@ -337,16 +343,24 @@ class Lane(MutableRecord, eq=False):
     _hurry: asyncio.Event = field(default_factory=asyncio.Event)
     _failures: int = 0
     _answered: bool = False
-    _deadline: Timeout | None = None
+    _writer: asyncio.StreamWriter | None = None
+    """The connection, while it is being served."""
+    _waiting_since: float = 0.0
+    """When the peer last sent anything, or when the wait for it began, whichever is later."""
     _dial: Timeout | None = None
 
     def put(self, request: Request) -> None:
-        """Queue a request, or report it as lost if the queue is full."""
+        """Send a request, or queue it while the connection is not ready. If the queue is full, it is lost."""
         if len(self._queue) >= QUEUE_MAX:
             asyncio.get_running_loop().call_soon(self.peers.events.replied, request.sequence, None)
             return
         self._queue.append(_PendingRequest(request))
-        self._wake.set()
+        writer = self._writer
+        is_next = len(self._queue) == 1 and len(self._in_flight) < IN_FLIGHT_MAX
+        if is_next and writer is not None and not writer.transport.get_write_buffer_size():
+            self._write_next(writer)
+        else:
+            self._wake.set()
 
     def reset_backoff(self) -> None:
         """End the backoff, and abort a dial to an address that the server no longer has."""
@@ -397,15 +411,15 @@ class Lane(MutableRecord, eq=False):
     async def _serve(self, server: Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._answered = False
         self.peers.on_connected(server.id)
+        self._writer = writer
         try:
-            async with timeout(None) as self._deadline:
-                await run_until_first_done(self._write(writer), self._read(reader, server))
+            await run_until_first_done(self._write_queue(writer), self._read(reader, server), self._watch_replies())
         except CONNECTION_ERRORS as error:
             self.peers.log.debug("raft connection ended", peer=server.id, error=describe_error(error))
             if isinstance(error, ConnectionLost | ConnectionError) and not isinstance(error, WrongServer):
                 self._closed_by_peer()
         finally:
-            self._deadline = None
+            self._writer = None
             await close_writer(writer)
             self._on_connection_lost()
             self.peers.on_disconnected(server)
@@ -443,23 +457,27 @@ class Lane(MutableRecord, eq=False):
         while items:
             self.peers.events.replied(items.popleft().request.sequence, None)
 
-    async def _write(self, writer: asyncio.StreamWriter) -> None:
+    async def _write_queue(self, writer: asyncio.StreamWriter) -> None:
         while True:
             while not self._queue or len(self._in_flight) >= IN_FLIGHT_MAX:
                 self._wake.clear()
                 await self._wake.wait()
-            item = self._queue.popleft()
-            item.sent_at = asyncio.get_running_loop().time()
-            self._in_flight.append(item)
-            if len(self._in_flight) == 1:
-                self._set_reply_timeout()
-            writer.write(self.peers.encoder.encode(item.request.message))
+            self._write_next(writer)
             await writer.drain()
+
+    def _write_next(self, writer: asyncio.StreamWriter) -> None:
+        item = self._queue.popleft()
+        item.sent_at = self.peers.now()
+        if not self._in_flight:
+            self._waiting_since = item.sent_at
+        self._in_flight.append(item)
+        write_or_abort(writer, self.peers.encoder.encode(item.request.message))
 
     async def _read(self, reader: asyncio.StreamReader, server: Server) -> None:
         decoder, is_proven = ReplyDecoder(), False
         while True:
             decoder.feed(await read_some(reader))
+            self._waiting_since = self.peers.now()
             while decoder.pending:
                 if not self._in_flight:
                     raise DecodeError("received a reply with no request pending")
@@ -474,27 +492,21 @@ class Lane(MutableRecord, eq=False):
                     self._wake.set()
                 self._record_latency(item)
                 self.peers.events.replied(item.request.sequence, response[0] or response[1])
-            self._set_reply_timeout()
 
     def _record_latency(self, item: _PendingRequest) -> None:
         message = item.request.message
         if isinstance(message, AppendEntriesRequest):
             kind = "heartbeat" if item.request.heartbeat else "appendEntries.rpc"
-            seconds = asyncio.get_running_loop().time() - item.sent_at
+            seconds = self.peers.now() - item.sent_at
             self.peers.on_reply(self.server_id, kind, len(message.entries or ()), seconds)
 
-    def _set_reply_timeout(self) -> None:
-        """Set the timeout for the oldest request in flight. An idle connection has no timeout."""
-        deadline = self._deadline
-        if deadline is None or deadline.expired():
-            return
-        if not self._in_flight:
-            deadline.reschedule(None)
-            return
-        new_deadline, current_deadline = asyncio.get_running_loop().time() + ROUND_TRIP_TIMEOUT_S, deadline.when()
-        # Avoid resetting the timer for every pipelined response. It does no harm if it fires slightly early.
-        if current_deadline is None or current_deadline < new_deadline - ROUND_TRIP_SLACK_S:
-            deadline.reschedule(new_deadline)
+    async def _watch_replies(self) -> None:
+        """Raise TimeoutError if the peer stays silent while a request is in flight. An idle connection never does."""
+        while True:
+            waited_s = self.peers.now() - self._waiting_since if self._in_flight else 0.0
+            if waited_s >= ROUND_TRIP_TIMEOUT_S - ROUND_TRIP_SLACK_S:
+                raise TimeoutError
+            await sleep(ROUND_TRIP_TIMEOUT_S - waited_s)
 
 
 def presence_check(pre_vote: Request) -> Request:
@@ -518,6 +530,16 @@ async def read_some(reader: asyncio.StreamReader) -> bytes:
     if not data:
         raise ConnectionLost("closed by the peer")
     return data
+
+
+def write_or_abort(writer: asyncio.StreamWriter, data: bytes) -> None:
+    """Write from outside the connection's task. After a failure, that task finds the connection lost."""
+    if writer.transport.is_closing():
+        return
+    try:
+        writer.write(data)
+    except OSError:
+        writer.transport.abort()
 
 
 async def close_writer(writer: asyncio.StreamWriter) -> None:
