@@ -51,7 +51,10 @@ class Writer:
         pass
 
     def is_closing(self):
-        return True
+        return False
+
+    def get_write_buffer_size(self):
+        return 0
 
     @property
     def transport(self):

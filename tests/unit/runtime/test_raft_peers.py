@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from pyconsul_agent.errors import DialRefused
-from pyconsul_agent.raft.types import Request
-from pyconsul_agent.runtime.raft.incoming import request_kind
-from pyconsul_agent.runtime.raft.peers import PROBE_WATCH_S
+from pyconsul_agent.raft.types import Reply, Request
+from pyconsul_agent.runtime.raft.incoming import PENDING_REPLIES_MAX, ReplyQueue, request_kind
+from pyconsul_agent.runtime.raft.peers import PROBE_WATCH_S, ROUND_TRIP_TIMEOUT_S
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,
@@ -110,36 +110,92 @@ def test_removing_server_clears_dial_error():
     run_sim(1, scene)
 
 
+class Connection(Writer):
+    """A host with one connection, which records what is written. The test provides the responses."""
+
+    def __init__(self):
+        self.reader = asyncio.StreamReader()
+        self.written = []
+
+    async def open(self, protocol, host, port, *, timeout_s):
+        return self.reader, self
+
+    def write(self, data):
+        self.written.append(data)
+
+    async def drain(self):
+        pass
+
+
 def test_responses_match_requests_in_order():
-    class Answering(Dying):
-        def __init__(self):
-            self.reader = asyncio.StreamReader()
-            self.written = 0
-
-        async def open(self, protocol, host, port, *, timeout_s):
-            return self.reader, self
-
-        def write(self, data):
-            self.written += 1
-
-        async def drain(self):
-            pass
-
-        close, wait_closed, is_closing, abort = Writer.close, Writer.wait_closed, Writer.is_closing, Writer.abort
-        transport = Writer.transport
-
     async def scene(world):
-        host, events = Answering(), Events()
+        host, events = Connection(), Events()
         peers = make_peers(host, events)
         for sequence in (1, 2, 3):
             peers.send(Request(sequence, LEADER, AppendEntriesRequest()))
         await asyncio.sleep(0.1)
-        assert host.written == 3
+        assert len(host.written) == 3
         for term in (11, 12, 13):
             host.reader.feed_data(encode_reply("", AppendEntriesResponse(term=term)))
         await asyncio.sleep(0.1)
         assert [(sequence, reply.term) for sequence, reply in events.replies] == [(1, 11), (2, 12), (3, 13)]
         await peers.close()
+
+    run_sim(1, scene)
+
+
+def test_idle_connection_stays_open_and_sends_without_delay():
+    async def scene(world):
+        host = Connection()
+        peers = make_peers(host, Events())
+        peers.send(Request(1, LEADER, AppendEntriesRequest()))
+        await asyncio.sleep(0.1)
+        host.reader.feed_data(encode_reply("", AppendEntriesResponse()))
+        await asyncio.sleep(5 * ROUND_TRIP_TIMEOUT_S)
+        peers.send(Request(2, LEADER, AppendEntriesRequest()))
+        assert len(host.written) == 2
+        await peers.close()
+
+    run_sim(1, scene)
+
+
+def test_request_is_lost_when_the_peer_stays_silent():
+    async def scene(world):
+        events = Events()
+        peers = make_peers(Connection(), events)
+        peers.send(Request(1, LEADER, AppendEntriesRequest()))
+        await asyncio.sleep(ROUND_TRIP_TIMEOUT_S - 1)
+        assert events.replies == []
+        await asyncio.sleep(1.1)
+        assert events.replies == [(1, None)]
+        await peers.close()
+
+    run_sim(1, scene)
+
+
+def test_responses_are_written_in_the_order_of_their_requests():
+    async def scene(world):
+        connection = Connection()
+        replies = ReplyQueue(connection)
+        first = replies.reserve()
+        second = replies.reserve()
+        second(Reply(2, None, "second"))
+        assert connection.written == []
+        first(Reply(1, None, "first"))
+        assert connection.written == [encode_reply("first", None), encode_reply("second", None)]
+
+    run_sim(1, scene)
+
+
+def test_reading_pauses_while_too_many_requests_wait_for_a_response():
+    async def scene(world):
+        replies = ReplyQueue(Connection())
+        places = [replies.reserve() for _ in range(PENDING_REPLIES_MAX)]
+        waiting = asyncio.create_task(replies.wait_for_room())
+        await asyncio.sleep(1)
+        assert not waiting.done()
+        places[0](Reply(1, None, "refused"))
+        await asyncio.wait_for(waiting, 1)
 
     run_sim(1, scene)
 
