@@ -120,6 +120,7 @@ class RequestEncoder:
 
 
 _ENTRIES_KEY = b"\xa7Entries"
+_NO_ERROR = b"\xa0"
 BATCHES_MAX = 8
 BATCH_BYTES_MAX = 256 * 1024
 """The largest batch that is cached. Peers at the same log position get the same batch within one loop iteration."""
@@ -164,7 +165,7 @@ class RequestDecoder:
         body = bytes(memoryview(buffer)[1:end])
         del buffer[:end]
         self._is_scan_started = False
-        return _validate_message(request_type, msgpack.decode(request_type, body))
+        return _decode_message(request_type, body)
 
     def take(self, count: int) -> bytes:
         """Return up to `count` raw bytes that follow the last request (snapshot data)."""
@@ -198,7 +199,7 @@ class ReplyDecoder:
             self._scanner.begin(0)
             self._is_scan_started = True
         if self._error_end is None:
-            self._error_end = self._scanner.end(self._buffer)
+            self._error_end = len(_NO_ERROR) if self._buffer.startswith(_NO_ERROR) else self._scanner.end(self._buffer)
             if self._error_end is None:
                 return None
             self._scanner.begin(self._error_end)
@@ -210,14 +211,15 @@ class ReplyDecoder:
         view.release()
         del self._buffer[:end]
         self._is_scan_started, self._error_end = False, None
-        error = msgpack.decode(str, error_bytes)
+        error = "" if error_bytes == _NO_ERROR else msgpack.decode(str, error_bytes)
         if body == b"\xc0":
             return error, None
-        response_type = RESPONSE_TYPE_BY_REQUEST[request]
-        return error, _validate_message(response_type, msgpack.decode(response_type, body))
+        return error, _decode_message(RESPONSE_TYPE_BY_REQUEST[request], body)
 
 
-def _validate_message(message_type: type[MessageT], message: MessageT) -> MessageT:
+def _decode_message(message_type: type[MessageT], body: bytes) -> MessageT:
+    # The typed decoder would decline nearly every message, because log IDs and entries are not UTF-8.
+    message = msgpack.build(message_type, msgpack.unpack(body))
     for name in _integer_fields(cast(Any, message_type)):
         number = getattr(message, name)
         if not 0 <= number <= NUMBER_MAX:
