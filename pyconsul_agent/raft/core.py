@@ -436,6 +436,11 @@ class Raft:
         return None if due_at == float("inf") else due_at
 
     @property
+    def is_idle_leader(self) -> bool:
+        """Whether this server leads, and all peers know everything. If so, `ready` need not follow `received_reply`."""
+        return self._s.role is Role.LEADER and replication.is_idle(self._s)
+
+    @property
     def role(self) -> Role:
         """Follower, candidate or leader. As in Consul, a server that requests pre-votes counts as a candidate."""
         return self._s.role if self._s.pre_vote is None else Role.CANDIDATE

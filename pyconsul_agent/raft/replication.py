@@ -467,6 +467,20 @@ def deadline(s: State) -> float:
     return due_at
 
 
+def is_idle(s: State) -> bool:
+    """Return whether this leader has nothing to do before its next round of heartbeats."""
+    if s.before or s.answers or s.events or s.pending_verifications or s.changes or s.transfer is not None:
+        return False
+    if s.leader_health.has_complaints:
+        return False
+    last = s.log.last
+    for peer in s.peers.values():
+        is_current = peer.pipelining and peer.commit_known == last and not peer.leaving_index
+        if not is_current or peer.heartbeat_failures or len(peer.heartbeats) > 1:
+            return False
+    return True
+
+
 def quorum_contact(s: State, now: float) -> float:
     """Return the time of the last contact with a quorum of voters, using `now` for this server."""
     voters = s.current_voters()

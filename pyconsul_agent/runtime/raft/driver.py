@@ -605,7 +605,8 @@ class RaftNode(RaftStatus):
         """Pass the outcome of a request to the core (PeerEvents)."""
         if self.running:
             self._raft.received_reply(sequence, reply, self._clock.boottime())
-            self.kick()
+            if not self._raft.is_idle_leader:
+                self.kick()
 
     def reachable(self, server_id: str) -> None:
         """Report that a server is reachable (PeerEvents). Gossip calls this too."""

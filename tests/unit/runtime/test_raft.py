@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from unittest.mock import patch
 
 import pytest
 
@@ -39,6 +40,23 @@ def test_three_servers_elect_leader_and_replicate():
             assert member.node.leader_address == f"10.0.0.{leader.number}:8300"
             assert member.node.leader_id == leader.id
         assert leader.events == [(True, leader.node.term)]
+
+    simulate(scenario, count=3)
+
+
+def test_idle_leader_does_no_work_for_responses_to_heartbeats():
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        await cluster.level()
+        await asyncio.sleep(1)
+        core = leader.node._raft
+        with (
+            patch.object(core, "received_reply", wraps=core.received_reply) as replies,
+            patch.object(core, "ready", wraps=core.ready) as readies,
+        ):
+            await asyncio.sleep(1)  # ten rounds of heartbeats
+        assert 18 <= replies.call_count <= 22
+        assert readies.call_count <= 22  # each round has one Ready, and one call that finds no more
 
     simulate(scenario, count=3)
 
