@@ -231,6 +231,12 @@ export function summaryOf(Services) {
   return { Services, Failing: [], NodeChecks: [], ...rights };
 }
 
+/** The servers' problem for a service that is missing. */
+export function missingProblem(Name) {
+  const texts = { Kind: "service", Name, Severity: "critical", Summary: `Service ${Name} is missing.`, Action: "" };
+  return { ...texts, Details: [], Services: [Name], Missing: [Name], HasChecks: false };
+}
+
 /** Registers on a node that has no agent. */
 export function register(node, what) {
   return ask("/v1/catalog/register", "PUT", { Node: node, Address: "10.20.9.9", SkipNodeUpdate: true, ...what });

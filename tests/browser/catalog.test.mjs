@@ -7,6 +7,7 @@ import {
   ask,
   browse,
   deregister,
+  missingProblem,
   moved,
   open,
   PHONE,
@@ -36,7 +37,12 @@ browse("another address of the interface, and a dashboard of each service", asyn
 browse("headline, menu and lists count the same, and every service that counts is named", async (page) => {
   const node = (Check) => register("lone", { Service: { Service: "solo" }, Check: { Name: "Up", ...Check } });
   await node({ Status: "passing" });
+  // The problems are polled. They are held constant, and the count is read only after the page has shown them.
+  const json = await ask("/v1/status/problems");
+  json.Problems.push(missingProblem("vacant"));
+  await page.route("**/v1/status/problems*", (route) => route.fulfill({ json }));
   await open(page, "overview");
+  await page.getByRole("button", { name: "Dismiss vacant" }).waitFor();
   await page.getByRole("heading", { name: "and 3 nodes need attention" }).waitFor();
   const before = Number(/\d+/.exec(await page.locator("h1").textContent())[0]);
   await node({ Status: "critical" });
@@ -46,7 +52,7 @@ browse("headline, menu and lists count the same, and every service that counts i
   const lines = await page.locator(".overview .trouble").allTextContents();
   assert.match(lines.slice(0, 2).join("|"), /^lonecriticalnode.*\|solocritical0 of 1 healthy/);
   assert.equal(await page.locator(".fleet a").first().textContent(), "solo");
-  assert.equal(lines.filter((line) => /\d of \d healthy/.test(line)).length, before + 1);
+  assert.equal(lines.filter((line) => /\d of \d healthy|Dismiss$/.test(line)).length, before + 1);
   await visit(page, "services");
   await page.getByRole("button", { name: `Needs attention ${before + 1}` }).waitFor();
   assert.equal(await page.locator(".row .main").first().textContent(), "solo");

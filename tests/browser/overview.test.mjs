@@ -1,7 +1,19 @@
 /** The overview and the timelines call nothing healthy that they have not seen to be. */
 
 import assert from "node:assert/strict";
-import { accessible, ask, browse, deregister, MARKUP, open, PHONE, register, settled, summaryOf } from "./browser.mjs";
+import {
+  accessible,
+  ask,
+  browse,
+  deregister,
+  MARKUP,
+  missingProblem,
+  open,
+  PHONE,
+  register,
+  settled,
+  summaryOf,
+} from "./browser.mjs";
 
 const lineOf = (page, hasText) => page.locator(".trouble", { hasText });
 const heading = (page, name) => page.getByRole("heading", { name, exact: true, level: 1 }).waitFor();
@@ -66,12 +78,33 @@ browse("the overview names a service that was removed while it failed, and none 
   await lineOf(page, /^reaped/).waitFor({ state: "detached" });
 });
 
-browse("the menu counts a missing service on every page", async (page) => {
-  const texts = { Kind: "service", Name: "db", Severity: "critical", Summary: "Service db is missing.", Action: "" };
-  const problem = { ...texts, Details: [], Services: ["db"], Missing: ["db"], HasChecks: false };
-  await calm(page, { "status/problems": { json: { Problems: [problem], Hidden: 0 } } });
+browse("a missing and a restarting service count once in the headline, the menu and the lists", async (page) => {
+  const restarting = { ...missingProblem("web"), Severity: "warning", Summary: "Service web keeps appearing." };
+  await calm(page, { "status/problems": { json: { Problems: [missingProblem("db"), restarting], Hidden: 0 } } });
+  await heading(page, "2 services need attention");
+  await lineOf(page, /^dbgone/).waitFor();
+  await lineOf(page, /^webwarning.*keeps appearing/).waitFor();
+  assert.equal(await page.locator(".trouble").count(), 2);
+  await open(page, "services");
+  await page.getByRole("button", { name: "Needs attention 2" }).waitFor();
   await open(page, "kv");
-  await page.getByRole("link", { name: /^Services ?1 need attention$/ }).waitFor();
+  await page.getByRole("link", { name: /^Services ?2 need attention$/ }).waitFor();
+});
+
+browse("an instance that starts next to a healthy one is a warning, and critical once it is alone", async (page) => {
+  const add = (ID, Status) =>
+    ask("/v1/agent/service/register", "PUT", { Name: "rollout", ID, Check: { TTL: "1h", Status } });
+  await add("rollout-old", "passing");
+  await add("rollout-new", "critical");
+  await open(page, "overview");
+  await lineOf(page, /^rolloutwarning1 of 2 healthy.*still starting/).waitFor();
+  await page.locator(".fleet a.warning", { hasText: "rollout" }).waitFor();
+  await open(page, "services/rollout/instances");
+  await page.locator(".instance summary", { hasText: "rollout-new" }).getByText("starting").waitFor();
+  assert.equal(await page.locator(":is(.about, .findings, .instance summary) .critical").count(), 0);
+  await ask("/v1/agent/service/deregister/rollout-old", "PUT");
+  await page.locator(".instance summary", { hasText: "rollout-new" }).getByText("critical").waitFor();
+  await ask("/v1/agent/service/deregister/rollout-new", "PUT");
 });
 
 browse("the overview keeps a flapping service while it passes", async (page) => {

@@ -8,8 +8,8 @@ import { follow, go, route, toDatacenter } from "./core/route.js";
 import { token } from "./core/token.js";
 import { draw, h } from "./core/view.js";
 import { forgetActors, onActors } from "./model/actors.js";
-import { countsAsTroubled, fleetOf, SUMMARY } from "./model/fleet.js";
-import { watchServices } from "./model/problems.js";
+import { fleetOf, SUMMARY } from "./model/fleet.js";
+import { watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
 import { LEADER } from "./model/self.js";
 import { loginByCode, onLogin } from "./parts/login.js";
@@ -44,10 +44,13 @@ function startFrame() {
   const self = token() ? made.watch("/v1/acl/token/self", { every: 300_000 }) : null;
   const leader = made.watch(LEADER, { every: 5000 });
   made.onStop(leader.listen(() => noteLeader(leader.data !== "")));
-  const services = watchServices(made, summary);
+  watchProblems(made, () => {
+    made.redraw();
+    page?.redraw();
+  });
   const about = () => ({
     datacenters: datacenters.data ?? [],
-    troubled: { services: services().filter(countsAsTroubled).length, nodes: fleetOf(summary).troubledNodes },
+    troubled: { services: fleetOf(summary).troubled.length, nodes: fleetOf(summary).troubledNodes },
     self: self?.data ?? null,
     isLed: leader.data !== "",
   });

@@ -6,7 +6,6 @@
 import { byHealth } from "./catalog.js";
 import { instanceHealth, WORST_FIRST } from "./health.js";
 import { isFlapping } from "./journal.js";
-import { healthOfProblem, servicesBeyondChecks } from "./problems.js";
 
 /**
  * @typedef {import("./fleet.js").Fleet} Fleet
@@ -27,11 +26,9 @@ import { healthOfProblem, servicesBeyondChecks } from "./problems.js";
 
 const SIDECAR = /-sidecar-proxy$/;
 
-/** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @param {Problem[]} problems @returns {Cause[]} */
-export function causes(fleet, unreachable, journal, problems) {
-  const gone = goneOf(problems, unreachable, journal).filter(
-    (cause) => cause.callers.length || !fleet.byName.has(cause.name),
-  );
+/** @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Cause[]} */
+export function causes(fleet, unreachable, journal) {
+  const gone = goneOf(fleet, unreachable, journal);
   const denied = deniedOf(unreachable);
   const failing = [...failingServices(fleet, gone, denied), ...failingNodes(fleet)];
   const listed = new Set(failing.map((cause) => cause.key));
@@ -60,7 +57,8 @@ function inOrder(all) {
 
 /** @param {Fleet} fleet @param {Gone[]} gone @param {Denied[]} denied @returns {FailingService[]} */
 function failingServices(fleet, gone, denied) {
-  return fleet.services
+  return fleet.listed
+    .filter(({ name, sidecarOf }) => !sidecarOf && fleet.byName.has(name))
     .filter(({ isTroubled, failing }) => isTroubled || failing.some((instance) => instance.own.length))
     .sort(byHealth)
     .map((service) => ({
@@ -103,22 +101,23 @@ function deniedOf({ denied }) {
   }));
 }
 
-/** Upstreams without an instance, and the services that the servers miss. @param {Problem[]} problems @param {Unreachable} unreachable @param {Journal} journal @returns {Gone[]} */
-function goneOf(problems, { absent }, journal) {
+/** Upstreams without an instance, and the services that the servers miss. @param {Fleet} fleet @param {Unreachable} unreachable @param {Journal} journal @returns {Gone[]} */
+function goneOf(fleet, { absent }, journal) {
   const removals = journal.registrations?.rows.filter((row) => row.Op === "delete") ?? [];
   const last = new Map(removals.map((row) => [row.ServiceName ?? "", row]));
-  const missing = servicesBeyondChecks(problems);
+  const unregistered = fleet.troubled.filter(({ name }) => !fleet.byName.has(name));
+  const missing = new Map(unregistered.map((service) => [service.name, service]));
   const names = new Set([...absent.keys(), ...missing.keys()]);
   return [...names]
-    .filter((name) => !SIDECAR.test(name) || !last.has(name.replace(SIDECAR, "")))
+    .filter((name) => missing.has(name) || !SIDECAR.test(name) || !last.has(name.replace(SIDECAR, "")))
     .map((name) => ({
       kind: "gone",
       key: `gone ${name}`,
       name,
-      health: absent.has(name) ? "critical" : healthOfProblem(missing.get(name)),
+      health: absent.has(name) ? "critical" : (missing.get(name)?.health ?? "critical"),
       callers: [...(absent.get(name) ?? [])],
       removal: last.get(name),
-      problem: missing.get(name),
+      problem: missing.get(name)?.problem,
       after: [],
     }));
 }

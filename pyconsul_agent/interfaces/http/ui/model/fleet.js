@@ -1,28 +1,35 @@
 /**
- * The health of the datacenter, from one answer of the agent. Menu, headline and lists all count what is worked out
- * here, so they agree.
+ * The health of the datacenter, from the agent's summary and the servers' problems. Menu, headline and lists all count
+ * what is worked out here, so they agree.
  */
 
 import { route } from "../core/route.js";
 import { byHealth, byUrgency } from "./catalog.js";
-import { instanceHealth, needsAttention, tally, WORST_FIRST, worstOf } from "./health.js";
+import { instanceHealth, isMaintenance, needsAttention, tally, WORST_FIRST, worst, worstOf } from "./health.js";
+import { healthOfProblem, knownProblems, servicesBeyondChecks, startingServices } from "./problems.js";
 
 /**
  * @typedef {import("./types.js").Check} Check
  * @typedef {import("./types.js").HealthSummary} HealthSummary
+ * @typedef {import("./types.js").Problem} Problem
  * @typedef {import("./health.js").Health} Health
  * @typedef {{ node: string, id: string, health: Health, own: Check[], checks: Check[] }} Failing an instance;
  *   `own` are its failing checks and its sidecar's, `checks` also those of its node, the worst first
  * @typedef {{ name: string, kind: string, sidecarOf: string, tags: string[], nodes: string[], health: Health,
  *   tally: import("./health.js").Tally, failing: Failing[], upstreams: import("./types.js").Upstream[],
- *   isTroubled: boolean, text: string }} ServiceHealth troubled: it fails by a check of its own, or has no usable instance
+ *   isTroubled: boolean, problem?: Problem, text: string }} ServiceHealth troubled: it fails by a check of its own, has
+ *   no usable instance, or has a `problem` that no check shows
  */
 
 export const SUMMARY = "/v1/internal/ui/health-summary";
 
 export class Fleet {
-  /** @param {HealthSummary} summary */
-  constructor({ Services, Failing, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault }) {
+  /** @param {HealthSummary} summary @param {Problem[]} problems */
+  constructor(summary, problems) {
+    const { Services, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault } = summary;
+    this.problems = problems;
+    this.starting = startingServices(problems, summary);
+    const Failing = summary.Failing.map((row) => ({ ...row, Checks: this.marked(row.Checks) }));
     this.allowsByDefault = AllowsByDefault;
     this.seesAllServices = SeesAllServices;
     this.seesAllNodes = SeesAllNodes;
@@ -36,10 +43,21 @@ export class Fleet {
     this.byName = new Map(this.all.map((service) => [service.name, service]));
     /** Without sidecars, which count for their services. */
     this.services = this.all.filter((service) => !service.sidecarOf);
-    this.troubled = this.all.filter(countsAsTroubled).sort(byHealth);
+    /** The registered and the missing services, with the problems that no check shows. */
+    this.listed = withProblems(this.all, problems);
+    this.troubled = this.listed.filter(countsAsTroubled).sort(byHealth);
     this.troubledNodes = [...this.nodeChecks.values()].filter((checks) =>
       needsAttention(instanceHealth(checks)),
     ).length;
+  }
+
+  /** Marks the checks of instances that are still starting. @param {Check[]} checks @returns {Check[]} */
+  marked(checks) {
+    return checks.map((check) =>
+      check.Status === "critical" && this.starting.has(check.ServiceName) && !isMaintenance(check)
+        ? { ...check, isStarting: true }
+        : check,
+    );
   }
 
   /**
@@ -89,20 +107,23 @@ export function isLocal({ Type, Datacenter }) {
  */
 export function withSidecar(fleet, node, { ID }, checks) {
   const failing = fleet.failingAt.get(`${node}\n${ID}`)?.Checks ?? [];
-  return [...checks, ...failing.filter((check) => check.ServiceID !== ID)];
+  return [...fleet.marked(checks), ...failing.filter((check) => check.ServiceID !== ID)];
 }
 
 /** @type {WeakMap<HealthSummary, Fleet>} */
 const made = new WeakMap();
-const UNKNOWN = new Fleet({
-  Services: [],
-  Failing: [],
-  NodeChecks: [],
-  SeesAllServices: true,
-  SeesAllNodes: true,
-  Writes: [],
-  AllowsByDefault: true,
-});
+const UNKNOWN = new Fleet(
+  {
+    Services: [],
+    Failing: [],
+    NodeChecks: [],
+    SeesAllServices: true,
+    SeesAllNodes: true,
+    Writes: [],
+    AllowsByDefault: true,
+  },
+  [],
+);
 
 /**
  * An empty one while there is no answer.
@@ -110,13 +131,29 @@ const UNKNOWN = new Fleet({
  */
 export function fleetOf({ data }) {
   if (!data) return UNKNOWN;
-  const fleet = made.get(data) ?? new Fleet(data);
+  const problems = knownProblems();
+  const last = made.get(data);
+  const fleet = last?.problems === problems ? last : new Fleet(data, problems);
   made.set(data, fleet);
   return fleet;
 }
 
+/**
+ * Adds the services that are gone, and marks the others whose problem no failing check shows.
+ * @param {ServiceHealth[]} services @param {Problem[]} problems
+ */
+function withProblems(services, problems) {
+  const byName = new Map(services.map((service) => [service.name, service]));
+  for (const [name, problem] of servicesBeyondChecks(problems)) {
+    const service = byName.get(name) ?? emptyService(name);
+    const health = worst([service.health, healthOfProblem(problem)]);
+    byName.set(name, { ...service, health, problem, isTroubled: true });
+  }
+  return [...byName.values()];
+}
+
 /** A service that has no instances. @param {string} name */
-export function emptyService(name) {
+function emptyService(name) {
   return serviceOf({ Name: name, Nodes: [], Instances: 0 }, [], new Map());
 }
 

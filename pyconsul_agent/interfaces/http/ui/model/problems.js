@@ -1,13 +1,39 @@
 /** The servers' list of problems, which `status` and `troubleshoot` show too. */
 
+import { live } from "../core/live.js";
 import { memo } from "../core/page.js";
-import { emptyService, fleetOf } from "./fleet.js";
 import { isHome, SELF } from "./self.js";
 
-/** @typedef {import("./fleet.js").ServiceHealth} ServiceHealth */
 /** @typedef {import("./types.js").Problem} Problem */
 
 export const PROBLEMS = "/v1/status/problems";
+
+const listedSource = () => live(PROBLEMS, { every: 5000 });
+const agentSource = () => live(SELF, { every: 600_000 });
+const encoded = memo((/** @type {Problem[] | undefined} */ problems) => JSON.stringify(problems ?? []));
+const decoded = memo((/** @type {string} */ text) => JSON.parse(text));
+
+/**
+ * Keeps `knownProblems` up to date until the page stops.
+ * @param {import("../core/page.js").Page} page @param {() => void} onChange
+ */
+export function watchProblems(page, onChange) {
+  let last = knownProblems();
+  const compare = () => {
+    if (knownProblems() === last) return;
+    last = knownProblems();
+    onChange();
+  };
+  for (const source of [listedSource(), agentSource()]) page.onStop(source.listen(compare));
+}
+
+/** The problems of the datacenter that is shown. The array stays the same until they change. @returns {Problem[]} */
+export function knownProblems() {
+  const [listed, agent] = [listedSource(), agentSource()];
+  // The servers list only the problems of the serving agent's datacenter.
+  const isOwn = !agent.isLoading && isHome(agent.data) && !listed.error;
+  return decoded(encoded(isOwn ? listed.data?.Problems : undefined));
+}
 
 /** The services with a problem that no failing check shows, by name. @param {Problem[]} problems */
 export function servicesBeyondChecks(problems) {
@@ -20,39 +46,25 @@ export function servicesBeyondChecks(problems) {
   return byName;
 }
 
+/**
+ * The names of the services whose critical checks belong to instances that are still starting. The servers call a
+ * service's problem critical if any other instance has a critical check.
+ * @param {Problem[]} problems
+ * @param {import("./types.js").HealthSummary} summary
+ */
+export function startingServices(problems, { Services, Failing, NodeChecks }) {
+  const warnings = problems.filter(({ Kind, Severity }) => Kind === "service" && Severity === "warning");
+  const warned = new Set(warnings.map((problem) => problem.Name));
+  // The problems are polled, so the last usable instance may have failed since.
+  const isCritical = (/** @type {import("./types.js").Check} */ check) => check.Status === "critical";
+  const failedNodes = new Set(NodeChecks.filter(isCritical).map((check) => check.Node));
+  const unusableRows = Failing.filter((row) => failedNodes.has(row.Node) || row.Checks.some(isCritical));
+  const unusable = Map.groupBy(unusableRows, (row) => row.Service);
+  const serving = Services.filter(({ Name, Instances }) => Instances > (unusable.get(Name)?.length ?? 0));
+  return new Set(serving.map((row) => row.Name).filter((name) => warned.has(name)));
+}
+
 /** @param {Problem | undefined} problem @returns {import("./health.js").Health} */
 export function healthOfProblem(problem) {
   return problem?.Severity === "warning" ? "warning" : "critical";
-}
-
-/**
- * Returns a function that lists the registered and the missing services.
- * @param {import("../core/page.js").Page} page @param {import("../core/live.js").Live} summary
- */
-export function watchServices(page, summary) {
-  const listed = page.watch(PROBLEMS, { every: 5000 });
-  const agent = page.watch(SELF, { every: 600_000 });
-  const merge = memo(withProblems);
-  return () => {
-    // The problems are those of the serving agent's datacenter.
-    const isOwn = !agent.isLoading && isHome(agent.data) && !listed.error;
-    return merge(fleetOf(summary).all, isOwn ? listed.data?.Problems : undefined);
-  };
-}
-
-/**
- * Adds the services that are gone, and marks the others whose problem no failing check shows.
- * @param {ServiceHealth[]} services @param {Problem[] | undefined} problems
- */
-function withProblems(services, problems) {
-  const troubled = servicesBeyondChecks(problems ?? []);
-  if (!troubled.size) return services;
-  const byName = new Map(services.map((service) => [service.name, service]));
-  for (const [name, problem] of troubled)
-    byName.set(name, {
-      ...(byName.get(name) ?? emptyService(name)),
-      health: healthOfProblem(problem),
-      isTroubled: true,
-    });
-  return [...byName.values()];
 }

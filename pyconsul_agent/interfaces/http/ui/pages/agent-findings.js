@@ -27,15 +27,13 @@ export function findingsOf({ data, error }, isHome) {
 }
 
 /**
- * The problems that neither a failing check nor a missing service shows: absent machines, gateways, and registered
- * services that keep restarting or stay in maintenance.
+ * The problems that neither a failing check nor a service shows, such as absent machines and gateways.
  * @param {import("../model/types.js").Problem[]} problems
- * @param {import("../model/fleet.js").Fleet} fleet
  * @returns {Finding[]}
  */
-export function asFindings(problems, fleet) {
+export function asFindings(problems) {
   return problems
-    .filter((problem) => !problem.HasChecks && (problem.Kind !== "service" || fleet.byName.has(problem.Name)))
+    .filter((problem) => !problem.HasChecks && problem.Kind !== "service")
     .map(({ Kind, Severity, Summary, Details, Action }) => ({
       Kind,
       Severity,

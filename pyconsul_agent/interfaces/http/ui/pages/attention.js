@@ -70,6 +70,8 @@ function causeView(cause, fleet, journal) {
       sinceView(journal.sinceFirst(checks.filter((check) => check.Status === checks[0].Status))),
     ),
     checks.slice(0, CHECKS_MAX).map((check, at) => checkLine(check, service?.failing[at])),
+    checks.some((check) => check.isStarting) && h("p", { class: "related" }, "An instance is still starting."),
+    service?.problem && [h("p", { class: "related" }, service.problem.Summary), dismissView(name, service.problem)],
     namesView(
       service ? "Depends on failing " : "Affects ",
       related.map((other) => other.name),
@@ -79,8 +81,6 @@ function causeView(cause, fleet, journal) {
 
 /** @param {import("../model/causes.js").Gone} cause */
 function goneView({ name, health, callers, removal, problem }) {
-  const dismiss = () =>
-    attempt(() => put(url`/v1/operator/notifications/dismiss?service=${name}`), `${name} is no longer expected`);
   return [
     h(
       "div",
@@ -92,13 +92,22 @@ function goneView({ name, health, callers, removal, problem }) {
     removal && h("p", { class: "related" }, `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed.`),
     problem && h("p", { class: "related" }, problem.Summary),
     namesView("Upstream of ", callers),
-    problem?.Missing.includes(name) &&
-      h(
-        "p",
-        null,
-        h("button", { type: "button", "aria-label": `Dismiss ${name}`, onclick: () => void dismiss() }, "Dismiss"),
-      ),
+    problem && dismissView(name, problem),
   ];
+}
+
+/** @param {string} name @param {import("../model/types.js").Problem} problem */
+function dismissView(name, problem) {
+  const dismiss = () =>
+    attempt(() => put(url`/v1/operator/notifications/dismiss?service=${name}`), `${name} is no longer expected`);
+  return (
+    problem.Missing.includes(name) &&
+    h(
+      "p",
+      null,
+      h("button", { type: "button", "aria-label": `Dismiss ${name}`, onclick: () => void dismiss() }, "Dismiss"),
+    )
+  );
 }
 
 /** @param {import("../model/causes.js").Denied} cause */

@@ -5,7 +5,7 @@ import { h } from "../core/view.js";
 import { inWords, needsAttention } from "../model/health.js";
 import { count } from "../model/words.js";
 import { rulingView } from "../parts/change.js";
-import { checkLine, healthWord } from "../parts/check.js";
+import { checkLine, healthWord, instanceWord } from "../parts/check.js";
 import { DENIED, neighborName } from "../parts/mesh.js";
 import { sinceView, unknownTimes } from "../parts/since.js";
 
@@ -71,7 +71,7 @@ function instanceLine(instance, journal) {
       "div",
       null,
       h("span", null, h("b", null, id), " on ", h("a", { href: to("nodes", node, "health-checks") }, node)),
-      healthWord(health),
+      instanceWord(checks),
       sinceView(journal.sinceFirst(worst)),
     ),
     worst.slice(0, 2).map((check) => checkLine(check, instance, { isNamed: true })),

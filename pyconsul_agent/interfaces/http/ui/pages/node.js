@@ -13,7 +13,7 @@ import { MEMBERS, releaseOf } from "../model/members.js";
 import { may } from "../model/rights.js";
 import { isHome, SELF } from "../model/self.js";
 import { count } from "../model/words.js";
-import { checkView, healthWord } from "../parts/check.js";
+import { checkView, healthWord, instanceWord } from "../parts/check.js";
 import { healthColumns } from "../parts/health-columns.js";
 import { copyable } from "../parts/copy.js";
 import { confirmed } from "../parts/dialog.js";
@@ -180,7 +180,7 @@ function servicesView(node, fleet, journal, runs) {
           h("span", { class: "soft" }, service.ID === service.Service ? "" : service.ID),
           h("code", null, service.Port ? `:${service.Port}` : ""),
           sinceView(journal.sinceFirst(checks.filter((check) => health !== "passing" && healthOf(check) === health))),
-          runs?.isUnknown(checks) ? unknownWord() : healthWord(health),
+          runs?.isUnknown(checks) ? unknownWord() : instanceWord(checks),
         ),
       ),
     ),

@@ -6,7 +6,7 @@ import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
 import { Journal } from "../model/journal.js";
 import { MEMBERS } from "../model/members.js";
-import { PROBLEMS } from "../model/problems.js";
+import { knownProblems, PROBLEMS } from "../model/problems.js";
 import { isHome, LEADER, SELF } from "../model/self.js";
 import { watchUpstreams } from "../model/upstreams.js";
 import { headline, summary } from "../model/verdict.js";
@@ -47,16 +47,14 @@ export function overviewPage(page) {
     const isOwn = !agent.isLoading && isHome(agent.data);
     const diagnosed = isOwn && !diagnosis.error ? diagnosis.data : undefined;
     const { findings: own, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
-    /** @type {import("../model/types.js").Problem[]} */
-    const problems = (isOwn && !listed.error && listed.data?.Problems) || [];
-    const findings = [...own, ...asFindings(problems, fleet)];
-    const away = asFindings((isOwn && !listed.error && listed.data?.Maintenance) || [], fleet);
+    const findings = [...own, ...asFindings(knownProblems())];
+    const away = asFindings((isOwn && !listed.error && listed.data?.Maintenance) || []);
     const leaderless = leader.data === "";
     /** @type {Seen} */
     const seen = {
       fleet,
       findings,
-      causes: causes(fleet, unreachable, journal, problems),
+      causes: causes(fleet, unreachable, journal),
       isLoading:
         !source.data || [agent, diagnosis, listed, leader, unreachable, journal].some((input) => input.isLoading),
       isOld: Boolean(source.data && (source.error || leaderless)),

@@ -6,7 +6,6 @@ import { h } from "../core/view.js";
 import { byHealth, byName, matcher } from "../model/catalog.js";
 import { countsAsTroubled, fleetOf, SUMMARY } from "../model/fleet.js";
 import { inWords, total } from "../model/health.js";
-import { watchServices } from "../model/problems.js";
 import { count } from "../model/words.js";
 import { healthColumns } from "../parts/health-columns.js";
 import { choices, pageHead } from "../parts/page-head.js";
@@ -34,7 +33,6 @@ const FILTERS = {
 export function servicesPage(page) {
   page.title = "Services";
   const source = page.watch(SUMMARY);
-  const services = watchServices(page, source);
   const { query } = page.route;
   const wanted = {
     search: query.get("search") ?? "",
@@ -72,8 +70,7 @@ export function servicesPage(page) {
   return () => [
     pageHead({ title: "Services" }),
     whenThere(source, () => {
-      const { seesAll } = fleetOf(source);
-      const all = services();
+      const { listed: all, seesAll } = fleetOf(source);
       const shown = choose(sort(all, wanted.sort), wanted.search, wanted.health);
       const of = (/** @type {string} */ filter) => all.filter(FILTERS[filter]).length;
       return [

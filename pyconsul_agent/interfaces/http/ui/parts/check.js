@@ -1,7 +1,7 @@
 /** One check: its state, its name, and what it said last. */
 
 import { h } from "../core/view.js";
-import { healthOf, tally } from "../model/health.js";
+import { healthOf, instanceHealth, tally } from "../model/health.js";
 import { firstLine, withoutPasswords } from "../model/words.js";
 import { healthColumns } from "./health-columns.js";
 import { targetOf, unknownMark, unknownWord } from "./runs.js";
@@ -13,6 +13,13 @@ const ASKED = /^(HTTP [A-Z]+ \S+|[A-Z][a-z]+ "\S+"): /;
 /** @param {import("../model/health.js").Health} health */
 export function healthWord(health) {
   return h("span", { class: `word ${health}` }, health === "maintenance" ? "in maintenance" : health);
+}
+
+/** @param {import("../model/types.js").Check[]} checks those of an instance */
+export function instanceWord(checks) {
+  const health = instanceHealth(checks);
+  const isStarting = health === "warning" && checks.some((check) => check.isStarting);
+  return isStarting ? h("span", { class: "word warning" }, "starting") : healthWord(health);
 }
 
 /**

@@ -6,7 +6,7 @@ import { byUrgency } from "../model/catalog.js";
 import { instanceHealth, isMaintenance, tally } from "../model/health.js";
 import { deregister, hasAgent, ownerOf } from "../model/manage.js";
 import { may } from "../model/rights.js";
-import { checkView, healthWord } from "./check.js";
+import { checkView, instanceWord } from "./check.js";
 import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
@@ -60,7 +60,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
         h("b", { title: Service.ID }, shortID(Service.ID)),
         h("span", { class: "soft" }, Node.Node),
         h("code", null, addressOf(instance)),
-        isUnknown ? unknownWord() : healthWord(health),
+        isUnknown ? unknownWord() : instanceWord(Checks),
       ),
       isOpen &&
         h(
