@@ -37,6 +37,7 @@ class ErrorCode(enum.StrEnum):
     BOOTSTRAP_OVER = enum.auto()
     CONNECT_DISABLED = enum.auto()
     DELETED_OBJECT_MISSING = enum.auto()
+    GOSSIP_KEY_MISMATCH = enum.auto()
     INVALID_SESSION = enum.auto()
     KEY_MISSING = enum.auto()
     LEADER_BUSY = enum.auto()
@@ -44,6 +45,7 @@ class ErrorCode(enum.StrEnum):
     LEGACY_ID_REFUSED = enum.auto()
     NO_LEADER = enum.auto()
     NO_PATH_TO_DATACENTER = enum.auto()
+    NODE_ID_CONFLICT = enum.auto()
     NOT_REGISTERED = enum.auto()
     PEERING_DISABLED = enum.auto()
     PEERING_TOKEN_REFUSED = enum.auto()
@@ -80,6 +82,7 @@ class ErrorCode(enum.StrEnum):
     TLS_ALERT_RECEIVED = enum.auto()
     TLS_FAILED = enum.auto()
     TLS_NOT_SPOKEN = enum.auto()
+    TLS_UNKNOWN_CA = enum.auto()
     TLS_UNVERIFIED = enum.auto()
 
     # httptools
@@ -99,6 +102,10 @@ _PATTERN_SOURCES = {
     ErrorCode.BOOTSTRAP_OVER: "ACL bootstrap no longer allowed",
     ErrorCode.CONNECT_DISABLED: "Connect must be enabled",
     ErrorCode.DELETED_OBJECT_MISSING: r" does not exist: ACL not found\Z",
+    ErrorCode.GOSSIP_KEY_MISMATCH: (
+        "No installed keys could decrypt the message|Encryption is configured but remote state is not encrypted"
+        "|Remote state is encrypted and encryption is not configured"
+    ),
     ErrorCode.INVALID_SESSION: "invalid session",
     ErrorCode.KEY_MISSING: "doesn't exist",
     ErrorCode.LEADER_BUSY: "rate limit exceeded for operation that can only be performed by the leader",
@@ -106,6 +113,7 @@ _PATTERN_SOURCES = {
     ErrorCode.LEGACY_ID_REFUSED: r"\.LegacyID: cannot set this field",
     ErrorCode.NO_LEADER: "No cluster leader",
     ErrorCode.NO_PATH_TO_DATACENTER: "No path to datacenter",
+    ErrorCode.NODE_ID_CONFLICT: "has conflicting node ID",
     ErrorCode.NOT_REGISTERED: "Missing service registration|Unknown service|Unknown check",
     ErrorCode.PEERING_DISABLED: "peering must be enabled to use this endpoint",
     ErrorCode.PEERING_TOKEN_REFUSED: "a new peering token must be generated",
@@ -152,6 +160,7 @@ _PATTERN_SOURCES = {
     ErrorCode.TLS_ALERT_RECEIVED: "remote error",
     ErrorCode.TLS_FAILED: "x509: |tls: ",
     ErrorCode.TLS_NOT_SPOKEN: "WRONG_VERSION_NUMBER|record layer failure",
+    ErrorCode.TLS_UNKNOWN_CA: "certificate signed by unknown authority",
     ErrorCode.TLS_UNVERIFIED: "tls: failed to verify certificate: ",
     ErrorCode.INVALID_HEADER_NAME: "header token",
 }
