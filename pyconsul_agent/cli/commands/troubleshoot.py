@@ -38,7 +38,7 @@ from pyconsul_agent.cli.overview import (
     split_maintenance,
 )
 from pyconsul_agent.cli.recovery_token import DATA_DIR_FLAG, candidate_clients
-from pyconsul_agent.error_codes import ErrorCode, has_code
+from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
@@ -65,7 +65,6 @@ UDP_SCHEME = "udp://"
 OTHER_AGENT_ADVICE = (
     "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
 )
-ID_CONFLICT = "has conflicting node ID"
 NON_GOSSIP_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS"}
 ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
@@ -91,17 +90,17 @@ class AgentObservations(Record):
     join_error: str = ""
     name_taken_by: str = ""
     """The address of another node that has the same name as this node."""
-    dialled: Mapping[str, str] = field(default_factory=dict)
-    """The problem with each configured join address, or "" if it accepts connections."""
+    dialled: Mapping[str, str | None] = field(default_factory=dict)
+    """The problem with each configured join address, or None if it accepts connections."""
     dns: str = ""
     """The agent's DNS address, or "" if DNS is disabled."""
     domain: str = ""
     has_acls: bool = False
     is_refused: bool = False
     """True if the agent accepts the token but the servers do not, as with its recovery token."""
-    catalog_error: str = ""
+    catalog_error: str | None = None
     """The error from reading the catalog, if the cause was not a rejected token."""
-    rate_limited: str = ""
+    rate_limited: str | None = None
     """The rate limit error (status 429) that the agent returned when asked for its leader, if any."""
     is_follower: bool = False
     divergence: Sequence[str] = ()
@@ -217,7 +216,7 @@ def _duplicate_nodes(observations: AgentObservations, *, is_alone: bool) -> list
         faults.append(
             f"the node at {observations.name_taken_by} is also named {observations.name}: rename one of them with -node"
         )
-    if not is_alone and ID_CONFLICT in observations.join_error:
+    if not is_alone and find_code(observations.join_error, ErrorCode.NODE_ID_CONFLICT):
         faults.append(f"was one data directory copied from another? {_flatten_multi_error(observations.join_error)}")
     return faults
 
@@ -245,7 +244,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     is_cut_off = any(
         finding["Kind"] in RPC_BLOCKING_KINDS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
     )
-    leader, rate_limit_error = ("", "") if is_cut_off else _leader(api)
+    leader, rate_limit_error = ("", None) if is_cut_off else _leader(api)
     rows, catalog_error = _fetch_nodes(api) if leader else ([], None)
     is_refused = catalog_error is not None and catalog_error.status == 403
     checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not catalog_error else []
@@ -268,14 +267,14 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
         join_error=agent_info["Stats"]["agent"].get("join_error", ""),
         name_taken_by=agent_info["Stats"]["agent"].get("name_taken_by", ""),
-        dialled={address: dial(address, port) or "" for address in join},
+        dialled={address: dial(address, port) for address in join},
         dns=next(
             (url[len(UDP_SCHEME) :] for url in debug_config.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""
         ),
         domain=(debug_config.get("DNSDomain") or "consul").strip("."),
         has_acls=debug_config.get("ACLsEnabled") is True,
         is_refused=is_refused,
-        catalog_error="" if catalog_error is None or is_refused else str(catalog_error),
+        catalog_error=None if catalog_error is None or is_refused else str(catalog_error),
         rate_limited=rate_limit_error,
         is_follower=agent_info["Stats"].get("raft", {}).get("state") == "Follower",
         divergence=diagnosis.get("Divergence") or (),
@@ -285,12 +284,12 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     )
 
 
-def _leader(api: API) -> tuple[str, str]:
+def _leader(api: API) -> tuple[str, str | None]:
     """Return the leader's address if the agent knows one, and the error if a rate limit rejected the request."""
     try:
-        return api.json(call(Operator.leader)) or "", ""
+        return api.json(call(Operator.leader)) or "", None
     except APIError as error:
-        return "", str(error) if error.status == HTTPStatus.TOO_MANY_REQUESTS else ""
+        return "", str(error) if error.status == HTTPStatus.TOO_MANY_REQUESTS else None
 
 
 def _fetch_nodes(api: API) -> tuple[Any, APIError | None]:

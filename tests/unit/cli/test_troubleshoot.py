@@ -40,7 +40,7 @@ ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason
         ({**ISOLATED, "members": {"a": 1}}, ["has not found other members and has no join address", "no leader"]),
         ({**ISOLATED, "dialled": {"s1": "no such host"}}, ["configured to join s1: no such host", "no leader"]),
         (
-            {**ISOLATED, "dialled": {"s1": ""}, "join_error": "no installed keys could decrypt the message"},
+            {**ISOLATED, "dialled": {"s1": None}, "join_error": "no installed keys could decrypt the message"},
             ["s1 responds, but does not accept this agent as a member: no installed keys could decrypt", "no leader"],
         ),
         ({"catalog": {"s": "2"}}, ["the node a is not in the catalog yet"]),
@@ -49,7 +49,7 @@ ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason
         ({"has_acls": True, **ISOLATED}, ["cannot reach any of the members", "no leader"]),
         ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
-            {**ISOLATED, "dialled": {"s:8500": ""}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
+            {**ISOLATED, "dialled": {"s:8500": None}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
             [r"as a member: a: EOF; b: EOF\Z", "s:8500 uses the usual port for HTTP", "no leader"],
         ),
         ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),

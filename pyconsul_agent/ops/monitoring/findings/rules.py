@@ -14,7 +14,6 @@ from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, WARN
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import ACLS_OFF, CA_REPLACEMENT, OWN_NODE_KEY, Observations, Peer
 from pyconsul_agent.wire.go.gotime import format_time
-from pyconsul_agent.wire.gossip_crypto import NO_MATCHING_KEY_ERROR, REMOTE_ENCRYPTED_ERROR, REMOTE_UNENCRYPTED_ERROR
 
 MIB = 1 << 20
 DISK_CRITICAL_BYTES = 32 * MIB
@@ -26,13 +25,11 @@ LISTED_ITEMS_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
 LAPSES_WARN_THRESHOLD = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
-GOSSIP_KEY_ERRORS = (NO_MATCHING_KEY_ERROR, REMOTE_UNENCRYPTED_ERROR, REMOTE_ENCRYPTED_ERROR)
 ACL_MODE_DESCRIPTIONS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER_ADVICE = (
     "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
     "erase its data and enroll it with a join token from the original cluster."
 )
-UNKNOWN_CA = "certificate signed by unknown authority"
 
 
 def _check_lifetimes(observations: Observations) -> Iterator[Condition]:
@@ -88,8 +85,9 @@ def _check_rpc_errors(observations: Observations) -> Iterator[Condition]:
         )
 
 
-def _gossip_key_error(observations: Observations) -> str:
-    return next((text for text in GOSSIP_KEY_ERRORS if text in observations.join_error), "")
+def _gossip_key_error(observations: Observations) -> str | None:
+    match = find_code(observations.join_error, ErrorCode.GOSSIP_KEY_MISMATCH)
+    return match[0] if match else None
 
 
 def _check_gossip(observations: Observations) -> Iterator[Condition]:
@@ -118,7 +116,7 @@ def _check_gossip(observations: Observations) -> Iterator[Condition]:
 
 def _check_leader(observations: Observations) -> Iterator[Condition]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in observations.peers)
-    if observations.is_enrolled and is_alone and UNKNOWN_CA in observations.leaderless:
+    if observations.is_enrolled and is_alone and find_code(observations.leaderless, ErrorCode.TLS_UNKNOWN_CA):
         summary = (
             "The servers that the agent contacts use a different CA, so it cannot determine whether they have a "
             "leader. If this persists, check whether its data directory is from another cluster."

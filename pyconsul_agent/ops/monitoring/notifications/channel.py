@@ -74,7 +74,7 @@ class Channel:
         """Guards each read-modify-write of an incident, so that delivery and tracking do not overwrite each other."""
         self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
-        self._error = ""
+        self._error: str | None = None
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
         """The most recently observed conditions, before the receiver's filters are applied."""
         self._paused_until = 0.0
@@ -89,9 +89,9 @@ class Channel:
         self._rate = TokenBucket(*RATE_LIMITS.get(receiver.format, (-1.0, 0)), self._now())
 
     @property
-    def error(self) -> str:
+    def error(self) -> str | None:
         """The last delivery error, as long as this server still has a message to deliver."""
-        return self._error if _waiting_incidents([*self._in_memory_incidents(), *self._stored_incidents()]) else ""
+        return self._error if _waiting_incidents([*self._in_memory_incidents(), *self._stored_incidents()]) else None
 
     def blocked_critical_incidents(self) -> list[Incident]:
         """Return the critical incidents whose messages do not get through to this receiver."""
@@ -245,7 +245,7 @@ class Channel:
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
             await sleep(outbox.record_failure(pending[0], error))
             return
-        self._error = ""
+        self._error = None
         outbox.record_delivery()
         try:
             for incident in pending[:count]:

@@ -43,13 +43,13 @@ class Heartbeat:
         """The URL to call, or empty for none."""
         self._interval_s = FIRST_CALL_DELAY_S_MAX
         self._reconfigured = Notifier()
-        self.error = ""
+        self.error: str | None = None
         """Why the last call failed, while this server is the leader."""
 
     def configure(self, url: str, interval_s: float) -> None:
         """Apply new settings."""
         if url != self.url:
-            self.error = ""
+            self.error = None
         self.url = url
         self._interval_s = interval_s
         self._reconfigured.notify()
@@ -61,7 +61,7 @@ class Heartbeat:
         while True:
             await self._reconfigured.until(lambda: self.url)
             if not self._raft.is_leader:
-                self.error = ""
+                self.error = None
                 await self._monitor.changed.after(self._monitor.changed.version)
                 await sleep(BATCH_S)
                 continue
@@ -101,5 +101,5 @@ class Heartbeat:
                 self._log.warn("failed to send a heartbeat", error=reason)
             self.error = reason
             return False
-        self.error = ""
+        self.error = None
         return True
