@@ -230,7 +230,7 @@ function conflictView(entry, theirs, page) {
 
 /** What is wrong with a new text for a key that holds JSON. @param {Entry} entry @param {string} text */
 function problemOf(entry, text) {
-  return isJson(entry.Key, valueOf(entry).text || text) ? jsonProblem(text) : "";
+  return isJson(entry.Key, valueOf(entry).text || text) ? jsonProblem(text) : null;
 }
 
 /** @param {Entry} entry */

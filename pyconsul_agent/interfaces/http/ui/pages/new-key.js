@@ -20,7 +20,7 @@ export function newKeyPanel(page, folder) {
   const create = async (/** @type {Event} */ event) => {
     event.preventDefault();
     const key = state.key.replace(/^\/+/, "");
-    const problem = isJson(key, state.text) && state.text ? jsonProblem(state.text) : "";
+    const problem = isJson(key, state.text) && state.text ? jsonProblem(state.text) : null;
     const question = {
       title: `Store ${key} as is?`,
       text: h("p", { class: "problem" }, problem),
@@ -42,7 +42,7 @@ export function newKeyPanel(page, folder) {
   return {
     stop() {},
     view: () => {
-      const hint = isJson(state.key, state.text) && state.text ? jsonProblem(state.text) : "";
+      const hint = isJson(state.key, state.text) && state.text ? jsonProblem(state.text) : null;
       return [
         crumbs(`${folder}new`),
         h("h2", null, "New key"),
