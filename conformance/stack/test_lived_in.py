@@ -7,12 +7,30 @@ from contextlib import contextmanager
 
 import pytest
 
+from conformance.stack.recipes import complete_recipe
 from conformance.stack.transcripts import complete_transcript
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.long
 
 STREAM_S = 3 * SLOWNESS
+SHORT_JOB = """
+job "short" {
+  type = "batch"
+  group "short" {
+    task "short" {
+      driver = "raw_exec"
+      config {
+        command = "/bin/sleep"
+        args    = ["1"]
+      }
+      service {
+        name = "short"
+      }
+    }
+  }
+}
+"""
 
 
 def command(cluster, arguments):
@@ -81,7 +99,7 @@ def follow_history_guide(cluster):
         page.run("-actor deploy")
         assert "app/size" in page.run("-op delete")
         assert "+pink" in page.run("-diff app/color")
-        assert "app/password" in page.run("app/ 4710", blue)
+        assert "app/password" in page.run("app/ 4710", blue | {"green": "blue"})
         page.run("app/color 4711", blue)
         assert color(cluster) == "blue"
         page.run("forget app/password")
@@ -131,11 +149,39 @@ def follow_daily_work_guide(cluster):
             page.run("-log-level debug", stop_after_s=STREAM_S)
 
 
+def follow_backup_guide(cluster):
+    server = cluster.servers[0]
+    wait_for(lambda: "backup saved" in server.log(), "the first backup")
+    with complete_recipe("backup", "The key", "Copying backups off the machine", "Reading keys from a backup") as page:
+        page.run("cp /var/lib/pyconsul/backup.key", server)
+        page.run("snapshot inspect", server)
+        page.run("kv export -backup", server)
+        page.run("rotate backup", server)
+
+
+def follow_advice_for_short_jobs(cluster):
+    """The Nomad guide says to give a short job no check, because a probe that never passes looks like a crash."""
+    client = cluster.client
+    client.write("short.hcl", SHORT_JOB)
+    client.run("nomad job run -detach short.hcl")
+
+    def operations():
+        changes = cluster.api("GET /v1/changes?kind=service&service=short")["Changes"]
+        return [change["Op"] for change in changes]
+
+    wait_for(lambda: "delete" in operations(), "the job has registered and ended", every_s=1)
+
+
 def test_routine_runbooks_do_not_disrupt_vault_or_nomad_jobs(lived_in):
-    follow_settings_guide(lived_in)
-    use_bulk_commands_on_all_keys(lived_in)
-    follow_expiry_guide(lived_in)
-    follow_history_guide(lived_in)
-    lived_in.until_status_passes()  # the next guide makes a service fail on purpose
-    follow_daily_work_guide(lived_in)
+    for step in (
+        follow_settings_guide,
+        use_bulk_commands_on_all_keys,
+        follow_expiry_guide,
+        follow_history_guide,
+        follow_daily_work_guide,
+        follow_backup_guide,
+        follow_advice_for_short_jobs,
+    ):
+        step(lived_in)
+        lived_in.until_status_passes()
     lived_in.assert_unharmed()

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from conformance.stack.recipes import Recipe, complete_recipe
+from conformance.stack.transcripts import Transcript
 from tests.support.processes import ROOT
 from tests.support.programs import program
 from tests.support.waiting import wait_for
@@ -36,6 +37,7 @@ def test_production_guide_gives_application_exclusive_key_access(enrolled):
     assert not client.path("/var/lib/pyconsul/admin.token").exists()
     with pytest.raises(ValueError, match=r"Failed to connect"):
         client.run("curl -sS http://10.0.0.1:8500/v1/status/leader")
+    enrolled.until_status_passes()
 
 
 def test_dnsmasq_resolves_server_addresses(enrolled):
@@ -72,6 +74,19 @@ def test_machine_that_reboots_in_maintenance_is_listed_but_no_problem(enrolled):
     wait_for(lambda: "Node c1 is away for maintenance." in server.run("pyconsul status"), "c1 is listed", every_s=1)
     enrolled.client.run("systemctl start pyconsul")
     assert disabled in wait_for(lambda: server.run(disable), "c1 is back", every_s=1)
+    enrolled.until_status_passes()
+
+
+def test_rotating_secrets_and_retiring_a_machine_leave_no_problem(enrolled):
+    server = enrolled.servers[0]
+    page = Transcript("enrollment", server, enrolled.admin)
+    page.run("-ttl 8760h")
+    for secret in ("gossip", "ca"):
+        server.run(f"pyconsul cluster rotate {secret}")
+    enrolled.until_status_passes()
+    enrolled.client.power_off()
+    wait_for(lambda: "c1" not in alive_members(enrolled), "c1 has failed", every_s=1)
+    page.run("retire c1")
     enrolled.until_status_passes()
 
 
