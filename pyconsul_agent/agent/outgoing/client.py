@@ -11,14 +11,13 @@ import asyncio
 import ssl
 from collections.abc import Mapping
 from contextlib import ExitStack
-from functools import lru_cache
 from typing import Protocol
 
 from pyconsul_agent.agent.outgoing.proxies import Proxies
 from pyconsul_agent.agent.outgoing.request import BadRequest, Request, encode_request, follow_redirect
 from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
 from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
-from pyconsul_agent.agent.outgoing.url import URL, BadURL, parse
+from pyconsul_agent.agent.outgoing.url import URL, BadURL
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import Stream, open_by_name
 from pyconsul_agent.env.net_errors import error_text
@@ -33,9 +32,6 @@ REDIRECTS_MAX = 10
 READ_BYTES = 64 * 1024
 HEADER_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
 BODY_TIMEOUT_ERROR = "context deadline exceeded (Client.Timeout exceeded while reading body)"
-PARSED_URLS_MAX = 512
-
-_parse_check_url = lru_cache(maxsize=PARSED_URLS_MAX)(parse)
 
 
 class ResponseReader(Protocol):
@@ -52,7 +48,7 @@ class ResponseHead(Record):
     status_text: str
     """The status code and reason phrase, as the server sent them."""
     headers: Mapping[str, str]
-    problem: str = ""
+    problem: str | None = None
 
 
 class Client:
@@ -76,9 +72,8 @@ class Client:
         end = asyncio.get_running_loop().time() + timeout_s
         with ExitStack() as connection:
             response, reader = await self.begin(request, body, connection, timeout_s=timeout_s)
-            return ResponseHead(
-                response.status, response.status_text, response.headers, await _read_body(response, reader, end) or ""
-            )
+            problem = response.problem if response.is_complete else await _read_body(response, reader, end)
+        return ResponseHead(response.status, response.status_text, response.headers, problem)
 
     async def begin(
         self, request: Request, body: BodySink, connection: ExitStack, *, timeout_s: float
@@ -90,14 +85,13 @@ class Client:
         end = asyncio.get_running_loop().time() + timeout_s
         verb, current_url = request.method.capitalize(), request.url
         try:
-            url = _parse_check_url(request.url) if request.is_check else parse(request.url)
             for _ in range(REDIRECTS_MAX):
-                current_url = url.text
-                response, reader = await self._exchange(request, url, body, connection, end)
+                current_url = request.url
+                response, reader = await self._exchange(request, body, connection, end)
                 if not response.location:
                     break
                 connection.close()
-                request, url = follow_redirect(request, url, response.status, response.location)
+                request = follow_redirect(request, response.status, response.location)
             else:
                 raise ConnectionLost(f"stopped after {REDIRECTS_MAX} redirects")
         except NetError as error:
@@ -107,12 +101,13 @@ class Client:
         return response, reader
 
     async def _exchange(
-        self, request: Request, url: URL, body: BodySink, connection: ExitStack, end: float
+        self, request: Request, body: BodySink, connection: ExitStack, end: float
     ) -> tuple[ResponseParser, ResponseReader]:
         """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
+        url = request.parsed_url
         proxy = None if request.unix_path else self._proxies.for_url(url)
         uses_tunnel = proxy is not None and (url.scheme == "https" or proxy.scheme == "socks5")
-        request_bytes = encode_request(request, url, None if uses_tunnel else proxy)
+        request_bytes = request.encoded if proxy is None or uses_tunnel else encode_request(request, proxy)
         stream = await self._connect(request, url, proxy, end)
         reader: ResponseReader
         reader, writer = stream
@@ -124,7 +119,7 @@ class Client:
                 if _has_chosen_http2(writer):
                     from pyconsul_agent.agent.outgoing.http2 import HTTP2Client, HTTP2Exchange
 
-                    reader = HTTP2Exchange(HTTP2Client(*stream, url.scheme), request, url)
+                    reader = HTTP2Exchange(HTTP2Client(*stream, url.scheme), request)
                 else:
                     writer.write(request_bytes)
                 response = ResponseParser(
@@ -220,4 +215,4 @@ async def _read_body(response: ResponseParser, reader: ResponseReader, end: floa
         return error_text(error)
     except ConnectionLost as error:
         return str(error)
-    return response.problem or None
+    return response.problem

@@ -14,7 +14,6 @@ import h2.exceptions
 from h2.settings import SettingCodes, Settings
 
 from pyconsul_agent.agent.outgoing.request import Request, request_headers
-from pyconsul_agent.agent.outgoing.url import URL
 from pyconsul_agent.env.net_errors import error_text
 from pyconsul_agent.errors import ConnectionLost
 
@@ -108,18 +107,18 @@ class HTTP2Exchange:
     `ResponseParser` thus applies the same rules for redirects, compression and limits to both protocols.
     """
 
-    def __init__(self, client: HTTP2Client, request: Request, url: URL) -> None:
+    def __init__(self, client: HTTP2Client, request: Request) -> None:
         """Queue the request, which `read` sends. Raises BadRequest."""
         self._client = client
         self._stream = client.h2.get_next_available_stream_id()
         self._unsent_body = request.body
         self._has_ended = False
-        (_, authority), *fields = request_headers(request, url)
+        (_, authority), *fields = request_headers(request)
         headers = [
             (":method", request.method),
             (":scheme", client.scheme),
             (":authority", authority),
-            (":path", url.target),
+            (":path", request.parsed_url.target),
         ]
         headers += [(name.lower(), value.strip()) for name, value in fields if name.lower() not in HTTP1_ONLY_HEADERS]
         encoded = [(name.encode(), value.encode("utf-8", "surrogateescape")) for name, value in headers]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from urllib.parse import urlsplit
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.outgoing.url import URL
+from pyconsul_agent.agent.outgoing.url import URL, parse
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct
 
@@ -20,8 +21,8 @@ class BadRequest(ValueError):
     """The request cannot be sent as intended. The message gives the reason."""
 
 
-class Request(GoStruct):
-    """An outgoing HTTP request."""
+class Request(GoStruct, dict=True):
+    """An outgoing HTTP request. A check sends the same one at every run, so it is parsed and encoded only once."""
 
     url: str
     method: str = "GET"
@@ -39,14 +40,25 @@ class Request(GoStruct):
     is_check: bool = False
     """Whether to offer HTTP/2 and older cipher suites too, as Consul's checks do."""
 
-    @property
+    @cached_property
+    def parsed_url(self) -> URL:
+        """The parsed `url`. Raises BadURL."""
+        return parse(self.url)
+
+    @cached_property
+    def encoded(self) -> bytes:
+        """The request in HTTP/1.1, as it is sent to the host itself. Raises BadURL or BadRequest."""
+        return encode_request(self, None)
+
+    @cached_property
     def accepts_gzip(self) -> bool:
         """Whether the client may request gzip and decompress the response transparently."""
         return self.method != "HEAD" and not {"accept-encoding", "range"} & {name.lower() for name, _ in self.headers}
 
 
-def request_headers(request: Request, url: URL) -> list[tuple[str, str]]:
+def request_headers(request: Request) -> list[tuple[str, str]]:
     """Return the headers to send in any version of HTTP, starting with `Host`. Raises BadRequest."""
+    url = request.parsed_url
     if not _HTTP_TOKEN_PATTERN.fullmatch(request.method):
         raise BadRequest(f'net/http: invalid method "{request.method}"')
     for name, value in request.headers:
@@ -66,20 +78,22 @@ def request_headers(request: Request, url: URL) -> list[tuple[str, str]]:
     return headers
 
 
-def encode_request(request: Request, url: URL, proxy: URL | None) -> bytes:
+def encode_request(request: Request, proxy: URL | None) -> bytes:
     """Encode the request in HTTP/1.1, for the host itself or for a proxy. Raises BadRequest."""
+    url = request.parsed_url
     target = f"http://{url.authority}{url.target}" if proxy is not None else url.target
-    lines = [f"{request.method} {target} HTTP/1.1", *map(": ".join, request_headers(request, url))]
+    lines = [f"{request.method} {target} HTTP/1.1", *map(": ".join, request_headers(request))]
     if proxy is not None and proxy.credentials:
         lines.append(f"Proxy-Authorization: {proxy.credentials}")
     return "\r\n".join([*lines, "Connection: close", "", ""]).encode("utf-8", "surrogateescape") + request.body
 
 
-def follow_redirect(request: Request, url: URL, status: int, location: str) -> tuple[Request, URL]:
-    """Return the request and URL that follow a redirect. Raises BadURL or BadRequest.
+def follow_redirect(request: Request, status: int, location: str) -> Request:
+    """Return the request that follows a redirect. Raises BadURL or BadRequest.
 
     A custom `Host` header is kept only for a relative location, and credentials only within the same domain.
     """
+    url = request.parsed_url
     target = url.join(location)
     if request.keeps_tls and url.scheme == "https" and target.scheme != "https":
         raise BadRequest("refusing to follow a redirect from https to http")
@@ -90,6 +104,6 @@ def follow_redirect(request: Request, url: URL, status: int, location: str) -> t
         dropped_headers |= _SECRET_HEADERS
     headers = tuple((name, value) for name, value in request.headers if name.lower() not in dropped_headers)
     if status in (307, 308):
-        return replace(request, headers=headers), target
+        return replace(request, url=target.text, headers=headers)
     method = request.method if request.method in ("GET", "HEAD") else "GET"
-    return replace(request, headers=headers, method=method, body=b""), target
+    return replace(request, url=target.text, headers=headers, method=method, body=b"")

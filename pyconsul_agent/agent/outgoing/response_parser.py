@@ -105,7 +105,7 @@ class ResponseParser:
         """Whether the body has explicit framing, rather than ending when the connection closes."""
         self.has_started = False
         self.is_complete = False
-        self.problem = ""
+        self.problem: str | None = None
         """The reason why the body ended early, if it did."""
 
     @property

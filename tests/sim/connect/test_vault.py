@@ -6,7 +6,6 @@ from itertools import pairwise
 import pytest
 
 from pyconsul_agent.agent.outgoing.request import BadRequest, Request, follow_redirect
-from pyconsul_agent.agent.outgoing.url import parse
 from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
 from pyconsul_agent.server.ca.vault_login import LoginFailures, auth_method
@@ -176,7 +175,7 @@ def test_standby_redirect_is_followed():
 
 def test_redirect_never_sends_token_without_tls():
     with pytest.raises(BadRequest, match="from https to http"):
-        follow_redirect(Request(url="", keeps_tls=True), parse("https://vault/v1/a"), 307, "http://vault/v1/a")
+        follow_redirect(Request(url="https://vault/v1/a", keeps_tls=True), 307, "http://vault/v1/a")
 
 
 def test_root_rotated_in_mount_is_adopted_and_cross_signed():

@@ -11,6 +11,7 @@ from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer, TailBuffer
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.record import replace
 from pyconsul_agent.sim.env import make_env
 from tests.support.check_answers import ACCEPTED_RESPONSES, REJECTED_RESPONSES, WITHOUT_BODY
 from tests.support.checks import WebServer, make_client
@@ -52,24 +53,30 @@ def get(replies, path="/", **options):
     return outcome, requests
 
 
+def test_changed_copy_of_a_request_is_encoded_again():
+    request = Request(url="http://web/old")
+    assert request.encoded.startswith(b"GET /old HTTP/1.1\r\nHost: web\r\n")
+    assert replace(request, url="http://api/new").encoded.startswith(b"GET /new HTTP/1.1\r\nHost: api\r\n")
+
+
 # --- what servers answer -------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("reply", "body", "problem"),
     [
-        (OK, b"fine", ""),
-        (b"HTTP/1.0 200 OK\r\n\r\nuntil the end", b"until the end", ""),
-        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", b"abc", ""),
-        (b"HTTP/1.1 100 Continue\r\n\r\n" + OK, b"fine", ""),
-        (b"HTTP/1.1 200 OK\nContent-Length: 2\n\nhi", b"hi", ""),
-        (b"HTTP/1.1 200 OK\r\nX: " + b"a" * 9000 + b"\r\nContent-Length: 2\r\n\r\nhi", b"hi", ""),
-        (b"HTTP/1.1 200 OK\r\n" + b"X: a\r\n" * 150 + b"Content-Length: 2\r\n\r\nhi", b"hi", ""),
+        (OK, b"fine", None),
+        (b"HTTP/1.0 200 OK\r\n\r\nuntil the end", b"until the end", None),
+        (b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n", b"abc", None),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + OK, b"fine", None),
+        (b"HTTP/1.1 200 OK\nContent-Length: 2\n\nhi", b"hi", None),
+        (b"HTTP/1.1 200 OK\r\nX: " + b"a" * 9000 + b"\r\nContent-Length: 2\r\n\r\nhi", b"hi", None),
+        (b"HTTP/1.1 200 OK\r\n" + b"X: a\r\n" * 150 + b"Content-Length: 2\r\n\r\nhi", b"hi", None),
         (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\ncut", b"cut", "unexpected EOF"),
         (
             b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n",
             b"hi",
-            "",
+            None,
         ),
     ],
 )
@@ -114,7 +121,7 @@ def test_endless_body_times_out():
 def test_body_read_is_limited(monkeypatch):
     monkeypatch.setattr(answers, "BODY_BYTES_MAX", 100_000)
     long = b"HTTP/1.1 200 OK\r\n\r\n" + bytes(500_000)
-    assert get({"/": long}, bytes_max=3)[0] == (200, bytes(3), "")
+    assert get({"/": long}, bytes_max=3)[0] == (200, bytes(3), None)
 
 
 @pytest.mark.parametrize(
@@ -144,10 +151,10 @@ def test_response_is_decompressed_unless_encoding_was_requested():
     compressed = gzip.compress(b'{"status":"UP"}')
     reply = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n%s" % (len(compressed), compressed)
     outcome, (request,) = get({"/": reply})
-    assert outcome == (200, b'{"status":"UP"}', "")
+    assert outcome == (200, b'{"status":"UP"}', None)
     assert "Accept-Encoding: gzip\r\n" in request
     gzip_request = Request(url=f"http://{THERE}/", headers=(("Accept-Encoding", "gzip"),))
-    assert send_requests({"/": reply}, gzip_request)[0] == [(200, compressed, "")]
+    assert send_requests({"/": reply}, gzip_request)[0] == [(200, compressed, None)]
     assert get({"/": reply[:-8]})[0][:2] == (200, b'{"status":"UP"}'), "the status counts"
 
 
@@ -205,7 +212,7 @@ def test_dial_handles_ipv6_and_dead_first_address():
     outcomes, raw_requests, took_s = send_requests(
         {"/": OK}, *requests, names=names, servers=(THERE, "fd00::2"), timeout_s=10
     )
-    assert outcomes == [(200, b"fine", "")] * 3
+    assert outcomes == [(200, b"fine", None)] * 3
     assert len(raw_requests) == 3
     assert took_s < 12, "the address that says nothing has half of the time"
 
@@ -222,7 +229,7 @@ def test_cross_host_redirect_drops_authorization_and_host_headers():
     request = Request(url=f"http://{THERE}/a", method="POST", headers=headers, body=b"b")
     replies = {"/a": redirect_response("/b", 307), "/b": redirect_response(f"http://{THIRD}/c"), "/c": OK}
     outcomes, raw_requests, _ = send_requests(replies, request, servers=(THERE, THIRD))
-    assert outcomes == [(200, b"fine", "")], "only the last body counts"
+    assert outcomes == [(200, b"fine", None)], "only the last body counts"
     first, second, third = raw_requests
     assert first.startswith("POST /a ") and second.startswith("POST /b ") and third.startswith("GET /c ")
     assert "Host: virtual.example" in second and "Authorization: secret" in second and second.endswith("\r\n\r\nb")
@@ -233,9 +240,9 @@ def test_redirects_are_limited():
     outcome, requests = get({"/": redirect_response("/")})
     assert outcome == f'Get "http://{THERE}/": stopped after 10 redirects'
     assert len(requests) == 10
-    assert get({"/": b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n"})[0] == (302, b"", ""), "it leads nowhere"
+    assert get({"/": b"HTTP/1.1 302 Found\r\nContent-Length: 0\r\n\r\n"})[0] == (302, b"", None), "it leads nowhere"
     (outcome,), _, _ = send_requests({"/": redirect_response("/x")}, Request(url=f"http://{THERE}/", follows=False))
-    assert outcome == (302, b"moved!", "")
+    assert outcome == (302, b"moved!", None)
 
 
 # --- proxies -------------------------------------------------------------------------------------------------------
@@ -277,7 +284,7 @@ def test_proxy_request_uses_absolute_url():
     outcomes, (raw_request,), _ = send_requests(
         {"http://web.example:81/x": OK}, Request(url="http://web.example:81/x"), environ=environ
     )
-    assert outcomes == [(200, b"fine", "")]
+    assert outcomes == [(200, b"fine", None)]
     assert "Host: web.example:81\r\n" in raw_request
     assert "Proxy-Authorization: Basic bWU6c2VjcmV0\r\n" in raw_request
 
