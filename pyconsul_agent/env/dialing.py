@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import nullcontext
 from itertools import zip_longest
 from typing import Any
 
 from pyconsul_agent.env.base import Net, Resolver, open_stream
+from pyconsul_agent.env.resolver import as_ip_address
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
@@ -32,8 +34,9 @@ async def open_by_name(
     """Connect to any address of `host`. `server_name` defaults to `host`. Raises NetError."""
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s
+    lookup_limit = nullcontext() if as_ip_address(host) else timeout(timeout_s)
     try:
-        async with timeout(timeout_s):
+        async with lookup_limit:
             addresses = await resolver.resolve(host)
     except TimeoutError:
         raise NetTimeout(f"dial tcp: lookup {host}: i/o timeout") from None

@@ -369,7 +369,9 @@ async def connect_socket(sock: socket.socket, address: Any) -> None:
         sock.connect(address)
         return
     except BlockingIOError:  # the connection is in progress
-        loop = asyncio.get_running_loop()
+        if _is_connected(sock):  # usual for a peer on this machine, such as the target of a check
+            return
+    loop = asyncio.get_running_loop()
     done = asyncio.Event()
     loop.add_writer(sock, done.set)
     try:
@@ -378,6 +380,15 @@ async def connect_socket(sock: socket.socket, address: Any) -> None:
         loop.remove_writer(sock)
     if error_code := sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
         raise OSError(error_code, os.strerror(error_code))
+
+
+def _is_connected(sock: socket.socket) -> bool:
+    """Return whether the handshake has succeeded. If it has failed, the socket keeps the reason in `SO_ERROR`."""
+    try:
+        sock.getpeername()
+    except OSError:
+        return False
+    return True
 
 
 def _ipv4(host: str) -> bytes:

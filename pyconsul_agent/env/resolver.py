@@ -35,7 +35,7 @@ class RealResolver:
 
     async def resolve(self, host: str) -> list[str]:
         """Return the IP addresses of `host`, IPv4 first. Raises NetError."""
-        if address := _as_ip_address(host):
+        if address := as_ip_address(host):
             return [address]
         addresses, problem = await asyncio.shield(self._pending_lookups.get(host) or self._start_lookup(host))
         if problem:
@@ -74,7 +74,8 @@ class RealResolver:
 
 
 @lru_cache(maxsize=PARSED_HOSTS_MAX)
-def _as_ip_address(host: str) -> str | None:
+def as_ip_address(host: str) -> str | None:
+    """Return the canonical form of an IP address, or None for a host name."""
     try:
         return str(ipaddress.ip_address(host))
     except ValueError:
