@@ -28,17 +28,17 @@ class Thresholds:
         """Reset the counters to zero, for a check that already has a status from earlier runs."""
         self._successes = self._failures = 0
 
-    def count(self, status: str) -> str:
-        """Count a result and return the status to report, or "" to keep the previous one."""
+    def count(self, status: str) -> str | None:
+        """Count a result and return the status to report, or None to keep the previous one."""
         if status in (PASSING, WARNING):
             self._successes += 1
             self._failures = 0
-            return status if self._successes >= self._passing_threshold else ""
+            return status if self._successes >= self._passing_threshold else None
         self._failures += 1
         self._successes = 0
         if self._failures >= self._critical_threshold:
             return status
-        return WARNING if self._failures >= self._warning_threshold > 0 else ""
+        return WARNING if self._failures >= self._warning_threshold > 0 else None
 
 
 def is_first_failure_output(status: str, previous_output: str, output: str) -> bool:

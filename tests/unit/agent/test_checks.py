@@ -69,12 +69,12 @@ def test_failures_reach_warning_then_critical_threshold():
     results = ["passing", *["critical"] * 4, "passing", "critical"]
     assert [thresholds.count(result) for result in results] == [
         "passing",
-        "",
+        None,
         "warning",
         "warning",
         "critical",
         "passing",
-        "",
+        None,
     ]
 
 
