@@ -286,6 +286,8 @@ class _Field(NamedTuple):
     go_name: str
     convert: Convert
     is_snake: bool
+    final_type: type | None
+    """The type of the parsed values that need no conversion, if there is one."""
 
 
 @cache
@@ -301,10 +303,13 @@ def _fields(struct_type: Any, rules: _DecodeRules) -> dict[str, _Field]:
             convert = _decode_check_duration
         elif struct_type is Expectation and field.name == "status":
             convert = partial(_decode_status_codes, convert)
+        final_type = hints[field.name] if hints[field.name] in (str, bool) else None
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
-                fields_by_name.setdefault(name, _Field(field.name, go_name, convert, is_snake=True))
-        fields_by_name[go_name.lower()] = _Field(field.name, go_name, convert, is_snake=False)
+                fields_by_name.setdefault(
+                    name, _Field(field.name, go_name, convert, is_snake=True, final_type=final_type)
+                )
+        fields_by_name[go_name.lower()] = _Field(field.name, go_name, convert, is_snake=False, final_type=final_type)
     return fields_by_name
 
 
@@ -330,8 +335,10 @@ def _decode_struct(struct_type: Any, rules: _DecodeRules, value: Any, path: str)
             if not _is_ignored_field(struct_type, name.lower(), rules):
                 raise UnknownField(name)
         elif item is not None:
-            attribute, go_name, convert, is_snake = field
-            (snake_values if is_snake else values)[attribute] = convert(item, f"{path}.{go_name}" if path else go_name)
+            attribute, go_name, convert, is_snake, final_type = field
+            if type(item) is not final_type:
+                item = convert(item, f"{path}.{go_name}" if path else go_name)
+            (snake_values if is_snake else values)[attribute] = item
     if snake_values:
         values.update({attribute: item for attribute, item in snake_values.items() if not values.get(attribute)})
     return struct_type(**values)
