@@ -118,6 +118,7 @@ def _mirror_struct_plan(kind: Any, plans: Mapping[str, _DecodePlan]) -> _DecodeP
         [(name, plan.decoded | None, None) for name, plan in plans.items()],
         rename={field.name: field.metadata["wire"] for field in fields(kind)},
         forbid_unknown_fields=True,
+        gc=False,  # a decoded message has no cycles
     )
     names = {"kind": kind, "zero": kind()} | {f"finish_{name}": plan.finish for name, plan in plans.items()}
     lines = []
