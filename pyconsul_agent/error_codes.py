@@ -55,6 +55,7 @@ class ErrorCode(enum.StrEnum):
     SIGNING_RATE_LIMITED = enum.auto()
     TOO_MANY_CONNECTIONS = enum.auto()
     STALE_INDEX = enum.auto()
+    TXN_REFUSED_BEFORE_READ = enum.auto()
     UNKNOWN_ACCESS_LEVEL = enum.auto()
     UNKNOWN_ENTRY_KIND = enum.auto()
     UNKNOWN_METHOD = enum.auto()
@@ -117,6 +118,7 @@ _PATTERN_SOURCES = {
     ErrorCode.SIGNING_RATE_LIMITED: "Rate limit reached, try again later",
     ErrorCode.TOO_MANY_CONNECTIONS: "concurrent connections",
     ErrorCode.STALE_INDEX: r"index is stale\Z",
+    ErrorCode.TXN_REFUSED_BEFORE_READ: r"\A(Must provide key|Permission denied)",
     ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
     ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
     ErrorCode.UNKNOWN_METHOD: "rpc: can't find",
