@@ -17,7 +17,7 @@ from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.kv import DirEntry
-from pyconsul_agent.structs.slices import Steps, map_in_slices
+from pyconsul_agent.structs.slices import Steps, in_slices
 from pyconsul_agent.structs.txn import (
     TxnCheckOp,
     TxnError,
@@ -33,42 +33,52 @@ from pyconsul_agent.structs.txn import (
 GET_OR_EMPTY = "get-or-empty"
 
 
+class _StaleIndex(RPCError):
+    """A `cas` or `delete-cas` named an index that the row does not have."""
+
+
 class Outcome(Record):
     """The rows or errors of a transaction. Only the responding server converts the rows to results."""
 
     rows: Sequence[TxnResult | DirEntry]
     errors: Sequence[TxnError]
+    has_ignored_error: bool = False
+    """Whether Consul ignores one of the errors: a node or check `cas` that failed for a reason other than its index."""
     commits_at_consul: bool = False
     """Whether Consul would ignore all of these errors and commit the other operations."""
 
     def results(self) -> Steps[list[TxnResult]]:
         """Convert the rows to results in slices, since one `get-tree` may return the whole table."""
-        return map_in_slices(self.rows, lambda row: TxnResult(kv=row) if isinstance(row, DirEntry) else row)
+        return in_slices(self.rows, _as_results)
+
+
+def _as_results(rows: Sequence[TxnResult | DirEntry]) -> list[TxnResult]:
+    return [TxnResult(kv=row) if isinstance(row, DirEntry) else row for row in rows]
 
 
 def run(txn: Txn, ops: Sequence[TxnOp]) -> Outcome:
     """Run all operations, and collect their rows or errors."""
     rows: list[TxnResult | DirEntry] = []
     errors: list[TxnError] = []
+    ignored_count = 0
     for position, op in enumerate(ops):
         try:
-            rows += _run_one(txn, op)
+            rows += _apply_kv_op(txn, op.kv) if op.kv is not None else _apply_other_op(txn, op)
         except RPCError as error:
             errors.append(TxnError(op_index=position, what=str(error)))
+            ignored_count += _is_ignored_by_consul(op, error)
     if not errors:
         return Outcome(rows, errors)
-    return Outcome((), errors, len(errors) < len(ops) and all(is_ignored_by_consul(ops, error) for error in errors))
+    commits_at_consul = ignored_count == len(errors) < len(ops)
+    return Outcome((), errors, has_ignored_error=ignored_count > 0, commits_at_consul=commits_at_consul)
 
 
-def is_ignored_by_consul(ops: Sequence[TxnOp], error: TxnError) -> bool:
-    """Return whether Consul ignores this error: a node or check `cas` that failed for a reason other than its index."""
-    part = ops[error.op_index].node or ops[error.op_index].check
-    return part is not None and part.verb == "cas" and not error.what.endswith("index is stale")
+def _is_ignored_by_consul(op: TxnOp, error: RPCError) -> bool:
+    part = op.node or op.check
+    return part is not None and part.verb == "cas" and not isinstance(error, _StaleIndex)
 
 
-def _run_one(txn: Txn, op: TxnOp) -> Sequence[TxnResult | DirEntry]:
-    if op.kv is not None:
-        return _apply_kv_op(txn, op.kv)
+def _apply_other_op(txn: Txn, op: TxnOp) -> list[TxnResult]:
     if op.node is not None:
         return [TxnResult(node=row) for row in _apply_node_op(txn, op.node)]
     if op.service is not None:
@@ -114,13 +124,13 @@ def _kv_delete_tree(txn: Txn, entry: DirEntry) -> None:
 
 def _kv_delete_cas(txn: Txn, entry: DirEntry) -> None:
     if not kv.compare_and_delete(txn, entry.key, entry.modify_index):
-        raise RPCError(f'failed to delete key "{_text(entry.key)}", index is stale')
+        raise _StaleIndex(f'failed to delete key "{_text(entry.key)}", index is stale')
 
 
 def _kv_cas(txn: Txn, entry: DirEntry) -> DirEntry:
     row = kv.compare_and_set(txn, entry)
     if row is None:
-        raise RPCError(f'failed to set key "{_text(entry.key)}", index is stale')
+        raise _StaleIndex(f'failed to set key "{_text(entry.key)}", index is stale')
     return row
 
 
@@ -210,13 +220,13 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
         return [node]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise RPCError(f'failed to set node "{name}", index is stale')
+            raise _StaleIndex(f'failed to set node "{name}", index is stale')
         registration.put_node(txn, op.node)
         node = registration.find_node(txn, op.node)
         return [node] if node else []
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise RPCError(f'failed to delete node "{name}", index is stale')
+            raise _StaleIndex(f'failed to delete node "{name}", index is stale')
         registration.delete_node(txn, name)
         return []
     raise RPCError(f'unknown Node verb "{op.verb}"')
@@ -233,12 +243,12 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
         return [TxnResult(service=existing.service)]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise RPCError(f"failed to set {description}, index is stale")
+            raise _StaleIndex(f"failed to set {description}, index is stale")
         registration.put_service(txn, op.node, op.service)
         return [TxnResult(service=txn.tables.services.rows[key].service)]
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise RPCError(f"failed to delete {description}, index is stale")
+            raise _StaleIndex(f"failed to delete {description}, index is stale")
         registration.deregister_service(txn, op.node, op.service.id)
         return []
     raise RPCError(f'unknown Service verb "{op.verb}"')
@@ -255,12 +265,12 @@ def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
         return [TxnResult(check=existing)]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise RPCError(f"failed to set {description}, index is stale")
+            raise _StaleIndex(f"failed to set {description}, index is stale")
         registration.put_check(txn, op.check)
         return [TxnResult(check=txn.tables.checks.rows[key])]
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise RPCError(f"failed to delete {description}, index is stale")
+            raise _StaleIndex(f"failed to delete {description}, index is stale")
         if not (op.check.node and op.check.check_id):
             mixed_servers.note_difference(txn, mixed_servers.AMBIGUOUS_CHECK_DELETION)
         registration.delete_check(txn, op.check.node, op.check.check_id)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
+from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.acl.access import TXN_READS, TXN_WRITES
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.interfaces.http.empty_fields import full_service_json
 from pyconsul_agent.interfaces.http.kv import validate_key
 from pyconsul_agent.interfaces.http.params import (
@@ -26,7 +27,7 @@ from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
 from pyconsul_agent.structs.requests import TxnReadRequest, TxnReadResponse, TxnRequest, TxnResponse
-from pyconsul_agent.structs.slices import map_in_slices
+from pyconsul_agent.structs.slices import in_slices
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnNodeOp, TxnOp, TxnResult, TxnServiceOp
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import decode, parse, type_mismatch_error
@@ -38,8 +39,6 @@ OPERATION_OVERHEAD_BYTES = 4096
 """The allowance for the JSON around a value: the operation's verb, key and session."""
 KV_CREATE_VERBS = frozenset({"set", "cas", "lock"})
 KV_WRITE_VERBS = frozenset({*KV_CREATE_VERBS, "unlock", "delete", "delete-cas", "delete-tree"})
-PRE_READ_ERRORS = ("Must provide key", "Permission denied")
-"""The errors detected before any state is read. For these, later versions omit the index and leader metadata."""
 BODY_LIMIT_SETTING = "txn_max_req_len"
 
 
@@ -89,7 +88,8 @@ class Transactions:
         ops, writes = self._parse_operations(request)
         datacenter = request_datacenter(request, self._defaults)
         if writes:
-            refuse_bad_expectations((op.check.check for op in ops if op.check), datacenter, self._defaults)
+            if checks := [op.check.check for op in ops if op.check]:
+                refuse_bad_expectations(checks, datacenter, self._defaults)
             rpc_request = TxnRequest(datacenter=datacenter, ops=ops, token=request_token(request, self._defaults))
             reply = await self._caller.call(TXN_APPLY, rpc_request)
             document = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
@@ -99,7 +99,7 @@ class Transactions:
         if (
             self._defaults.presented.rejected_txn_read_has_no_meta
             and read.errors
-            and read.errors[0].what.startswith(PRE_READ_ERRORS)
+            and find_code(read.errors[0].what, ErrorCode.TXN_REFUSED_BEFORE_READ)
         ):
             read = replace(read, index=0, known_leader=False)
         document = Ordered(
@@ -122,8 +122,18 @@ class Transactions:
 
     async def _results(self, reply: TxnResponse | TxnReadResponse) -> list[TxnResult] | None:
         """Return each result under the name of its kind, or None if the transaction failed."""
-        render_result = partial(_result_json, self._defaults.presented.empty_peer_fields)
-        return None if reply.errors else await run_paced(map_in_slices(reply.results or (), render_result))
+        return None if reply.errors else await run_paced(in_slices(reply.results or (), self._for_display))
+
+    def _for_display(self, results: Sequence[TxnResult]) -> list[TxnResult]:
+        displayed = []
+        for result in results:
+            if result.kv is not None and result.kv.value == b"":
+                result = TxnResult(kv=replace(result.kv, value=None))
+            elif result.service is not None and self._defaults.presented.empty_peer_fields:
+                service_json: Any = full_service_json(result.service)  # already rendered JSON replaces the struct
+                result = replace(result, service=service_json)
+            displayed.append(result)
+        return displayed
 
     def _respond(self, request: Request, payload: Ordered, headers: dict[str, str]) -> Response:
         status = 409 if payload["Errors"] else 200
@@ -169,9 +179,10 @@ def _decode_op_bodies(value: Any, max_operations: int) -> list[OpBody]:
 
 def _convert_kv_op(body: KVBody) -> TxnKVOp:
     """Convert a KV operation. Raises HTTPError for a number that a Consul server could not read from the log."""
-    for name, number in (("Flags", body.flags), ("Index", body.index)):
-        if number < 0:
-            raise HTTPError(400, f"Failed to parse body: {name} cannot be negative: {number}")
+    if body.flags < 0:
+        raise HTTPError(400, f"Failed to parse body: Flags cannot be negative: {body.flags}")
+    if body.index < 0:
+        raise HTTPError(400, f"Failed to parse body: Index cannot be negative: {body.index}")
     entry = DirEntry(key=body.key, value=body.value, flags=body.flags, session=body.session, modify_index=body.index)
     return TxnKVOp(verb=body.verb, dir_ent=entry)
 
@@ -185,13 +196,3 @@ def _convert_op(body: OpBody, datacenter: str) -> TxnOp:
         service = replace(body.service.service, weights=body.service.service.weights or Weights())
         return TxnOp(service=replace(body.service, service=service))
     return TxnOp(check=body.check)
-
-
-def _result_json(empty_peer_fields: bool, result: TxnResult) -> TxnResult:
-    """Return a result ready for display."""
-    if result.kv is not None and result.kv.value == b"":
-        return TxnResult(kv=replace(result.kv, value=None))
-    if not empty_peer_fields or result.service is None:
-        return result
-    service_json: Any = full_service_json(result.service)  # already rendered JSON replaces the struct
-    return replace(result, service=service_json)

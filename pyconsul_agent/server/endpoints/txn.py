@@ -44,7 +44,7 @@ ReplyT = TypeVar("ReplyT", TxnResponse, TxnReadResponse)
 class _ValidatedOps(Record):
     """The validated operations with their positions in the request, and the errors of those that were rejected."""
 
-    ops: Sequence[TxnOp]
+    ops: list[TxnOp]
     positions: Sequence[int]
     errors: tuple[TxnError, ...]
 
@@ -110,7 +110,8 @@ class Txn(RPCService):
             return TxnResponse(results=None, errors=errors)
         body = replace(request, ops=tuple(batch.ops))
         # Catalog rows have fields that change in encoding, such as floats, so every server must decode those.
-        request_cache = self._proposed_requests if all(op == TxnOp(kv=op.kv) for op in batch.ops) else None
+        key_ops = [TxnOp(kv=op.kv) for op in batch.ops]
+        request_cache = self._proposed_requests if batch.ops == key_ops else None
         result = await propose(
             self._proposer, CommandType.TXN, body, prefix="raft apply failed: ", proposed_requests=request_cache
         )
@@ -133,8 +134,7 @@ class Txn(RPCService):
                 has_cas_op |= any(part is not None and part.verb == "cas" for part in (op.node, op.check))
             elif op.kv.verb == "lock" and (not self._ready() or held_by_another(self._store, op.kv.dir_ent)):
                 return True
-        errors = self._dry_run(validated_ops).errors if has_cas_op else ()
-        return any(transactions.is_ignored_by_consul(validated_ops.ops, error) for error in errors)
+        return has_cas_op and self._dry_run(validated_ops).has_ignored_error
 
     async def _run_read_only(self, request: TxnRequest, caller: ResolvedToken) -> TxnResponse:
         """Run a read-only transaction on the current state.
@@ -182,7 +182,8 @@ class Txn(RPCService):
                     txn_authorizer.authorize(op)
                     if txn_authorizer.is_hidden(op):
                         continue
-                self._check_lock_delay(op)
+                if op.kv is not None and op.kv.verb == "lock":
+                    self._check_lock_delay(op.kv.dir_ent.key)
             except RPCError as error:
                 denial = explain_denial(error, caller) if self._version_gate.presented.names_permissions else error
                 errors.append(TxnError(op_index=position, what=truncate_message(str(denial))))
@@ -191,12 +192,10 @@ class Txn(RPCService):
                 positions.append(position)
         return _ValidatedOps(valid_ops, positions, tuple(errors))
 
-    def _check_lock_delay(self, op: TxnOp) -> None:
-        if op.kv is None or op.kv.verb != "lock":
-            return
-        if self._store.lock_delays.remaining_s(op.kv.dir_ent.key, self._now()) > 0:
-            key = op.kv.dir_ent.key.decode("utf-8", "surrogateescape")
-            raise RPCError(f'failed to lock key "{key}" due to lock delay')
+    def _check_lock_delay(self, key: bytes) -> None:
+        if self._store.lock_delays.remaining_s(key, self._now()) > 0:
+            name = key.decode("utf-8", "surrogateescape")
+            raise RPCError(f'failed to lock key "{name}" due to lock delay')
 
     def _validate_op(self, op: TxnOp, read: bool) -> TxnOp:
         """Validate the operation, and return it normalized for the log. Raises RPCError."""
