@@ -131,7 +131,8 @@ class LocalState:
 
     def checks_of(self, service_id: str) -> list[HealthCheck]:
         """Return the checks of a service that are not marked for removal."""
-        return [check for check in self.live_checks().values() if check.service_id == service_id]
+        entries = self.checks.values()
+        return [entry.check for entry in entries if entry.check.service_id == service_id and not entry.deleted]
 
     def watch(self, notify: Callable[[str], None]) -> None:
         """Call `notify(service_id)` whenever a service or one of its checks changes ("" for node checks)."""

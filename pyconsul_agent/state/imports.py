@@ -31,7 +31,8 @@ def checks_of(request: RegisterRequest) -> tuple[HealthCheck, ...]:
 
 def referenced_peers(request: RegisterRequest) -> set[str]:
     """Return the peers that any part of a registration refers to. The result is empty for a local registration."""
-    names = {request.peer_name, *(check.peer_name for check in checks_of(request))}
+    names = {check.peer_name for check in checks_of(request)}
+    names.add(request.peer_name)
     if request.service is not None:
         names.add(request.service.peer_name)
     return names - {""}

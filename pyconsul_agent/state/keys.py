@@ -44,12 +44,12 @@ def row_id(text: str) -> bytes:
 
 def service_key(node: str, service_id: str) -> bytes:
     """Return a key in the services table."""
-    return join(fold(node), fold(service_id))
+    return fold(f"{node}\0{service_id}")
 
 
 def check_key(node: str, check_id: str) -> bytes:
     """Return a key in the checks table."""
-    return join(fold(node), fold(check_id))
+    return fold(f"{node}\0{check_id}")
 
 
 def node_prefix(node: str) -> bytes:

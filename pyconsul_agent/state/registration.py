@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, node_index, virtual_ip
@@ -30,13 +32,9 @@ CRITICAL = "critical"
 
 def register(txn: Txn, request: RegisterRequest) -> None:
     """Apply a registration. Raises RPCError; the caller then aborts the transaction."""
-    node = node_from_request(request)
-    existing = txn.tables.nodes.get(fold(node.node))
-    if existing is None or (not request.skip_node_update and not equal_ignoring_indexes(existing, node)):
-        try:
-            put_node(txn, node)
-        except RPCError as error:
-            raise RPCError(f"failed inserting node: {error}") from error
+    existing = txn.tables.nodes.get(fold(request.node))
+    if existing is None or not request.skip_node_update:
+        _register_node(txn, node_from_request(request), existing)
     if request.service is not None and not _is_registered(txn, request.node, request.service):
         try:
             put_service(txn, request.node, request.service)
@@ -49,6 +47,15 @@ def register(txn: Txn, request: RegisterRequest) -> None:
 def node_from_request(request: RegisterRequest) -> Node:
     """Return the node that a registration describes."""
     return convert_struct(request, Node, meta=request.node_meta)
+
+
+def _register_node(txn: Txn, node: Node, existing: Node | None) -> None:
+    if existing is not None and equal_ignoring_indexes(existing, node):
+        return
+    try:
+        put_node(txn, node)
+    except RPCError as error:
+        raise RPCError(f"failed inserting node: {error}") from error
 
 
 def _put_matching_check(txn: Txn, node: str, check: HealthCheck) -> None:
@@ -176,10 +183,10 @@ def _consul_ignores_change(old: NodeService, new: NodeService) -> bool:
 
 def same_check(check: HealthCheck, other: HealthCheck) -> bool:
     """Return whether two checks are equal in all fields that callers can see."""
-    return all(getattr(check, name) == getattr(other, name) for name in _CHECK_FIELDS)
+    return _visible_check_fields(check) == _visible_check_fields(other)
 
 
-_CHECK_FIELDS = (
+_visible_check_fields = attrgetter(
     "node",
     "check_id",
     "name",

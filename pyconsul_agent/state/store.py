@@ -239,8 +239,9 @@ class Txn:
     def raise_index(self, *names: str) -> None:
         """Raise entries of the index table to this transaction's index, unless they are already higher."""
         for name in names:
-            if self.tables.index.rows.get(exact_key(name), 0) < self.index:
-                self.set_index(name)
+            key = exact_key(name)
+            if self.tables.index.rows.get(key, 0) < self.index:
+                self.put(self.tables.index, key, self.index)
 
     def delete_index(self, name: str) -> None:
         """Remove an entry of the index table."""
@@ -289,11 +290,11 @@ class Txn:
         """Mark the old and new secondary index keys of the changed rows as touched."""
         for table, key, old_row in self._undo_log:
             for index in WATCHED_INDEXES.get(table.name, ()):
-                for row in (old_row, table.get(key)):
+                index_name = f"{table.name}.{index}"
+                for row in (old_row, table.rows.get(key)):
                     if row is not None:
-                        self._touched_keys.update(
-                            (f"{table.name}.{index}", index_key) for index_key in table.keys_of(index, row)
-                        )
+                        for index_key in table.keys_of(index, row):
+                            self._touched_keys.add((index_name, index_key))
 
     def abort(self) -> None:
         """Roll back and close the transaction without waking any watcher."""

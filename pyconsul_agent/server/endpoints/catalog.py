@@ -80,7 +80,7 @@ def validate_service(service: NodeService, *, newer_wording: bool = False) -> No
     if service.id and not service.service:
         suffix = "(Service.Service) when service ID is provided" if newer_wording else "with ID"
         raise RPCError(f"Must provide service name {suffix}")
-    if _is_any_address(service.address):
+    if service.address and _is_any_address(service.address):
         raise RPCError("Invalid service address")
     return service if service.id else replace(service, id=service.service)
 
