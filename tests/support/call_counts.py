@@ -76,6 +76,8 @@ class Workload:
         self._tokens = [await site.api.token(RULES + rule("key", f"team{team}", "read")) for team in range(TOKENS)]
         for service, instance in itertools.product(range(SERVICES), range(INSTANCES)):
             await site.register(instance, name=f"s{service}")
+        reporter = {"Node": "reporter", "Address": "10.9.0.1", "Service": {"Service": "reported"}}
+        await site.api.ok("PUT /v1/catalog/register", reporter)
         self._statuses = itertools.cycle(("critical", "passing"))
         addresses = [USER_ADDRESS, *(node.ip for node in site.site.cluster.nodes.values())]
         for source, target in itertools.permutations(addresses, 2):
@@ -123,11 +125,17 @@ class Workload:
             {"KV": {"Verb": "set", "Key": f"app/t/{key:03}", "Value": "eHh4", "Flags": number}},
             {"KV": {"Verb": "get", "Key": "app/k/1"}},
         ]
+        status = ("critical", "passing")[number // CONNECTIONS % 2]
+        check = {"CheckID": f"c{service}", "ServiceID": "reported", "Status": status, "Output": f"run {number}"}
+        check_update = {"Node": "reporter", "SkipNodeUpdate": True, "Check": check}
+        registration = {"Name": "api", "ID": f"api{service}", "Port": 80, "Meta": {"build": str(number)}}
         line, body = {
             "put": (f"PUT /v1/kv/app/w/{key}", str(number)),
             "lock": (f"PUT /v1/kv/app/l/{key}?acquire={self._session}", str(number)),
             "check-and-set": (f"PUT /v1/kv/app/c/{number}?cas=0", str(number)),
             "transaction": ("PUT /v1/txn", json.dumps(operations)),
+            "check update": ("PUT /v1/catalog/register", json.dumps(check_update)),
+            "registration": ("PUT /v1/agent/service/register", json.dumps(registration)),
             "renewal": (f"PUT /v1/session/renew/{self._session}", ""),
             "key": (f"GET /v1/kv/app/k/{key}", None),
             "consistent key": (f"GET /v1/kv/app/k/{key}?consistent", None),

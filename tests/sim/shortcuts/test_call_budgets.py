@@ -14,7 +14,7 @@ BUDGETS = {
     "put": 246,
     "lock": 370,
     "check-and-set": 340,
-    "transaction": 645,
+    "transaction": 625,
     "renewal": 121,
     "key": 108,
     "consistent key": 151,
@@ -26,6 +26,8 @@ BUDGETS = {
     "cached health": 26,
     "dns": 200,
     "uncached dns": 305,
+    "check update": 770,
+    "registration": 1010,
 }
 SLACK_MAX = 1.2
 """A budget that is this much above the count would let a regression through, and must be lowered."""
