@@ -61,6 +61,7 @@ class ErrorCode(enum.StrEnum):
     TOO_MANY_CONNECTIONS = enum.auto()
     STALE_INDEX = enum.auto()
     TXN_KEY_MISSING = enum.auto()
+    TXN_REFUSED_BEFORE_READ = enum.auto()
     UNKNOWN_ACCESS_LEVEL = enum.auto()
     UNKNOWN_ENTRY_KIND = enum.auto()
     UNKNOWN_INTENTION = enum.auto()
@@ -143,6 +144,7 @@ _PATTERN_SOURCES = {
     ErrorCode.TOO_MANY_CONNECTIONS: "concurrent connections",
     ErrorCode.STALE_INDEX: r"index is stale\Z",
     ErrorCode.TXN_KEY_MISSING: r"doesn't exist\Z",
+    ErrorCode.TXN_REFUSED_BEFORE_READ: r"\A(Must provide key|Permission denied)",
     ErrorCode.UNKNOWN_ACCESS_LEVEL: "Invalid access level",
     ErrorCode.UNKNOWN_ENTRY_KIND: "invalid config entry kind",
     ErrorCode.UNKNOWN_INTENTION: "Intention not found",
