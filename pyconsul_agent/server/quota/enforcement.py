@@ -28,12 +28,13 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.gauges import Gauge
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
-from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, election_keys
+from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, SessionReserve, election_keys
 from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, Measurement, headroom_of
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom
+from pyconsul_agent.structs.requests import SessionRequest
 
 DISK_POLL_TICKS = 2
 """How often the disk is measured. Other programs can fill it at any time."""
@@ -100,6 +101,7 @@ class Quota:
         self._pending_bytes = 0
         self._refused_at = -REFUSAL_RETENTION_S
         self._lock_reserve = LockReserve()
+        self._session_reserve = SessionReserve()
         self._usage = Usage()
         self._usage_description = ""
 
@@ -131,7 +133,9 @@ class Quota:
             raise Retryable("the leader has just started, and does not know the size of its state yet")
         if not self._was_state_loaded(self._measurement.index):
             self._note_data(self._measurement.disk)
-        if not self._fits(size) and not self._reserve_election_keys(request):
+        if self._fits(size):
+            self._session_reserve.reset()
+        elif not self._reserve_for_election(request):
             if not self._is_refusing():
                 self._log.warn("refusing writes that add data", reason=self._cause())
             self._refused_at = self._now()
@@ -160,8 +164,10 @@ class Quota:
             return True
         return self._store.tables.size_bytes + self._pending_bytes + size <= self._limiting_server.headroom.limit_bytes
 
-    def _reserve_election_keys(self, request: object) -> bool:
+    def _reserve_for_election(self, request: object) -> bool:
         tables = self._store.tables
+        if isinstance(request, SessionRequest):
+            return self._session_reserve.try_reserve(tables, request.session, self._raft.last_index)
         keys = election_keys(tables, request)
         return bool(keys) and all(self._lock_reserve.try_reserve(tables, key, self._now()) for key in keys)
 

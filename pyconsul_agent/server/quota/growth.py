@@ -1,16 +1,17 @@
 """Estimates how many bytes a write would add to the state.
 
 Three rules keep running programs alive at the quota: a small value may vary, a small table takes small rows, and the
-small keys of elections have a reserve. Other changes of existing rows, and methods that are not listed in
+small keys and sessions of elections have a reserve. Other changes of existing rows, and methods that are not listed in
 `GROWTH_ESTIMATORS`, are never refused.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
+from pyconsul_agent.server.leader.session_ttl import TTL_FACTOR, lifetime_s
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.row_sizes import key_size, row_size
@@ -21,6 +22,7 @@ from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.requests import KVSRequest, RegisterRequest, TxnRequest
+from pyconsul_agent.structs.session import Session
 
 SMALL_ROW_BYTES = 8192
 SMALL_TABLE_ROWS = 1000
@@ -33,6 +35,8 @@ RESERVED_LOCKS_PER_DIRECTORY = 250
 """How many keys of elections may be created beyond the quota: in total, and under one top-level directory."""
 LOCK_RESERVATION_S = 10.0
 """How long an admitted lock key keeps its place in the reserve without being in the state."""
+ELECTION_TTL_S_MAX = 60.0
+"""The longest TTL of a session that counts as part of an election. Vault and `consul lock` use 15 seconds."""
 WRITING_VERBS = ("set", "cas", "lock", "unlock")
 
 Growth = Iterator[tuple[bytes | str, int]]
@@ -115,6 +119,34 @@ class LockReserve:
             return False
         self._admitted_at = other_locks | {key: now}
         return True
+
+
+class SessionReserve:
+    """Admits small sessions with a short TTL beyond the quota, within the limits of `LockReserve`.
+
+    A program needs a new session after each restart. Sessions are grouped by name, so a leak uses up only the places of
+    its own name. Leaked sessions that nobody renews soon free their places.
+    """
+
+    def __init__(self) -> None:
+        self._opened_at_index: int | None = None
+        """The sessions that were created after this index take up the places."""
+
+    def reset(self) -> None:
+        """Free all places, because the quota has room for the existing sessions."""
+        self._opened_at_index = None
+
+    def try_reserve(self, tables: Tables, session: Session, last_index: int) -> bool:
+        """Return whether there is a place for the session. `last_index` is the end of the Raft log."""
+        if row_size(session) > SMALL_ROW_BYTES or not 0 < lifetime_s(session) <= TTL_FACTOR * ELECTION_TTL_S_MAX:
+            return False
+        if self._opened_at_index is None:
+            self._opened_at_index = last_index
+        opened_at_index = self._opened_at_index
+        newest_first = reversed(tables.sessions.rows.values())
+        admitted = takewhile(lambda row: row.create_index > opened_at_index, newest_first)
+        names = [row.name for row in islice(admitted, RESERVED_LOCKS)]
+        return len(names) < RESERVED_LOCKS and names.count(session.name) < RESERVED_LOCKS_PER_DIRECTORY
 
 
 def _top_directory(key: bytes) -> bytes:

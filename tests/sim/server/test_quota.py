@@ -135,6 +135,56 @@ def test_leaked_lock_keys_do_not_block_failover_of_deleted_lock(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.parametrize(
+    ("leaked_session", "admitted_count"),
+    [
+        ({"Name": "job-{}"}, 0),
+        ({"Name": "job-{}", "TTL": "1h"}, 0),
+        ({"Name": "job", "TTL": "15s"}, 2),
+        ({"Name": LARGE, "TTL": "15s"}, 0),
+    ],
+    ids=["no TTL", "long TTL", "one name", "large"],
+)
+def test_leaked_sessions_do_not_block_a_restarted_lock_holder(monkeypatch, leaked_session, admitted_count):
+    monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 0)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS", 3)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS_PER_DIRECTORY", 2)
+
+    async def scenario(site):
+        api = await site.server()
+        await set_free_space(api, 20 * MIB)
+        for number in range(5):
+            body = leaked_session | {"Name": leaked_session["Name"].format(number)}
+            assert await request_status(api, "PUT /v1/session/create", body) == (
+                200 if number < admitted_count else 507
+            )
+        for _ in range(5):
+            session = (await api.ok("PUT /v1/session/create", {"Name": "Vault Lock", "TTL": "15s"}))["ID"]
+            assert await api.ok(f"PUT /v1/kv/vault/core/lock?acquire={session}") is True
+            await api.ok(f"PUT /v1/kv/vault/core/lock?release={session}")
+            await api.ok(f"PUT /v1/session/destroy/{session}")
+
+    simulate(scenario)
+
+
+def test_sessions_with_many_names_are_bounded_and_free_their_places_when_they_expire(monkeypatch):
+    monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 0)
+    monkeypatch.setattr(growth, "RESERVED_LOCKS", 3)
+
+    async def scenario(site):
+        api = await site.server()
+        await set_free_space(api, 20 * MIB)
+
+        async def create(name):
+            return await request_status(api, "PUT /v1/session/create", {"Name": name, "TTL": "15s"})
+
+        assert [await create(name) for name in "abcd"] == [200, 200, 200, 507]
+        await asyncio.sleep(35)
+        assert await create("d") == 200
+
+    simulate(scenario)
+
+
 def test_configured_limit_is_reported_and_a_deletion_ends_the_refusal_at_once():
     async def scenario(site):
         api = await site.server(limits={"state_max_bytes": MIB})
