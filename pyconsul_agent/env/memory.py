@@ -16,6 +16,15 @@ PROCESS_BYTES = 112 * MIB
 STEP_BYTES = 24 * MIB
 """The memory for the one step of a read that is running. It is allocated before its size is known."""
 
+RESTING_PROCESS_BYTES = 104 * MIB
+"""The memory of a server without data, when it serves no large reads."""
+STATE_PERCENT = 45
+"""The state's share of the remaining memory. The state must fit twice, with a tenth left for the caches.
+
+A server has two states while it restores a snapshot, or while deleted rows are still being written to a snapshot or to
+the history.
+"""
+
 ReadFile = Callable[[str], bytes]
 
 
@@ -38,10 +47,11 @@ class AgentMemory:
 
     @property
     def state_bytes_max(self) -> int | None:
-        """The default limit of the storage quota. Its share of the memory grows from an eighth to three fifths."""
+        """The default limit of the storage quota. Its share of the memory grows from an eighth to almost half."""
         if self.limit_bytes is None:
             return None
-        return max((self.limit_bytes - PROCESS_BYTES - BUDGET_BYTES_MIN) * 3 // 5, self.limit_bytes // 8)
+        remaining_bytes = self.limit_bytes - RESTING_PROCESS_BYTES
+        return max(remaining_bytes * STATE_PERCENT // 100, self.limit_bytes // 8)
 
 
 def read_memory_limit(read: ReadFile) -> int | None:

@@ -75,7 +75,13 @@ def test_configured_limit_replaces_the_default_and_off_ignores_the_disk():
 
 def test_default_share_grows_with_the_memory():
     limits = [AgentMemory(size * MIB).state_bytes_max // MIB for size in (128, 220, 256, 512, 1024, 4096)]
-    assert limits == [16, 55, 76, 230, 537, 2380]
+    assert limits == [16, 52, 68, 183, 414, 1796]
+
+
+@pytest.mark.parametrize("limit_mib", [220, 256, 512, 4096, 65536])
+def test_full_state_fits_twice_as_during_a_restore(limit_mib):
+    memory = AgentMemory(limit_mib * MIB)
+    assert 2 * memory.state_bytes_max + memory.caches.bytes_max + 96 * MIB <= memory.limit_bytes
 
 
 def report_disk(monkeypatch, **counts):
