@@ -3,6 +3,7 @@
 import _signal  # type: ignore[import-not-found]
 import atexit
 import gc
+import sys
 
 # While modules are being imported, let Ctrl-C kill the process without a traceback.
 if _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler:
@@ -10,6 +11,11 @@ if _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler:
 
 gc.set_threshold(100_000)  # short commands exit before the first collection; agents set their own threshold
 atexit.register(gc.freeze)  # skip the final collection, which takes a tenth of a short command's time
+
+if sys.argv[1:2] == ["agent"]:
+    from pyconsul_agent.env.allocator import choose_allocator
+
+    choose_allocator()
 
 from pyconsul_agent.cli.main import main  # noqa: E402
 
