@@ -13,6 +13,7 @@ import msgpack
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.structs.requests import IndexedDirEntries
 from pyconsul_agent.structs.slices import (
     LARGE_ROW_COUNT,
     ROW_BYTES,
@@ -23,6 +24,7 @@ from pyconsul_agent.structs.slices import (
     count_rows,
     weight_of,
 )
+from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, to_plain_shallow
 
 T = TypeVar("T")
@@ -32,6 +34,8 @@ _DecodedRun = tuple[bytes, tuple[Any, ...]]
 LARGE_BYTES = 256 * 1024
 SLICE_BYTES = 64 * 1024
 RUN_BYTES = 16 * 1024
+DECODED_KEY_BYTES = 192
+"""How much more memory a decoded KV entry takes than its encoding."""
 _MAP_MARKERS = frozenset({*range(0x80, 0x90), 0xDE, 0xDF})
 _ARRAY_MARKERS = frozenset({*range(0x90, 0xA0), 0xDC, 0xDD})
 _ARRAY_32 = b"\xdd"
@@ -94,6 +98,29 @@ class DecodedRuns:
         self.bytes_max = bytes_max
         self.runs: dict[Any, dict[bytes, _DecodedRun]] = {}
         """The runs by the type of their list."""
+
+
+def decoded_bytes(target_type: type, data: bytes) -> int:
+    """Estimate the memory of a decoded reply. Raises DecodeError.
+
+    The values of keys take no more memory than their encoding, so a list of keys is estimated from its length.
+    """
+    row_bytes = ROW_MEMORY_FACTOR * len(data)
+    if target_type is not IndexedDirEntries:
+        return row_bytes
+    return min(row_bytes, len(data) + DECODED_KEY_BYTES * _count_entries(data))
+
+
+def _count_entries(data: bytes) -> int:
+    unpacker = msgpack.Unpacker(BytesIO(data), raw=True, max_buffer_size=len(data), read_size=min(RUN_BYTES, len(data)))
+    try:
+        for _ in range(unpacker.read_map_header()):
+            if unpacker.unpack() == b"Entries":
+                return int(unpacker.read_array_header())
+            unpacker.skip()
+    except (ValueError, msgpack.UnpackException, RecursionError, TypeError) as error:
+        raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
+    return 0
 
 
 def decode_in_steps(target_type: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:

@@ -18,7 +18,7 @@ from pyconsul_agent.structs.methods import Method, is_bulk_read
 from pyconsul_agent.structs.query_key import LIST_METHODS, query_key
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR
-from pyconsul_agent.wire.sliced import LARGE_BYTES, DecodedRuns, decode_in_steps
+from pyconsul_agent.wire.sliced import LARGE_BYTES, DecodedRuns, decode_in_steps, decoded_bytes
 
 ReplyT = TypeVar("ReplyT")
 
@@ -66,7 +66,7 @@ class ReplyDecoder:
             # A background refresh has no reader, but clients can start any number of them.
             reader = current_reader() or stack.enter_context(Reader(self._large_reads))
             async with reader.turn():
-                row_bytes = ROW_MEMORY_FACTOR * len(data)
+                row_bytes = decoded_bytes(method.reply, data)
                 self._large_reads.require(row_bytes, row_bytes + len(data))
                 reader.resize(max(reader.size, row_bytes))  # a request that reads in a loop drops its earlier rows
                 return await self._decode_in_slices(method, request, data)

@@ -9,9 +9,11 @@ from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.server.encoded_replies import EncodedReplies
+from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import HEALTH_CHECKS_IN_STATE, HEALTH_SERVICE_NODES, KVS_LIST
 from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.sliced import decoded_bytes
 from tests.support.allocations import allocations, check, instance, key
 
 
@@ -65,3 +67,18 @@ async def test_cached_size_covers_real_allocations(kind, method, field, make_row
         ratio = (memory.caches.bytes_max - memory.caches.free_bytes) / allocated_bytes()
     cache.clear()
     assert ratio >= 1
+
+
+@pytest.mark.parametrize(("count", "value_bytes"), [(5000, 2), (5000, 100), (1000, 1000), (4, 400_000)])
+def test_estimate_of_decoded_keys_is_close_to_their_allocations(count, value_bytes):
+    entries = tuple(
+        DirEntry(key=b"app/%d" % index, value=b"x" * value_bytes, create_index=index, modify_index=index)
+        for index in range(1000, 1000 + count)
+    )
+    data = msgpack.encode(KVS_LIST.reply(entries=entries))
+    msgpack.decode(KVS_LIST.reply, data)
+    with allocations() as allocated_bytes:
+        reply = msgpack.decode(KVS_LIST.reply, data)
+        ratio = decoded_bytes(KVS_LIST.reply, data) / allocated_bytes()
+    assert reply.entries == entries
+    assert 0.99 < ratio < 1.3
