@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Self, TypeVar
 
+from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.cache_budget import MIB
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ReadsOverloaded, RPCError
 
 T = TypeVar("T")
@@ -26,7 +27,10 @@ COMPUTING_MAX = 2
 SENDING_MAX = 8
 """How many large HTTP responses are rendered at a time."""
 ADMISSION_WAIT_S = 10.0
-"""How long a read waits for others to release memory. It then starts anyway, and is refused if it does not fit."""
+"""How long a read waits for others to release memory. It then starts anyway, and is repeated if it does not fit."""
+REPEAT_WAIT_S = 120.0
+"""How long a read that did not fit beside others is repeated, before it is refused."""
+REPEAT_PAUSE_S_MIN, REPEAT_PAUSE_S_MAX = 0.05, 1.0
 STALL_S = 3.0
 """A client that has read nothing for this long is disconnected if another read needs its memory."""
 
@@ -42,6 +46,8 @@ class LargeReads:
         self.sending = asyncio.Semaphore(SENDING_MAX)
         self.admission = asyncio.Lock()
         """The queue of the reads that have not started. Those that have started pass it, and so finish first."""
+        self.repeating = asyncio.Lock()
+        """The queue of the reads that did not fit, and have given their memory back."""
         self.reserved_bytes = 0
         """The memory of all readers."""
         self.received_bytes = 0
@@ -80,7 +86,7 @@ class LargeReads:
         if added_bytes > self.free_bytes:
             self._disconnect_stalled()
         if added_bytes > self.free_bytes:
-            raise self._overload_error()
+            raise self.overload_error()
 
     def receive(self, added_bytes: int, reply_bytes: int) -> None:
         """Count a part of another agent's reply in `received_bytes`. Raises RPCError.
@@ -89,10 +95,11 @@ class LargeReads:
         """
         self.require(added_bytes, 2 * reply_bytes)
         if 2 * (self.received_bytes + added_bytes) > self.bytes_max:
-            raise self._overload_error()
+            raise self.overload_error()
         self.received_bytes += added_bytes
 
-    def _overload_error(self) -> ReadsOverloaded:
+    def overload_error(self) -> ReadsOverloaded:
+        """Return the error for a read that does not fit beside the others."""
         return ReadsOverloaded(
             f"too many large reads at once: an agent's memory limit leaves {self.bytes_max // MIB} MiB for them. "
             "Try again later"
@@ -167,6 +174,26 @@ class Reader:
             yield
         finally:
             self._reads.computing.release()
+
+    async def repeat(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a read that did not fit beside others, here or on a server. Raises RPCError.
+
+        The size of a reply is known only once it is there, and reads that waited with a part of their memory could
+        block each other forever. So they give all of it back, and start again one at a time. `read` must not block.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + REPEAT_WAIT_S
+        self.resize(0)
+        async with self._reads.repeating:
+            failure_count = 0
+            while loop.time() < deadline:
+                await self._reads.wait_for_room(min(deadline, loop.time() + ADMISSION_WAIT_S))
+                with suppress(ReadsOverloaded):
+                    return await read()
+                self.resize(0)
+                await sleep(backoff_s(failure_count, REPEAT_PAUSE_S_MIN, REPEAT_PAUSE_S_MAX))
+                failure_count += 1
+        raise self._reads.overload_error()
 
     @contextmanager
     def waiting_for_client(self, disconnect: Callable[[], object]) -> Iterator[None]:

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.large_reads import SENDING_MAX
+from pyconsul_agent.env.large_reads import REPEAT_WAIT_S, SENDING_MAX, Reader
+from pyconsul_agent.env.memory import AgentMemory
 from tests.support.acl_cluster import HTTP_PORT, ROOT, simulate
 
 MIB = 2**20
@@ -41,13 +42,45 @@ def test_reply_that_cannot_fit_is_refused_over_rpc_and_streamed_by_a_server(smal
     simulate(scenario)
 
 
-def test_some_reads_finish_at_an_overloaded_client_and_the_others_may_retry():
+@pytest.mark.parametrize("small_agent", ["server", "client"])
+@pytest.mark.parametrize("form", ["{tree}&wait={number}s", "{tree}&index=1&wait={number}m", "{short_prefix}?recurse"])
+def test_reads_that_fit_only_one_at_a_time_all_succeed(small_agent, form):
     async def scenario(site):
-        client = await site.client(await server_with_tree(site))
-        reads = limit_reads(client, 12 * MIB)
-        replies = await asyncio.gather(*(client.ask(f"{TREE}&wait={number}s") for number in range(1, 9)))
-        assert {reply.status for reply in replies} == {200, 429}
-        assert reads.free_bytes == 12 * MIB
+        server = await server_with_tree(site)
+        client = await site.client(server)
+        await client.ok("GET /v1/kv/tree/0")
+        bytes_max = 4 * MIB if small_agent == "server" else 6 * MIB
+        reads = limit_reads(server if small_agent == "server" else client, bytes_max)
+        lines = [
+            form.format(tree=TREE, number=number, short_prefix="GET /v1/kv/tree"[:-number]) for number in (1, 2, 3, 4)
+        ]
+        trees = await asyncio.gather(*map(client.ok, lines * 2))
+        assert [len(tree) for tree in trees] == [12] * 8
+        assert reads.free_bytes == bytes_max
+
+    simulate(scenario)
+
+
+def test_read_is_refused_if_the_memory_stays_in_use():
+    async def scenario(site):
+        server = await server_with_tree(site)
+        reads = limit_reads(server, 8 * MIB)
+        with Reader(reads) as other_reader:
+            other_reader.resize(8 * MIB)
+            assert (await server.ask(TREE, timeout_s=2 * REPEAT_WAIT_S)).status == 429
+        assert reads.free_bytes == 8 * MIB
+
+    simulate(scenario)
+
+
+def test_client_with_96_mib_reads_8_mb_of_keys():
+    async def scenario(site):
+        server = await site.server()
+        for number in range(20):
+            await server.ok(f"PUT /v1/kv/tree/{number}", "x" * 400_000)
+        client = await site.client(server)
+        limit_reads(client, AgentMemory(96 * MIB).large_reads.bytes_max)
+        assert len(await client.ok(TREE)) == 20
 
     simulate(scenario)
 

@@ -23,7 +23,7 @@ from pyconsul_agent.agent.read_shortcuts import (
 )
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.read_cache import ReadCache
-from pyconsul_agent.errors import ConsulError, RPCError
+from pyconsul_agent.errors import ConsulError, ReadsOverloaded, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.large_responses import LARGE_BODY_BYTES
 from pyconsul_agent.interfaces.http.server.message import TOKEN_HEADERS, HTTPError, Query, Response, request_secret
@@ -236,6 +236,8 @@ class ForwardedReads:
         outcome: bytes | RPCError | None,
     ) -> None:
         cached_response, last_contact = query.answer, None
+        if isinstance(outcome, ReadsOverloaded):
+            outcome = None  # the general path waits for a turn
         if isinstance(outcome, bytes) and query.reply is not None:
             last_contact = query.reply.last_contact_of(outcome)
         if cached_response is None or last_contact is None or 0 < query.read.request.max_stale_duration < last_contact:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 
 from pyconsul_agent.env.large_reads import current_reader, reserve
-from pyconsul_agent.interfaces.http.server.message import Response
+from pyconsul_agent.errors import ReadsOverloaded
+from pyconsul_agent.interfaces.http.server.message import Request, Response
+from pyconsul_agent.interfaces.http.server.routes import Handler
+from pyconsul_agent.record import replace
 
 LARGE_BODY_BYTES = 768 * 1024
 """A shorter body needs no reservation. The JSON of one key is shorter, with the default limit on values."""
@@ -15,7 +19,26 @@ SLICE_COPIES = 6
 SLICE_BYTES_MIN = 192 * 1024
 
 
-async def reserve_for_sending(response: Response) -> None:
+async def answer_within_memory(handler: Handler, request: Request) -> Response:
+    """Run a handler. A read that does not fit beside the others waits for its turn. Raises what the handler raises."""
+    try:
+        return await _answer(handler, request)
+    except ReadsOverloaded:
+        reader = current_reader()
+        if reader is None or request.method != "GET":
+            raise
+    # A blocking query has already ended its wait.
+    return await reader.repeat(partial(_answer, handler, replace(request, query=request.query.without_wait())))
+
+
+async def _answer(handler: Handler, request: Request) -> Response:
+    response = await handler(request)
+    if (response.is_large or len(response.body) > LARGE_BODY_BYTES) and request.method == "GET":
+        await _reserve_for_sending(response)
+    return response
+
+
+async def _reserve_for_sending(response: Response) -> None:
     """Reserve memory for the response to a read. Raises RPCError.
 
     The first slice of a stream is rendered here. It shows how large the rows are, while an error can still be sent.

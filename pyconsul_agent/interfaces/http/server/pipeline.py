@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from functools import partial
 from urllib.parse import quote
 
 from pyconsul_agent.acl.access import enforce
@@ -33,7 +34,7 @@ from pyconsul_agent.errors import (
     as_rpc_error,
 )
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
-from pyconsul_agent.interfaces.http.server.large_responses import LARGE_BODY_BYTES, reserve_for_sending
+from pyconsul_agent.interfaces.http.server.large_responses import answer_within_memory
 from pyconsul_agent.interfaces.http.server.message import (
     TEXT,
     BadQuery,
@@ -291,11 +292,8 @@ class Pipeline:
             if self._acl_gate is not None and request.body and _needs_admission(target.route, request):
                 await self._acl_gate.admit_large(target.route.access, request)
             if self._acl_gate is not None and target.route.access.uses_token:
-                response = await self._acl_gate.run_handler(target.route, request, handler)
-            else:
-                response = await handler(request)
-            if (response.is_large or len(response.body) > LARGE_BODY_BYTES) and request.method == "GET":
-                await reserve_for_sending(response)
+                handler = partial(self._acl_gate.run_handler, target.route, handler=handler)
+            response = await answer_within_memory(handler, request)
         except (PermissionDenied, TokenNotFound) as error:
             if self._acl_gate is not None:
                 self._acl_gate.report_denial(target.route, request)
