@@ -160,7 +160,9 @@ class Table(Generic[RowT]):
 
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[RowT]]:
         """Run `scan` in slices."""
-        return in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE_ROWS)
+        if len(self.rows) > SCAN_SLICE_ROWS and self.count(prefix) > SCAN_SLICE_ROWS:
+            yield  # a large read lists no keys before it has its turn
+        return (yield from in_slices(self.keys(prefix), self._rows_of, SCAN_SLICE_ROWS))
 
     def lookup_in_steps(self, index: str, key: bytes) -> Steps[list[RowT]]:
         """Run `lookup` in slices."""
