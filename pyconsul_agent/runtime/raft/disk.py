@@ -38,6 +38,8 @@ class Persister:
         """Snapshots received and not installed yet, by the token of their request."""
         self.stable_index = 0
         """The highest durable index."""
+        self.before_restore: Callable[[], None] = lambda: None
+        """Called before a second state is built beside the current one."""
         self.restored = asyncio.Event()
         """Set once the snapshot found at startup has been loaded. No other state may be installed before that."""
 
@@ -121,6 +123,7 @@ class Persister:
         await applier.wait_drained(position)
         sink = self.sinks.pop(install.token)
         name, meta = sink.meta.id, install.meta
+        self.before_restore()
         started_at = self._now()
         try:
             swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))

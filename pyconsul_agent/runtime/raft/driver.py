@@ -73,6 +73,7 @@ class RaftNode(RaftStatus):
         dialer: ServerDialer,
         clock: Clock,
         blocking: Worker,
+        before_restore: Callable[[], None] = lambda: None,
         rng: random.Random,
         log: Log,
         resolve: Callable[[Server], tuple[str, int]],
@@ -125,6 +126,7 @@ class RaftNode(RaftStatus):
         self._unstored_count = 0
         self._stored_event = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
+        self._disk.before_restore = before_restore
         self._open_requests = OpenRequests()
         self._pending_verifies: list[PendingResult[TicketResult]] = []
         self._proposal_limiter = ProposalLimiter()

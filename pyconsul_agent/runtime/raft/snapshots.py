@@ -283,6 +283,7 @@ class Snapshotter:
             while (chunk := await self._blocking(lambda: next(chunk_iter, None))) is not None:
                 await sink.write(chunk)
             stored_meta = await sink.finish()
+            self._disk.before_restore()
             swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
             await self._publish(sink)
             was_swapped = self._driver.running and self._raft.restored(stored_meta, self._clock.boottime())
