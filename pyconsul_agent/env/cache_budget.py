@@ -51,6 +51,12 @@ class CacheBudget:
         if size > 0:
             self.trim()
 
+    def clear(self) -> None:
+        """Evict all entries."""
+        for cache in self._caches:
+            while cache.size:
+                cache.evict()
+
     def trim(self) -> None:
         """Evict entries until the caches fit."""
         while self.free_bytes < 0 and any(map(_SIZE, self._caches)):

@@ -12,7 +12,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 
-from pyconsul_agent.env.memory import read_memory_limit
+from pyconsul_agent.env.memory import read_memory_limit, release_freed_memory
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.env.timeouts import sleep
 
@@ -58,7 +58,7 @@ class HeapTuner:
             for _ in range(UNFREEZE_EVERY_ROUNDS):
                 await sleep(MAINTENANCE_INTERVAL_S)
                 gc.collect()  # also empties the interpreter's free lists, which pin pages
-                _release_freed_memory()
+                release_freed_memory()
             if self._has_frozen and sys.getallocatedblocks() > 2 * baseline_blocks:
                 gc.unfreeze()
                 gc.collect()
@@ -83,13 +83,3 @@ def _map_large_buffers() -> None:
     if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         mallopt(M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES)
         mallopt(M_TRIM_THRESHOLD, 4 * LARGE_BUFFER_BYTES)
-
-
-def _release_freed_memory() -> None:
-    """Release freed memory with `malloc_trim`. glibc otherwise keeps it below the top of the heap; other C libraries
-    lack the function.
-    """
-    import ctypes
-
-    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
-        malloc_trim(0)

@@ -53,6 +53,26 @@ class AgentMemory:
         remaining_bytes = self.limit_bytes - RESTING_PROCESS_BYTES
         return max(remaining_bytes * STATE_PERCENT // 100, self.limit_bytes // 8)
 
+    def make_room(self) -> None:
+        """Empty the caches and return free memory to the system, before and after a server holds two states."""
+        if self.limit_bytes is not None:
+            self.caches.clear()
+            release_freed_memory()
+
+    def log_bytes_max(self, usual_bytes: int) -> int:
+        """Return how much of the newest Raft log may stay in memory. Older entries are read from the disk."""
+        return usual_bytes if self.limit_bytes is None else min(usual_bytes, self.limit_bytes // 64)
+
+
+def release_freed_memory() -> None:
+    """Release freed memory with `malloc_trim`. glibc otherwise keeps it below the top of the heap; other C libraries
+    lack the function.
+    """
+    import ctypes
+
+    if (malloc_trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        malloc_trim(0)
+
 
 def read_memory_limit(read: ReadFile) -> int | None:
     """Return the lowest of the machine's memory and this process's cgroup limits, or None if none is known."""

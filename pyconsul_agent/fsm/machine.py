@@ -71,7 +71,9 @@ class StateMachine:
         *,
         warn: Callable[[str], None] = _discard_warning,
         measure: MeasureCommand | None = None,
+        on_restored: Callable[[], None] = lambda: None,
     ) -> None:
+        self._on_restored = on_restored
         self.store = store
         self.proposed = ProposedRequests()
         self._now = now
@@ -175,6 +177,7 @@ class StateMachine:
             self.store.restore(new_store)
             self._chunk_assembler = chunks
             self._warn_of_findings()
+            self._on_restored()
 
         return switch
 

@@ -74,20 +74,25 @@ def make_core(
 ) -> Core:
     """Build the core without starting anything. `on_fatal` is called with the error if the server cannot continue."""
     store = Store()
-    machine = StateMachine(store, env.clock.monotonic, warn=lambda text: log.warn(text), measure=meters.fsm)
+    machine = StateMachine(
+        store,
+        env.clock.monotonic,
+        warn=lambda text: log.warn(text),
+        measure=meters.fsm,
+        on_restored=env.memory.make_room,
+    )
     directory = ServerDirectory(config.datacenter, config.node_name)
     dialer = ServerDialer(env.net, local_host=config.source_host, tls=tls, datacenter=config.datacenter)
     lan, wan = make_pools(config, env, log, meters.gossip)
     raft = RaftNode(
-        config=replace(
-            RaftConfig.scaled(config.raft_multiplier), trailing_logs=config.trailing_logs, pre_vote=config.pre_vote
-        ),
+        config=_raft_config(config, env),
         local_server=config.raft_server,
         storage=storage,
         machine=machine,
         dialer=dialer,
         clock=env.clock,
         blocking=env.blocking,
+        before_restore=env.memory.make_room,
         rng=env.random,
         log=log.named("raft"),
         resolve=directory.dial_address,
@@ -165,3 +170,13 @@ def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> 
         veto=wan_rules,
     )
     return lan, GossipPool(env, log.named("serf.wan"), options, meter)
+
+
+def _raft_config(config: ServerConfig, env: Env) -> RaftConfig:
+    defaults = RaftConfig.scaled(config.raft_multiplier)
+    return replace(
+        defaults,
+        trailing_logs=config.trailing_logs,
+        pre_vote=config.pre_vote,
+        memory_bytes_max=env.memory.log_bytes_max(defaults.memory_bytes_max),
+    )

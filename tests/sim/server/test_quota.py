@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.env import memory
 from pyconsul_agent.error_codes import CODE_HEADER
 from pyconsul_agent.runtime.raft import snapshots
 from pyconsul_agent.server.quota import growth
@@ -243,6 +244,29 @@ def test_restore_beyond_the_quota_succeeds_and_is_reported():
 
     simulate(original)
     simulate(smaller)
+
+
+def test_server_makes_room_before_and_after_it_restores_a_snapshot(monkeypatch):
+    async def scenario(site):
+        api = await site.server()
+        await api.ok("PUT /v1/kv/state", LARGE)
+        archive = (await api.ask("GET /v1/snapshot")).body
+        for _ in range(3):
+            await api.ok("GET /v1/kv/?recurse")
+        agent_memory = api.node.agent._env.memory
+        agent_memory.limit_bytes = 256 * MIB
+        caches = agent_memory.caches
+        assert caches.bytes_max - caches.pinned_bytes - caches.free_bytes > 0
+        cached_sizes = []
+
+        def release():
+            cached_sizes.append(caches.bytes_max - caches.pinned_bytes - caches.free_bytes)
+
+        monkeypatch.setattr(memory, "release_freed_memory", release)
+        await api.ok("PUT /v1/snapshot", archive)
+        assert cached_sizes == [0, 0]
+
+    simulate(scenario)
 
 
 def test_early_quota_finding_names_largest_prefix_and_writer():

@@ -84,6 +84,11 @@ def test_full_state_fits_twice_as_during_a_restore(limit_mib):
     assert 2 * memory.state_bytes_max + memory.caches.bytes_max + 96 * MIB <= memory.limit_bytes
 
 
+def test_small_server_keeps_less_of_the_log_in_memory():
+    limits = [AgentMemory(size).log_bytes_max(16 * MIB) // MIB for size in (256 * MIB, 1024 * MIB, 4096 * MIB, None)]
+    assert limits == [4, 16, 16, 16]
+
+
 def report_disk(monkeypatch, **counts):
     usual = {"f_frsize": 10, "f_blocks": 100, "f_bavail": 50, "f_files": 9, "f_favail": 9}
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(**usual | counts))
