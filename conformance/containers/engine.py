@@ -51,9 +51,25 @@ class Containers:
     """`servers` servers and `clients` clients on a network `name`, with addresses `subnet`.11 and so on."""
 
     def __init__(
-        self, image: str, name: str, subnet: str, host_prefix: str, *, servers: int, clients: int, source: str = ""
+        self,
+        image: str,
+        name: str,
+        subnet: str,
+        host_prefix: str,
+        *,
+        servers: int,
+        clients: int,
+        source: str = "",
+        memory: str = "",
+        flags: Sequence[str] = (),
     ) -> None:
-        """Define the cluster. `source` is a source tree to run instead of the code in the image."""
+        """Define the cluster.
+
+        `source` is a source tree to run instead of the code in the image. `memory` limits each container, without swap.
+        `flags` are passed to every agent.
+        """
+        self._flags = flags
+        self._memory_args = ["--memory", memory, "--memory-swap", memory] if memory else []
         self._image, self.name, self._subnet, self._host_prefix = image, name, subnet, host_prefix
         self._source_args = ["-v", f"{source}:/src:ro", "-e", "PYTHONPATH=/src"] if source else []
         names = [f"{name}-s{n}" for n in range(1, servers + 1)] + [f"{name}-c{n}" for n in range(1, clients + 1)]
@@ -90,7 +106,8 @@ class Containers:
         docker(
             "run", "-d", "--name", node.name, "--label", LABEL, "-h", node.name, "--network", self.name,
             "--ip", self.address(node), "-v", f"{node.name}:/data", "-e", "PYCONSUL_RECURSORS=none",
-            "-p", f"{self.host(node)}:8500:8500", *self._source_args, self._image, *role, *self._join,
+            "-p", f"{self.host(node)}:8500:8500", *self._source_args, *self._memory_args,
+            self._image, *role, *self._join, *self._flags,
         )  # fmt: skip
         node.state = "up"
 
@@ -172,6 +189,11 @@ class Containers:
     def inspect(self, node: Node) -> Any:
         """Return the result of `docker inspect` for the node."""
         return json.loads(docker("inspect", node.name))[0]
+
+    def peak_memory_bytes(self, node: Node) -> int:
+        """Return the most resident memory that the node's agent has had, including its program files."""
+        statuses = docker("exec", node.name, "sh", "-c", "grep -hs VmHWM /proc/[0-9]*/status; true")
+        return 1024 * max(int(line.split()[1]) for line in statuses.splitlines())
 
     def remove(self) -> None:
         """Remove containers, volumes and network. Idempotent."""

@@ -21,11 +21,20 @@ ATTEMPT_S = 2.0
 PAUSE_S = 0.05
 
 
-def ask(host: str, method: str, path: str, body: Any = None, *, timeout_s: float = 10.0) -> tuple[int, Any]:
+def ask(
+    host: str,
+    method: str,
+    path: str,
+    body: Any = None,
+    *,
+    timeout_s: float = 10.0,
+    port: int = HTTP_PORT,
+    headers: Mapping[str, str] | None = None,
+) -> tuple[int, Any]:
     """Send a request and return the status and the JSON or text body. Raises OSError if there is no response."""
-    connection = http.client.HTTPConnection(host, HTTP_PORT, timeout=timeout_s)
+    connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
-        connection.request(method, path, body=None if body is None else json.dumps(body))
+        connection.request(method, path, body=None if body is None else json.dumps(body), headers=headers or {})
         answer = connection.getresponse()
         text = answer.read()
     except http.client.HTTPException as error:
