@@ -80,6 +80,7 @@ class RaftNode(RaftStatus):
         dialer: ServerDialer,
         clock: Clock,
         blocking: Worker,
+        before_restore: Callable[[], None] = lambda: None,
         rng: random.Random,
         log: Log,
         resolve: Callable[[Server], tuple[str, int]],
@@ -132,6 +133,7 @@ class RaftNode(RaftStatus):
         self._unstored_count = 0
         self._stored_event = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
+        self._disk.before_restore = before_restore
         self._open_requests: dict[int, _OpenRequest] = {}
         """The peers' requests that the core has not responded to yet, by token."""
         self._request_tokens = itertools.count(1)
