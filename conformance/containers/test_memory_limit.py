@@ -169,6 +169,16 @@ class SmallCluster:
         self.report(f"deleted {prefix}, and a new key was accepted after {waited_s:.1f} s")
         assert waited_s < RECOVERY_S
 
+    def delete_services_and_sessions(self):
+        """Delete the leaked services in transactions, and then their node, which ends its sessions."""
+        instances = self.call("GET", "/v1/catalog/node/leaky")["Services"].values()
+        names = ({"ID": instance["ID"], "Service": instance["Service"]} for instance in instances)
+        deletions = [{"Service": {"Verb": "delete", "Node": "leaky", "Service": name}} for name in names]
+        for start in range(0, len(deletions), TRANSACTION_OPERATIONS):
+            self.call("PUT", "/v1/txn", deletions[start : start + TRANSACTION_OPERATIONS])
+        self.call("PUT", "/v1/catalog/deregister", LEAKY_NODE)
+        assert self.call("GET", "/v1/session/node/leaky") == []
+
 
 def leak_keys_while_a_server_misses_some(cluster, vaults):
     """The follower returns with a full state of small keys, and installs a snapshot that is full of large ones."""
@@ -215,8 +225,8 @@ def test_agents_with_256_mib_survive_leaks_and_reads_and_vault_keeps_working(ima
         cluster.report("started")
         leak_keys_while_a_server_misses_some(cluster, vaults)
         leak_sessions_and_services(cluster, vaults)
-        cluster.call("PUT", "/v1/catalog/deregister", LEAKY_NODE)
         cluster.delete_keys("leak/")
+        cluster.delete_services_and_sessions()
         vaults.renew()
         cluster.wait_until_healthy()
         cluster.report("done")
