@@ -30,6 +30,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.base import duration, seconds
@@ -451,7 +452,7 @@ class ExternalChecks:
                 batch[error.op_index][0]: error.what for error in reply.errors if error.op_index < len(batch)
             }
             for key, reason in errors_by_key.items():
-                if not reason.endswith("index is stale") and key in self._running_checks:
+                if not find_code(reason, ErrorCode.STALE_INDEX) and key in self._running_checks:
                     self._running_checks[key].is_refused = True
                     self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=reason)
             self._unwritten_checks |= {

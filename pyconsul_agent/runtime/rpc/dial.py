@@ -12,6 +12,7 @@ from pyconsul_agent.env.net_errors import dial_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -88,7 +89,8 @@ class ServerDialer:
             async with timeout(REFUSAL_WAIT_S):
                 await reader.read(1)
         except OSError as error:
-            return reason if (reason := tls_reason(error)).startswith("remote error") else None
+            reason = tls_reason(error)
+            return reason if find_code(reason, ErrorCode.TLS_ALERT_RECEIVED) else None
         finally:
             writer.transport.abort()
         return None

@@ -7,6 +7,7 @@ from contextlib import aclosing
 from typing import Any
 
 from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -93,6 +94,6 @@ async def retry_over_grpc(
     except GRPCError as error:
         if error.status == Status.UNIMPLEMENTED:
             raise unknown_method_error from None
-        if error.text.startswith("Permission denied"):
+        if find_code(error.text, ErrorCode.DIRECT_DENIAL):
             raise PermissionDenied from None
         raise
