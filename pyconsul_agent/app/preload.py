@@ -6,6 +6,7 @@ feature first used after that would find them missing or load code from a differ
 
 from __future__ import annotations
 
+import gc
 import importlib
 from collections.abc import Iterator
 
@@ -73,6 +74,9 @@ async def preload(options: Options, log: Log) -> None:
     except Exception as error:  # top-level handler for this task
         log.error("Cannot load part of the program: restart the agent", error=f"{type(error).__name__}: {error}")
     else:
+        # Code lives as long as the process, so the regular collections of `env.heap` need not walk it.
+        gc.collect()
+        gc.freeze()
         log.debug("Finished preloading all modules")
 
 
