@@ -125,6 +125,8 @@ def test_killed_client_is_marked_failed_and_recovers():
         started_at = run.world.loop.time()
         await run.cluster.until("failed", lambda: run.nodes["server1"].statuses()["client1"] == "failed", 15)
         assert 1 < run.world.loop.time() - started_at < 15
+        await run.cluster.until("the leader knows", lambda: run.cluster.leader.statuses()["client1"] == "failed", 2)
+        await asyncio.sleep(0.1)  # the leader commits the check's new status
         health = await run.json("server2", "/v1/health/node/client1")
         assert [check["Status"] for check in health if check["CheckID"] == "serfHealth"] == ["critical"]
         run.nodes["client1"].start()

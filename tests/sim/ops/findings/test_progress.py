@@ -12,6 +12,7 @@ from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentCli
 from pyconsul_agent.ops.monitoring.findings.disk_probe import PROBE_BYTES_MAX, PROBE_FILE
 from pyconsul_agent.raft import replication
 from pyconsul_agent.server.evidence.commits import IDLE_S
+from pyconsul_agent.server.leader import autopilot
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.sim.owner import CURRENT_OWNER
@@ -129,6 +130,7 @@ def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
         assert await idle.health() == (False, tolerance)
         idle.network.heal()
         await idle.until_well()
+        await asyncio.sleep(autopilot.STATE_INTERVAL_S)  # the finding is the follower's own, and the leader polls it
         assert await idle.health() == (True, tolerance + 1)
 
     run(scenario, servers=servers)
