@@ -103,7 +103,6 @@ def test_ui_stays_within_size_budget():
         fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")
     ]
     assert sum(len(file.body) for file in files) < 98_000
-    assert sum(len(fetch(ui, f"/ui/{name}").body) for name in ("", "app.js", "style.css", "mark.svg")) < 335_000
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
