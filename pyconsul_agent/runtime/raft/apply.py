@@ -108,6 +108,8 @@ class Applier:
         """The last applied index; 0 until a stored snapshot has been restored."""
         self.term = 0
         """The term of the last applied entry."""
+        self.first_barrier = LogEntry()
+        """The first barrier that was applied in the latest term that has one. A new leader starts with a barrier."""
         self.bytes = AppliedBytes()
         self.backlog = 0
         self.put_count = 0
@@ -194,6 +196,8 @@ class Applier:
                 if self._proposals:
                     self._results[entry.index] = result
             elif entry.type in (EntryType.NOOP, EntryType.BARRIER):
+                if entry.type == EntryType.BARRIER and entry.term != self.first_barrier.term:
+                    self.first_barrier = entry
                 self.on_empty(entry)
             self.index, self.term = entry.index, entry.term
             self.backlog -= 1

@@ -14,6 +14,7 @@ from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import Peers
 from pyconsul_agent.runtime.raft.stats import format_last_contact, raft_stats
 from pyconsul_agent.runtime.raft.storage import RaftStorage
+from pyconsul_agent.structs.base import seconds, unix_ns
 from pyconsul_agent.structs.observations import LeaderPosition
 from pyconsul_agent.structs.operator import RaftStats
 from pyconsul_agent.structs.raft import (
@@ -96,6 +97,14 @@ class RaftStatus:
     def is_transferring(self) -> bool:
         """Whether this leader is transferring leadership, and therefore rejects proposals."""
         return self.running and self._raft.is_transferring
+
+    @property
+    def leader_age_s(self) -> float | None:
+        """A lower bound on how long the current term has had its leader, by the wall clocks. None if it is unknown."""
+        barrier = self._applier.first_barrier
+        if barrier.term != self._raft.term or barrier.appended_at.is_zero:
+            return None
+        return seconds(self._clock.wall_ns() - unix_ns(barrier.appended_at))
 
     @property
     def vote_term(self) -> int:

@@ -28,6 +28,8 @@ from pyconsul_agent.structs.notifications import TEST, Problem, Receiver
 
 STEP_S = 1.0
 """The time between evaluations while a timer runs, or while the state keeps changing."""
+NEW_LEADER_S = 5.0
+"""A leader of up to this age may have been elected as the outage ended."""
 ORPHAN_RETENTION_S = 3600.0
 """How long the leader keeps incidents for unknown receivers, in case its configuration is about to be reloaded."""
 
@@ -152,11 +154,24 @@ class Dispatcher:
         self._write_outage_s = None
         if not raft.has_caught_up:  # a restarted server has seen no commit yet
             return
-        # A real outage ends with an election, in which this server votes. Otherwise the leader did not need it.
-        has_elected_leader = raft.term > self._working_term and raft.vote_term == raft.term
+        was_cut_off = self._had_leader_all_along()
         self._working_term = raft.term
         for channel in self._channel_tasks:
-            channel.end_write_outage(was_cut_off=not has_elected_leader)
+            channel.end_write_outage(was_cut_off=was_cut_off)
+
+    def _had_leader_all_along(self) -> bool:
+        """Return whether there is proof that the other servers had a leader while this one saw none.
+
+        A real outage ends with an election. The others may finish it before they reach this server, so a missing vote
+        proves nothing. Only a leader that is older than an election does.
+        """
+        raft = self._raft
+        if raft.term <= self._working_term:
+            return True
+        if raft.vote_term == raft.term:
+            return False
+        leader_age_s = raft.leader_age_s
+        return leader_age_s is not None and leader_age_s > NEW_LEADER_S
 
     async def _persist_write_outages(self, file: IncidentFile) -> None:
         """Resume the incidents that this server reported before it restarted, and then save each change."""

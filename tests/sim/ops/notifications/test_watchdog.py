@@ -120,13 +120,13 @@ def test_unchanged_catalog_is_not_evaluated_again(monkeypatch, status):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("is_real", [False, True])
-def test_undelivered_no_leader_alarm_is_sent_late_only_if_it_was_true(is_real):
+@pytest.mark.parametrize(("isolated", "is_real"), [("a follower", False), ("the leader", False), ("followers", True)])
+def test_undelivered_no_leader_alarm_is_sent_late_only_if_it_was_true(isolated, is_real):
     async def scenario(office):
         cluster = office.site.cluster
         office.response = "500 Error"
         followers = [node for node in office.servers if not node.is_leader]
-        for node in followers if is_real else followers[:1]:
+        for node in {"a follower": followers[:1], "the leader": [cluster.leader], "followers": followers}[isolated]:
             cluster.isolate(node)
         await asyncio.sleep(40)
         cluster.heal()
