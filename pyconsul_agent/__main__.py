@@ -13,9 +13,12 @@ gc.set_threshold(100_000)  # short commands exit before the first collection; ag
 atexit.register(gc.freeze)  # skip the final collection, which takes a tenth of a short command's time
 
 if sys.argv[1:2] == ["agent"]:
-    from pyconsul_agent.env.allocator import choose_allocator
-
-    choose_allocator()
+    try:
+        from pyconsul_agent.env.allocator import choose_allocator
+    except ModuleNotFoundError:
+        pass  # `main` fails on the same dependency, and says how to install it
+    else:
+        choose_allocator()
 
 from pyconsul_agent.cli.main import main  # noqa: E402
 
