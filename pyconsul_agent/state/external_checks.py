@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.state.keys import check_key, node_prefix
+from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -112,6 +112,6 @@ def external_checks(store: Store, runners: Runners, node_name: str = "") -> Step
 def _runnable_checks(store: Store, node: Node) -> Iterator[HealthCheck]:
     if not external.is_external(node) and store.tables.checks.get(check_key(node.node, SERF_HEALTH)):
         return
-    for check in store.tables.checks.scan(node_prefix(node.node)):
-        if external.needs_runner(check) or (check.check_id == external.NODE_CHECK_ID and external.is_probed(node)):
+    for check in store.tables.checks.lookup("runnable", fold(node.node)):
+        if external.needs_runner(check) or external.is_probed(node):
             yield check

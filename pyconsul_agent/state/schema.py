@@ -27,6 +27,7 @@ from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.system import SystemMetadataEntry
 from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, ServiceVirtualIP
+from pyconsul_agent.wire.external_checks import NODE_CHECK_ID, needs_runner
 
 if TYPE_CHECKING:  # these modules are imported on first use
     from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy, ACLRole, ACLToken
@@ -120,6 +121,13 @@ def is_template(query: PreparedQuery) -> bool:
     return query.template.type != ""
 
 
+def _runnable_check_keys(check: HealthCheck) -> tuple[bytes, ...]:
+    """Index a check by its node if an agent with `external_checks` may have to run it."""
+    if needs_runner(check) or check.check_id == NODE_CHECK_ID:
+        return (fold(check.node),)
+    return ()
+
+
 class Tables:
     """All tables in the state store. Their names match their entries in the index table.
 
@@ -153,6 +161,7 @@ class Tables:
                 "status": lambda row: (row.status.encode("utf-8", "surrogateescape"),),
                 "node_service": lambda row: (service_key(row.node, row.service_id),),
                 "session": lambda row: (fold(row.node),) if row.definition.session_name else (),
+                "runnable": _runnable_check_keys,
             },
         )
         """Health checks, keyed by node and check ID (`check_key`). `service_id` is empty for a node-level check."""
