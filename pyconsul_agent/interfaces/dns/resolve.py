@@ -283,6 +283,13 @@ class _Location(MutableRecord):
     packed: bytes | None
 
 
+def _instance_ip(row: CheckServiceNode, context: RecordContext) -> bytes | None:
+    """Return an instance's address as bytes, or None if it is a host name."""
+    assert row.node is not None, "Health.ServiceNodes rows must have a node"
+    service_host, _ = service_address(row, context.type, context.datacenter, context.config)
+    return packed_address(service_host or node_address(row.node, context.type, context.datacenter, context.config))
+
+
 def _locate_instance(row: CheckServiceNode, context: RecordContext) -> _Location:
     node, config = row.node, context.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
@@ -315,7 +322,7 @@ def _node_fqdn(node: Node, context: RecordContext) -> str:
 
 def hosts_to_resolve(rows: Iterable[CheckServiceNode], context: RecordContext) -> list[str]:
     """Return the distinct host names to resolve before these instances' records can be built. See `_Location`."""
-    locations = (_locate_instance(row, context) for row in rows)
+    locations = [_locate_instance(row, context) for row in rows if _instance_ip(row, context) is None]
     return list(dict.fromkeys(location.target for location in locations if location.packed is None))
 
 
@@ -358,13 +365,11 @@ def _address_answer(
     seen_records: set[Record] = set()
     record_count = 0
     for row in rows:
-        location = _locate_instance(row, context)
-        if location.packed is None:
-            if location.target and not alias_records:
-                cname_record = Record(context.name, CNAME, context.ttl, (location.target,))
-                alias_records = [cname_record, *_resolved_host_records(location.target, context, resolved_hosts)]
+        packed_ip = _instance_ip(row, context) or _locate_instance(row, context).packed
+        if packed_ip is None:
+            alias_records = alias_records or _alias_records(row, context, resolved_hosts)
             continue
-        for record in address_records(context.name, location.packed, context.type, context.ttl):
+        for record in address_records(context.name, packed_ip, context.type, context.ttl):
             if record in seen_records:
                 continue
             seen_records.add(record)
@@ -373,6 +378,14 @@ def _address_answer(
         if record_count and record_count == context.config.a_record_limit:
             break
     return AnswerRecords(answers or alias_records, [])
+
+
+def _alias_records(row: CheckServiceNode, context: RecordContext, resolved_hosts: ResolvedHosts) -> list[Record]:
+    """Return the CNAME record for an instance's host name, followed by the records that the name resolves to."""
+    host = _locate_instance(row, context).target
+    if not host:
+        return []
+    return [Record(context.name, CNAME, context.ttl, (host,)), *_resolved_host_records(host, context, resolved_hosts)]
 
 
 def _srv_answer(
