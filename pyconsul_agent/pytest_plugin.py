@@ -393,11 +393,8 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     for name, fixture_value in _plugin_fixtures(getattr(item, "funcargs", None) or {}).items():
         try:
             report.sections.extend(_report_sections(name, fixture_value, _option_flag(item.config, "seed")))
-        except (
-            Exception,
-            pytest.fail.Exception,
-            pytest.skip.Exception,
-        ) as error:  # an error in this hook would end the whole run
+        except (Exception, pytest.fail.Exception, pytest.skip.Exception) as error:
+            # An error in this hook would end the whole run.
             report.sections.append((f"{name}: the report is incomplete", repr(error)))
 
 

@@ -56,13 +56,12 @@ def service_identities(
         prior_datacenters = datacenters_by_name.setdefault(name, set())
         if prior_datacenters is not None:
             datacenters_by_name[name] = {*prior_datacenters, *datacenters} if datacenters or narrowed else None
-    return (
-        tuple(
-            ACLServiceIdentity(service_name=name, datacenters=tuple(sorted(datacenters)) if datacenters else None)
-            for name, datacenters in (datacenters_by_name.items() if narrowed else sorted(datacenters_by_name.items()))
-        )
-        or None
+    entries = datacenters_by_name.items() if narrowed else sorted(datacenters_by_name.items())
+    merged_identities = tuple(
+        ACLServiceIdentity(service_name=name, datacenters=tuple(sorted(datacenters)) if datacenters else None)
+        for name, datacenters in entries
     )
+    return merged_identities or None
 
 
 def node_identities(

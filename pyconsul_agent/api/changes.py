@@ -277,6 +277,9 @@ def _parse_change(row: Any, history: str) -> Change:
         common_fields["previous_session"] = row.get("PreviousSession", "")
         return Change(*head, row["Key"], _decode_value(row), row["Flags"], row["Session"], previous, **common_fields)
     if "Type" in row:
+        previous_entry = None
+        if previous_row:
+            previous_entry = ConfigVersion(previous_row["Index"], None, _parse_config_entry(previous_row))
         return Change(
             *head,
             type=row["Type"],
@@ -284,9 +287,7 @@ def _parse_change(row: Any, history: str) -> Change:
             id=row.get("ID", ""),
             entry=_parse_config_entry(row),
             fields=tuple(fields),
-            previous_entry=ConfigVersion(previous_row["Index"], None, _parse_config_entry(previous_row))
-            if previous_row
-            else None,
+            previous_entry=previous_entry,
             **common_fields,
         )
     return Change(

@@ -120,7 +120,8 @@ class Destinations:
 
     def __iter__(self) -> Iterator[Destination]:
         avoided_destinations = []
-        for destination in self._all if self._is_ordered else self._weighted_order():
+        destinations = self._all if self._is_ordered else self._weighted_order()
+        for destination in destinations:
             if destination in self._avoided_until and boot_clock.now() < self._avoided_until[destination]:
                 avoided_destinations.append(destination)
             else:

@@ -138,10 +138,10 @@ def make_node(
             enrolling=None if enrollment is None else enrollment.service,
         )
     client_node_config = client_config(options, node_id)
+    if enrollment is not None:
+        client_node_config = replace(client_node_config, keyring=enrollment.keyring, keyring_dir="")
     return ClientNode(
-        client_node_config
-        if enrollment is None
-        else replace(client_node_config, keyring=enrollment.keyring, keyring_dir=""),
+        client_node_config,
         env,
         log.named("client"),
         listeners,

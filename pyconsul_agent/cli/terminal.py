@@ -54,13 +54,10 @@ class Progress:
             return
         if self._total:
             text = f"{min(self._done_count * 100 // self._total, 100)} % of {_format_amount(self._total, self._unit)}"
+        elif self._unit == "bytes":
+            text = _format_amount(self._done_count // PROGRESS_STEP_BYTES * PROGRESS_STEP_BYTES, self._unit)
         else:
-            text = _format_amount(
-                self._done_count // PROGRESS_STEP_BYTES * PROGRESS_STEP_BYTES
-                if self._unit == "bytes"
-                else self._done_count,
-                self._unit,
-            )
+            text = _format_amount(self._done_count, self._unit)
         if text != self._last_line:
             self._last_line = text
             self._err.write(f"\r{self._label}: {text}\x1b[K")

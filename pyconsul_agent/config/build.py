@@ -299,7 +299,8 @@ def _check_element(
 def _reject_unsupported(path: str, value: Any) -> None:
     """Raise ConfigError if this key, or a key in its block, is listed in `REJECTED_KEYS` and set."""
     settings = [(path, value)]
-    for block in value if isinstance(value, list) else [value]:
+    blocks = value if isinstance(value, list) else [value]
+    for block in blocks:
         if isinstance(block, Mapping):
             settings += [(f"{path}.{key.lower()}", nested_value) for key, nested_value in block.items()]
     for key, nested_value in settings:

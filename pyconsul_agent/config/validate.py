@@ -102,12 +102,11 @@ def _validate_identity(options: Options, hostname: str) -> Options:
     if not options.data_dir and not options.dev_mode:
         raise ConfigError("data_dir cannot be empty")
     datacenter = options.datacenter.lower()
+    if not datacenter:
+        raise ConfigError("datacenter cannot be empty")
     if not re.fullmatch(r"[a-z0-9_-]+", datacenter):
-        quoted_name = f'"{datacenter}"'
         raise ConfigError(
-            f"datacenter can only contain lowercase alphanumeric, - or _ characters. received: {quoted_name}"
-            if datacenter
-            else "datacenter cannot be empty"
+            f'datacenter can only contain lowercase alphanumeric, - or _ characters. received: "{datacenter}"'
         )
     name = options.node_name.strip() or hostname.strip()
     if not name:

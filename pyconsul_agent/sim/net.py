@@ -129,7 +129,8 @@ class SimNetwork:
     def set_link(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False, **changes: Any) -> None:
         """Change fields of the `LinkOptions` between two hosts."""
         a, b = self.find(a).name, self.find(b).name
-        for pair in ((a, b),) if one_way else ((a, b), (b, a)):
+        directions = ((a, b),) if one_way else ((a, b), (b, a))
+        for pair in directions:
             self._links[pair] = replace(self._links.get(pair, self.link), **changes)
 
     def cut(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False) -> None:

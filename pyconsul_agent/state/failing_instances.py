@@ -54,7 +54,8 @@ def failing_instances(store: Store) -> list[FailingInstance]:
     instances: dict[tuple[str, str], FailingInstance] = {}
     for check in failing_checks(store):
         key = service_key(check.node, check.service_id)
-        for row in filter(None, [services.get(key)]) if check.service_id else services.scan(key):
+        affected_rows = filter(None, [services.get(key)]) if check.service_id else services.scan(key)
+        for row in affected_rows:
             instance = FailingInstance(check.node, row.service.id, row.service.service, [])
             instances.setdefault((check.node.lower(), row.service.id), instance).checks.append(check)
     return list(instances.values())

@@ -204,5 +204,6 @@ class ImportedNode:
     def _raise_service_indexes(self, service_id: str = "") -> None:
         """Raise the indexes of one service instance, or of all instances on the node."""
         service_row = self._services.get(self._key(service_id)) if service_id else None
-        for row in self._services.scan(self._key("")) if service_row is None else [service_row]:
+        rows = self._services.scan(self._key("")) if service_row is None else [service_row]
+        for row in rows:
             self._raise_indexes(service_index(row.service.service), kind_index_name(row.service.kind))

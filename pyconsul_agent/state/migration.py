@@ -183,7 +183,8 @@ def _unsupported_in_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, s
         yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.UNSUPPORTED_VAULT_KEYS if key in keys)
         auth_method = keys.get("authmethod")
         # HCL wraps each block in a list.
-        for block in auth_method if isinstance(auth_method, list | tuple) else [auth_method]:
+        blocks = auth_method if isinstance(auth_method, list | tuple) else [auth_method]
+        for block in blocks:
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.SUPPORTED_VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)

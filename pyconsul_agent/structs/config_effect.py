@@ -91,7 +91,8 @@ def _is_nonempty(value: Any) -> bool:
 def _newer_field_values(item: Any, in_newer_field: bool = False) -> Iterator[tuple[str, str, Any]]:
     """Yield (struct, name, value) for each set field that is newer than Consul 1.10 or nested in such a field."""
     if type(item) is tuple or isinstance(item, Mapping):
-        for element in item.values() if isinstance(item, Mapping) else item:
+        elements = item.values() if isinstance(item, Mapping) else item
+        for element in elements:
             yield from _newer_field_values(element, in_newer_field)
     elif is_record(item) and type(item) is not GoTime:
         struct_type: Any = type(item)

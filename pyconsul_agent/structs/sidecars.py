@@ -52,15 +52,16 @@ def build_sidecar(
     proxy = definition.proxy or ConnectProxyConfig()
     if parent.socket_path and not (proxy.local_service_address or proxy.local_service_port):
         proxy = replace(proxy, local_service_socket_path=proxy.local_service_socket_path or parent.socket_path)
+    upstreams = proxy.upstreams
+    if upstreams is not None:
+        upstreams = tuple(with_default_type(upstream) for upstream in upstreams)
     proxy = replace(
         proxy,
         destination_service_name=proxy.destination_service_name or parent.service,
         destination_service_id=proxy.destination_service_id or parent.id,
         local_service_address=proxy.local_service_address or ("" if proxy.local_service_socket_path else LOOPBACK),
         local_service_port=proxy.local_service_port or (0 if proxy.local_service_socket_path else parent.port),
-        upstreams=None
-        if proxy.upstreams is None
-        else tuple(with_default_type(upstream) for upstream in proxy.upstreams),
+        upstreams=upstreams,
     )
     service = NodeService(
         kind=CONNECT_PROXY,
@@ -92,15 +93,13 @@ def with_default_type(upstream: Upstream) -> Upstream:
 
 def free_port(parent: NodeService, used_ports: Collection[int], ports: tuple[int, int]) -> int:
     """Return the lowest free port in the range for the sidecar of `parent`. Raises NoSidecarPort."""
-    if ports[0] > 0:
-        for port in range(ports[0], ports[1] + 1):
-            if port not in used_ports:
-                return port
-    raise NoSidecarPort(
-        f"no port provided for sidecar_service and none left in the configured range [{ports[0]}, {ports[1]}]"
-        if ports[0] > 0
-        else f"no port provided for sidecar_service of {parent.id} and none in the configured range"
-    )
+    first, last = ports
+    if first <= 0:
+        raise NoSidecarPort(f"no port provided for sidecar_service of {parent.id} and none in the configured range")
+    for port in range(first, last + 1):
+        if port not in used_ports:
+            return port
+    raise NoSidecarPort(f"no port provided for sidecar_service and none left in the configured range [{first}, {last}]")
 
 
 def _default_checks(service: NodeService, parent: NodeService) -> tuple[CheckType, ...]:

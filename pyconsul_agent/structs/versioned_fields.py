@@ -64,7 +64,8 @@ def unsupported_field_error(
     item: Any, gate: VersionGate, ignored_fields: tuple[str, ...] = IGNORED_CHECK_FIELDS + THRESHOLD_FIELDS
 ) -> str | None:
     """Return an error message for the first field that is set but cannot be stored, or None if there is none."""
-    for element in item if isinstance(item, tuple) else (item,):
+    elements = item if isinstance(item, tuple) else (item,)
+    for element in elements:
         for name in FIELDS_BY_STRUCT[type(element)]:
             if not (field_value := getattr(element, name)) or name in ignored_fields:
                 continue

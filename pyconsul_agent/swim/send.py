@@ -85,7 +85,8 @@ class Sender:
         return self._config.packet_bytes_max - COMPOUND_HEADER_OVERHEAD - self._config.packet_overhead
 
     def _wrap_and_emit(self, messages: Sequence[bytes], destination: Address, *, crc: bool) -> None:
-        for packet in messages if len(messages) == 1 else pack_compounds(messages):
+        packets = messages if len(messages) == 1 else pack_compounds(messages)
+        for packet in packets:
             if self._config.compression and self._config.compresses_packets and len(packet) >= COMPRESS_BYTES_MIN:
                 packet = min(packet, compress_message(packet), key=len)
             self._emit(SendPacket(destination, add_crc(packet) if crc else packet))

@@ -32,14 +32,14 @@ def redacted(text: str) -> str:
 
 def redacted_arguments(argv: Sequence[str]) -> list[str]:
     """Redact a command line, including the word after an option such as `--password`."""
-    return [
-        MASK
-        if _COMMAND_OPTION.fullmatch(previous_argument)
-        and is_secret_name(previous_argument)
-        and not word.startswith("-")
-        else redacted(word)
-        for previous_argument, word in zip(("", *argv), argv, strict=False)
-    ]
+    words = []
+    for previous_argument, word in zip(("", *argv), argv, strict=False):
+        follows_secret_option = _COMMAND_OPTION.fullmatch(previous_argument) and is_secret_name(previous_argument)
+        if follows_secret_option and not word.startswith("-"):
+            words.append(MASK)
+        else:
+            words.append(redacted(word))
+    return words
 
 
 def redacted_url(url: str) -> str:

@@ -30,10 +30,11 @@ def parse_object(text: str) -> Document:
         raise ValueError("not a JSON object")
     level: list[Any] = [document]
     for _ in range(DEPTH_MAX):
-        child_items = (
-            item for container in level for item in (container.values() if isinstance(container, dict) else container)
-        )
-        level = [item for item in child_items if isinstance(item, dict | list)]
+        next_level = []
+        for container in level:
+            children = container.values() if isinstance(container, dict) else container
+            next_level += [child for child in children if isinstance(child, dict | list)]
+        level = next_level
     if level:
         raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
     return document
@@ -61,7 +62,8 @@ def _parse_message(message: str, source: Document, path: str) -> Document:
 
 def _parse_value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
-        return [_parse_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
+        items = value if isinstance(value, list) else [value]
+        return [_parse_value(kind[1:], item, path) for item in items]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known_message(kind):
         if (scalar := _parse_scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")

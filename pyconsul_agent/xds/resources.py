@@ -187,13 +187,10 @@ class ProxyResources:
                 for kind, document in clusters.resolver_resources(
                     self._snapshot, resolved_upstream, node, self.problems.append
                 ):
-                    is_replaced = custom is not None and kind == CLUSTERS
-                    self._add(
-                        kind,
-                        {**(custom or {}), "transport_socket": document["transport_socket"]}
-                        if is_replaced
-                        else document,
-                    )
+                    if custom is not None and kind == CLUSTERS:
+                        self._add(kind, {**custom, "transport_socket": document["transport_socket"]})
+                    else:
+                        self._add(kind, document)
 
     def _add_mesh_gateway(self) -> None:
         snapshot = self._snapshot

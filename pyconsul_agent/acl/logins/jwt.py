@@ -74,7 +74,8 @@ def parse_claims(payload: bytes, *, unique: bool = False) -> dict[str, Any]:
 def check_claims(config: JWTConfig, claims: Mapping[str, Any], now_s: float) -> None:
     """Raise ValueError if the claims are malformed, have the wrong issuer or audience, or are not currently valid."""
     uses_oidc_discovery = bool(config.oidc_discovery_url)
-    for name in ("iss", "sub", "nonce", "at_hash") if uses_oidc_discovery else ("iss", "sub", "jti"):
+    string_claims = ("iss", "sub", "nonce", "at_hash") if uses_oidc_discovery else ("iss", "sub", "jti")
+    for name in string_claims:
         if not isinstance(claims.get(name), str | None):
             raise ValueError(f"failed to unmarshal claims: {name} is not a string")
     audiences = _parse_audiences(claims, may_be_null=uses_oidc_discovery)

@@ -81,11 +81,11 @@ class Credentials:
         environ = self._environ
         default_paths = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
         host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
-        if (
-            paths := [kubeconfig_path]
-            if kubeconfig_path
-            else [path for path in default_paths.split(":") if self._files.is_file(path)]
-        ):
+        if kubeconfig_path:
+            paths = [kubeconfig_path]
+        else:
+            paths = [path for path in default_paths.split(":") if self._files.is_file(path)]
+        if paths:
             documents = [(path, _parse_kubeconfig(path, self._read(path))) for path in paths]
             if (
                 kubeconfig_path

@@ -324,9 +324,8 @@ def _show_differences(context: Context, versions: Sequence[Version], names: Acto
         note = f"  {_format_value(version)}" if version.value is None else ""
         actor = f"  {printable(names.name_for(version.actor))}" if _is_known_actor(version.actor) else ""
         context.print_line(f"=== {version.index}  {_time_text(version.time)}{actor}  flags {version.flags}{note}")
-        context.out.writelines(
-            f"{line}\n" for line in (() if note else diff_lines(previous_value, version.value or b""))
-        )
+        if version.value is not None:
+            context.out.writelines(f"{line}\n" for line in diff_lines(previous_value, version.value))
         previous_value = version.value or b""
 
 

@@ -66,11 +66,10 @@ def run_quickstart(context: Context, arguments: Sequence[str]) -> int:
     except OSError as error:
         return context.print_error(f"open {error.filename}: {(error.strerror or '').lower()}")
     install_dir = Path(context.text("installed")) if context.text("installed") else None
-    context.print_line(
-        _renewal_summary(directory, expires_at.date())
-        if renew and not install_dir
-        else _summary(directory, install_dir, expires_at.date())
-    )
+    if renew and not install_dir:
+        context.print_line(_renewal_summary(directory, expires_at.date()))
+    else:
+        context.print_line(_summary(directory, install_dir, expires_at.date()))
     if expires_at == ca_expires_at:
         context.print_line(
             "Their CA expires on the same date: replace it before then (docs/guides/tls.md#replacing-the-authority)."

@@ -43,11 +43,10 @@ class BuiltinProvider:
 
     async def root(self, trust_domain: str) -> KeyPair:
         settings = self.settings
-        key = await (
-            self._worker_thread(lambda: issuing.load_key(settings.private_key))
-            if settings.private_key
-            else self._new_key()
-        )
+        if settings.private_key:
+            key = await self._worker_thread(lambda: issuing.load_key(settings.private_key))
+        else:
+            key = await self._new_key()
         if settings.root_cert:
             return KeyPair(
                 issuing.certificate_pem(_matching_certificate(key, settings.root_cert, "root")), issuing.key_pem(key)

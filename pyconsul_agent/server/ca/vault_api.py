@@ -99,9 +99,9 @@ class VaultAPI:
                 await self._log_in(stale_token=token)
             if self._token != token:
                 status, response_body = await self._send(method, path, body, self._token)
-        return status, "" if status in absent_statuses else self._response_text(
-            f"{method} {path}", status, response_body
-        )
+        if status in absent_statuses:
+            return status, ""
+        return status, self._response_text(f"{method} {path}", status, response_body)
 
     async def _log_in(self, *, stale_token: str) -> None:
         """Log in to replace the token `stale_token`. Concurrent requests share one login."""

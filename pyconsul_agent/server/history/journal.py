@@ -435,11 +435,10 @@ class Journal:
                 await self._write()
             except OSError as error:
                 self._on_write_failed(error)
-            self._schedule_write(
-                WRITE_AFTER_S
-                if self._unwritten_bytes or self.write_error
-                else min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT)
-            )
+            if self._unwritten_bytes or self.write_error:
+                self._schedule_write(WRITE_AFTER_S)
+            else:
+                self._schedule_write(min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT))
 
     def _on_write_failed(self, error: OSError) -> None:
         if isinstance(error, SegmentLost):

@@ -185,12 +185,12 @@ class Reader:
                 blocks, end = read or [], min(end, high)
                 try:
                     if page.behind:
-                        del blocks[
-                            : bisect_left(
-                                blocks, True, key=lambda candidate: _extends_past_key(candidate, high, page.behind)
-                            )
-                        ]
-                    for block in reversed(blocks) if newest else blocks:
+                        skipped_count = bisect_left(
+                            blocks, True, key=lambda candidate: _extends_past_key(candidate, high, page.behind)
+                        )
+                        del blocks[:skipped_count]
+                    ordered_blocks = reversed(blocks) if newest else blocks
+                    for block in ordered_blocks:
                         if block.last > low and block.forms & page.selection.forms and not page.is_closed:
                             add_rows(block.rows(), low, end)
                             if (size := size + len(block.packed)) >= YIELD_AFTER_BYTES:

@@ -81,11 +81,11 @@ class ACLDuties:
     async def establish(self) -> None:
         """Write the built-in policy and tokens where they are missing. Raises RPCError."""
         if self._is_primary:
-            has_read_only_policy = self._presented_version.read_only_policy
-            for builtin in (
-                (NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY) if has_read_only_policy else (MANAGEMENT_POLICY,)
-            ):
-                await self._establish_policy(builtin)
+            if self._presented_version.read_only_policy:
+                await self._establish_policy(NEWER_MANAGEMENT_POLICY)
+                await self._establish_policy(READ_ONLY_POLICY)
+            else:
+                await self._establish_policy(MANAGEMENT_POLICY)
             await self._establish_management_token()
             await self._establish_anonymous_token()
 

@@ -42,7 +42,8 @@ class TokenResolution(StoreService):
     async def policies(self, request: ACLPolicyBatchGetRequest, *, caller: ResolvedToken) -> ACLPolicyBatchResponse:
         """Return the requested policies. Those not linked to the caller's token or its roles require `acl:read`."""
         token = caller.token
-        links = {link.id for link in (token.policies or () if token is not None else ())}
+        token_policies = None if token is None else token.policies
+        links = {link.id for link in token_policies or ()}
         for role in self._roles_of(caller):
             links |= {link.id for link in role.policies or ()}
         _require_linked(caller, request.policy_ids, links)

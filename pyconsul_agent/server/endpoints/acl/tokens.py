@@ -286,11 +286,9 @@ class Tokens(ACLService):
         if not self._datacenter_role.is_primary and (original is None or not original.local):
             return await self._call_primary(methods.TOKEN_CLONE, request)
         if original is None or self._is_expired(original):
-            raise (
-                TokenNotFound(f"token does not exist: {TokenNotFound()}")
-                if self._datacenter_role.presented.unknown_token_is_error
-                else TokenNotFound()
-            )
+            if self._datacenter_role.presented.unknown_token_is_error:
+                raise TokenNotFound(f"token does not exist: {TokenNotFound()}")
+            raise TokenNotFound
         if original.auth_method:
             raise RPCError("Cannot clone a token created from an auth method")
         if original.rules:
