@@ -113,7 +113,7 @@ class Caller:
     async def ask(self, method: str, path: str, query: Query | None = None, body: bytes = b"") -> Reply:
         """Send a request and return the response. Raises APIError unless the status is 2xx or 404.
 
-        Names in `path` must already be quoted with `escaped`.
+        Names in `path` must already be quoted with `quote_name`.
         """
         target = request_target(path, query)
         reply = await self.send(method, target, body)

@@ -56,7 +56,7 @@ def _discard_warning(message: str) -> None:
 
 @lru_cache(maxsize=NOTE_CACHE_SIZE)  # all writes with one token have the same extensions
 def _read_extensions(data: bytes) -> tuple[ChunkInfo, str, bytes]:
-    """Decode an entry's extensions into its chunk info, actor and `forgets`. Raises DecodeError."""
+    """Decode an entry's extensions into its chunk info, actor and key to forget. Raises DecodeError."""
     info = decode_chunk_info(data)
     return info, *decode_journal_note(info.note)
 

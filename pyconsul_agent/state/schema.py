@@ -251,7 +251,7 @@ class Tables:
         self.ca_roots: Table[CARoot] = Table("connect-ca-roots")
         """CA roots, keyed by the raw bytes of their ID. `ca_provider` is keyed the same way."""
         self.ca_config: Table[CAConfiguration] = Table("connect-ca-config")
-        """The CA configuration. Like `autopilot`, this table has at most one row, under `SINGLETON`."""
+        """The CA configuration. Like `autopilot`, this table has at most one row, under `SINGLETON_KEY`."""
         self.ca_provider: Table[CAConsulProviderState] = Table("connect-ca-builtin")
         self.autopilot: Table[AutopilotConfig] = Table("autopilot-config")
         self.system_metadata: Table[SystemMetadataEntry] = Table("system-metadata")

@@ -20,7 +20,7 @@ class IntentionMatchEntry(GoStruct):
     partition: str | None = newer_field("Partition", default=None)
     """The service's partition, or None if the sender does not support peers and JWTs.
 
-    Such a sender receives intentions filtered through `enforced`.
+    Such a sender receives intentions filtered through `enforceable_intentions`.
     """
     namespace: str = wire("Namespace", default="")
     name: str = wire("Name", default="")

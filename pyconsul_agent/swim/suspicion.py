@@ -6,7 +6,7 @@ from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, suspicion_span_ns
 
 
 class Suspicion:
-    """A suspicion raised by `suspector` at `started` (seconds).
+    """A suspicion raised by `suspector` at `started_at` (seconds).
 
     If `confirmations_needed` < 1, it starts at the minimum timeout.
     """

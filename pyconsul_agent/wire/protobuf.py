@@ -263,7 +263,7 @@ class Inline(Field):
 class MapOf(Field):
     """A `map<string, X>` field, represented as a dict or None.
 
-    `inner` writes and reads one value as field 2; `zero` is its zero value.
+    `inner_field` writes and reads one value as field 2; `zero_value` is its zero value.
     """
 
     def __init__(self, number: int, name: str, inner_field: Field, zero_value: Any) -> None:

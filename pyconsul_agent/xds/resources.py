@@ -47,7 +47,8 @@ class ProxyResources:
     """The Envoy resources of one proxy.
 
     `resources` is keyed by type and name, and `problems` contains messages to log. `absent` lists a gateway's services
-    that have no instances. `review` counts the stream's periodic reviews, at which Envoy rereads certificate files.
+    that have no instances. `file_reload_count` counts the stream's periodic reviews, at which Envoy rereads
+    certificate files.
     """
 
     def __init__(self, snapshot: ProxySnapshot, file_reload_count: int = 0) -> None:

@@ -74,7 +74,7 @@ class Call(Record, kw_only=True):
 
 
 class RESTClient:
-    """Sends requests with retries. `direct` is a client without a proxy. `jitter` returns a number from 0 to 1."""
+    """Sends requests with retries. `direct_client` uses no proxy. `jitter` returns a number from 0 to 1."""
 
     def __init__(self, client: Client, direct_client: Client, jitter: Callable[[], float]) -> None:
         self._client = client

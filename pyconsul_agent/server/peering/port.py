@@ -33,7 +33,7 @@ class _LeafCertificate(Record):
 class PeeringPort:
     """Manages the listener for cluster peers and its certificate.
 
-    `sign` submits a CSR to the Connect CA. `server` exposes only the peering methods.
+    `sign_csr` submits a CSR to the Connect CA. `server` exposes only the peering methods.
     """
 
     def __init__(self, core: Core, sign_csr: Callable[[str], Awaitable[IssuedCert]], server: GRPCServer) -> None:

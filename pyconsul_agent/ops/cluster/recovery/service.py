@@ -24,7 +24,7 @@ BACKUPS_TRIED_MAX = 3
 
 
 class RecoveryService:
-    """Reports this server's data, and recovers the cluster from it. `fatal` restarts the agent."""
+    """Reports this server's data, and recovers the cluster from it. `on_fatal` restarts the agent."""
 
     def __init__(
         self,

@@ -74,7 +74,7 @@ def _summarize_errors(failures: Mapping[str, ConsulError]) -> str:
 
 
 class Seeds:
-    """The servers named in the configuration. `find` resolves cloud auto-join strings, or raises NetError."""
+    """The servers named in the configuration. `resolve_cloud_joins` resolves auto-join strings, or raises NetError."""
 
     def __init__(
         self,
