@@ -59,7 +59,7 @@ class LastJoin:
 
     def __init__(self, join: Join) -> None:
         self._join = join
-        self.error = ""
+        self.error: str | None = None
 
     async def __call__(self, addresses: Sequence[str]) -> int:
         """Join the cluster through the given addresses. Raises NetError."""
@@ -68,7 +68,7 @@ class LastJoin:
         except NetError as error:
             self.error = str(error)
             raise
-        self.error = ""
+        self.error = None
         return count
 
 

@@ -59,7 +59,7 @@ class LatestResult(MutableRecord, Generic[T]):
     is_in_outage: bool = False
     """Whether the last failure was an outage of this datacenter's servers."""
     what: str = ""
-    error: str = ""
+    error: str | None = None
 
     @property
     def is_pending(self) -> bool:

@@ -176,7 +176,7 @@ class Agent:
             failing_receivers=lambda: self._notifications.failing_receivers() if self._notifications else {},
             notification_settings=lambda: notifications_digest(self.options),
             proxy_faults=self._proxies.faults,
-            join_error=lambda: self._joins.lan.error,
+            join_error=lambda: self._joins.lan.error or "",
             reload_error=lambda: self._reloader.error or "",
             config_error=self._config_error,
             enrollment=self._enrollment,
@@ -548,7 +548,7 @@ class Agent:
             self.state,
             sections,
             version=self.options.presented.version,
-            join_error=self._joins.lan.error,
+            join_error=self._joins.lan.error or "",
             name_taken_by=self.delegate.name_taken_by,
         )
 

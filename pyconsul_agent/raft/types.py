@@ -183,7 +183,7 @@ class CompletedWork(Record, eq=False):
 
     stable_index: int = 0
     installed: bool | None = None
-    install_error: str = ""
+    install_error: str | None = None
     """The error text for the sender, `failed to restore snapshot <id>: <cause>`."""
     snapshot_id: str = ""
     """The ID under which the installed snapshot is stored."""

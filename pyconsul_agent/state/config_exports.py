@@ -49,7 +49,7 @@ def check_chain_is_local(service: str, entries: ChainEntries) -> None:
         raise RPCError(f"peer exported service {quote(service)} contains {problem}")
 
 
-def _nonlocal_target_problem(entries: ChainEntries) -> str:
+def _nonlocal_target_problem(entries: ChainEntries) -> str | None:
     for resolver in entries.resolvers.values():
         if resolver.redirect is not None and resolver.redirect.datacenter:
             return "cross-datacenter resolver redirect"
@@ -58,7 +58,7 @@ def _nonlocal_target_problem(entries: ChainEntries) -> str:
         for rule in (resolver.failover or {}).values():
             if rule.datacenters or any(target.datacenter for target in rule.targets or ()):
                 return "cross-datacenter failover"
-    return ""
+    return None
 
 
 def check_targets(old_chain: CompiledDiscoveryChain, new_chain: CompiledDiscoveryChain) -> None:

@@ -56,14 +56,14 @@ def case_mismatched_checks(tables: Tables, row: ServiceRow) -> list[HealthCheck]
     return [check for check in checks if check.service_id != row.service.id]
 
 
-def other_capitalization(tables: Tables, entry: ConfigEntry) -> str:
-    """Return a differently cased spelling of the entry's service name in its chains, or an empty string.
+def other_capitalization(tables: Tables, entry: ConfigEntry) -> str | None:
+    """Return a differently cased spelling of the entry's service name in its chains, or None.
 
     Wherever the spelling differs, Consul validates a change against the previous entry.
     """
     kind, name = entry_kind(entry), entry_name(entry)
     if kind not in ENTRY_KINDS or kind == SERVICE_INTENTIONS:
-        return ""
+        return None
     other_entries = [
         tables.config_entries.get(join(fold(other_kind), fold(name)))
         for other_kind in ENTRY_KINDS
@@ -74,5 +74,5 @@ def other_capitalization(tables: Tables, entry: ConfigEntry) -> str:
         if (entry_kind(other_entry), fold(entry_name(other_entry))) != (kind, fold(name)):
             names |= related_services(other_entry)
     return min(
-        (other_name for other_name in names if other_name != name and fold(other_name) == fold(name)), default=""
+        (other_name for other_name in names if other_name != name and fold(other_name) == fold(name)), default=None
     )

@@ -14,8 +14,8 @@ from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceSplit, ServiceSplitterConfigEntry
 
 
-def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> str:
-    """Return the names of two splitters that Consul could not merge after this write, or an empty string."""
+def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> str | None:
+    """Return the names of two splitters that Consul could not merge after this write, or None."""
     stored_splitters = tables.config_entries.scan(join(fold(SERVICE_SPLITTER), b""))
     splitters = {
         fold(other_entry.name): other_entry
@@ -31,7 +31,7 @@ def unmergeable_splitters(tables: Tables, entry: ServiceSplitterConfigEntry) -> 
                     inner_split.response_headers, outer_split.response_headers
                 ):
                     return f'"{splitter.name}" and "{name}"'
-    return ""
+    return None
 
 
 def _nested_splits(

@@ -67,7 +67,7 @@ def _upstream_list_problems(upstreams: Iterable[Upstream]) -> Iterable[str]:
         seen_addresses.add(bind_address)
 
 
-def _upstream_problem(upstream: Upstream) -> str:
+def _upstream_problem(upstream: Upstream) -> str | None:
     if upstream.destination_type not in DESTINATION_TYPES:
         return f'unknown upstream destination type: "{upstream.destination_type}"'
     if not upstream.destination_name:
@@ -78,7 +78,7 @@ def _upstream_problem(upstream: Upstream) -> str:
         return "upstream cannot specify both destination peer and datacenter"
     if not upstream.local_bind_port and not upstream.local_bind_socket_path and not upstream.centrally_configured:
         return "upstream local bind port or local socket path must be defined and nonzero"
-    return ""
+    return None
 
 
 def _gateway_problems(service: NodeService) -> Iterable[str]:

@@ -90,12 +90,12 @@ def container_services(
     return [_describe_service(container, settings, port, node, address, several=len(ports) > 1) for port in ports]
 
 
-def failing_state(container: Mapping[str, Any]) -> str:
-    """Return "paused" or "unhealthy" if the engine reports a running container as such, or else an empty string."""
+def failing_state(container: Mapping[str, Any]) -> str | None:
+    """Return "paused" or "unhealthy" if the engine reports a running container as such, or else None."""
     state = container.get("State") or {}
     if state.get("Paused"):
         return "paused"
-    return "unhealthy" if (state.get("Health") or {}).get("Status") == "unhealthy" else ""
+    return "unhealthy" if (state.get("Health") or {}).get("Status") == "unhealthy" else None
 
 
 def container_ports(container: Mapping[str, Any], address_mode: AddressMode, address: str) -> list[Port]:

@@ -101,7 +101,7 @@ class Journal:
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
-        self.write_error = ""
+        self.write_error: str | None = None
         """Why the journal cannot be written, or "" if it can."""
         self.since = 0
         self.truncation_reason = REASON_BEFORE_START
@@ -475,7 +475,7 @@ class Journal:
         self._enforce_limits()
         await self.segments.remove_dropped()
         if self.write_error:
-            self.write_error = ""
+            self.write_error = None
             self._log.info("the journal is writable again")
 
     async def _keep_only_prefixes(self, prefixes: tuple[bytes, ...]) -> None:

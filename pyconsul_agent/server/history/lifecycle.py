@@ -85,9 +85,9 @@ class JournalLifecycle:
             machine.observe(self._recorder)
 
     @property
-    def write_error(self) -> str:
-        """Why the journal cannot be written, or "" if it can or is disabled."""
-        return "" if self.journal is None else self.journal.write_error
+    def write_error(self) -> str | None:
+        """Why the journal cannot be written, or None if it can or is disabled."""
+        return None if self.journal is None else self.journal.write_error
 
     @property
     def coverage_s(self) -> float | None:

@@ -29,7 +29,7 @@ class Plan:
     """Collects each key's first change after the target index, which records what the key was at that index."""
 
     def __init__(self) -> None:
-        self.refusal = ""
+        self.refusal: str | None = None
         self._first_changes: dict[bytes, Change] = {}
         self._last_indexes: dict[bytes, int] = {}
         """The index of each key's newest change."""
@@ -60,7 +60,7 @@ class Plan:
         elif self._bytes > BYTES_MAX:
             self.refusal = TOO_LARGE_ERROR
         else:
-            self.refusal = ""
+            self.refusal = None
 
     @property
     def lacks_values(self) -> bool:

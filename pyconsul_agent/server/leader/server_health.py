@@ -152,7 +152,7 @@ def evaluate_servers(
     return server_states
 
 
-def _describe_lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str:
+def _describe_lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotConfig) -> str | None:
     last_contact = parse_last_contact(stats.last_contact)
     if last_contact < 0:
         return "it has never heard from the leader"
@@ -162,7 +162,7 @@ def _describe_lag(stats: RaftStats, leader: LeaderPosition, config: AutopilotCon
         return f"its log ends in term {stats.last_term}, the leader's in {leader.term}"
     if not stats.last_index + config.max_trailing_logs >= leader.index > 0:
         return f"its log is {leader.index - stats.last_index} entries behind"
-    return ""
+    return None
 
 
 def _next_expected_entry(
@@ -196,7 +196,7 @@ def _evaluate_server(
         last_term = previous_state.last_term
         last_index = previous_state.last_index
     node_status = _node_status(info)
-    lag_reason, awaited_entry, evidence = "", None, None
+    lag_reason, awaited_entry, evidence = None, None, None
     if stats is not None:
         lag_reason = _describe_lag(stats, leader, config)
         awaited_entry = _next_expected_entry(stats, leader, now.monotonic, previous_state)
@@ -218,7 +218,7 @@ def _evaluate_server(
         last_contact=last_contact,
         last_term=last_term,
         last_index=last_index,
-        lag=lag_reason,
+        lag=lag_reason or "",
         evaluated_at=now.monotonic,
         awaited=awaited_entry,
         commits_stalled=evidence is not None and evidence.commits_stalled,

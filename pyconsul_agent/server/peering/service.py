@@ -182,7 +182,7 @@ class PeeringService:
             cause = f"this cluster is taking more than {STORE_DURATION_S_MAX:.0f} s to store an update"
             return PeeringState.FAILING, cause
         if link.is_up:
-            return PeeringState.ACTIVE, link.problem
+            return PeeringState.ACTIVE, link.problem or ""
         if peering.dial_addresses and not secrets.active:
             cause = "the token has not been exchanged. If this persists, establish the peering again"
             return PeeringState.ESTABLISHING, cause

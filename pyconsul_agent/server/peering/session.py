@@ -155,7 +155,7 @@ class Session:
                 await self._has_work.wait()
 
     def _note_problem(self) -> None:
-        self._link_status.problem = self._importer.problem() or self._exporter.problem() or ""
+        self._link_status.problem = self._importer.problem() or self._exporter.problem()
 
     async def _flush(self) -> None:
         if messages := self._stream.take_outgoing():

@@ -23,7 +23,7 @@ class LinkStatus:
         self.is_up = False
         self.cause = ""
         """The reason why the last stream or connection attempt failed, or an empty string if none has."""
-        self.problem = ""
+        self.problem: str | None = None
         """A description of any error that persists while the stream is connected."""
         self.imported = imported_services
         self.is_listed = False
@@ -88,7 +88,7 @@ class LinkStatus:
         self.is_up = False
         self.is_listed = False
         self.cause = cause
-        self.problem = ""
+        self.problem = None
         self.changed.notify()
 
     def record_duplicate(self) -> None:

@@ -279,9 +279,8 @@ def test_journal_write_error_sets_failing_gauge_until_disk_recovers():
         assert (await gauges())["failing"] == 1 and "No space" in keeper.write_error
         api.node.host.disk.clear_faults()
         history_gauges = await gauges()
-        assert (history_gauges["failing"], keeper.write_error) == (0, "") and 30 < history_gauges[
-            "reach"
-        ] <= keeper.coverage_s < 70
+        assert (history_gauges["failing"], keeper.write_error) == (0, None)
+        assert 30 < history_gauges["reach"] <= keeper.coverage_s < 70
 
     simulate(scenario)
 

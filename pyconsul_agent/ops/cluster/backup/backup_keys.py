@@ -39,7 +39,7 @@ class BackupKeys:
     def __init__(
         self, env: Env, store: Store, raft: RaftNode, log: Log, identity_store: IdentityStore, data_dir: str
     ) -> None:
-        self.failure = ""
+        self.failure: str | None = None
         self._env = env
         self._raft = raft
         self._files = env.files
@@ -105,7 +105,8 @@ class BackupKeys:
                         self._log.error("cannot store the backup key, trying again", error=format_os_error(error))
                     self.failure = format_os_error(error)
                 else:
-                    stored_key, self.failure = key, ""
+                    stored_key = key
+                    self.failure = None
             await next_tick()
 
     def _derive_key(self, seed: str) -> BackupKey:

@@ -93,7 +93,7 @@ class Backups:
         return BackupStatus(
             age_s=age_s,
             is_overdue=is_overdue,
-            failure=self._failure or self.keys.failure,
+            failure=self._failure or self.keys.failure or "",
             copy_problem=(self._copier and self._copier.problem) or "",
         )
 

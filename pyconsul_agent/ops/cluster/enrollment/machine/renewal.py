@@ -134,8 +134,8 @@ class Renewal:
         self._on_grant = on_grant
         self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""
-        self.error = ""
-        """Why a client's last attempt failed on every server, or "" after a success."""
+        self.error: str | None = None
+        """Why a client's last attempt failed on every server, or None after a success."""
 
     async def follow(self) -> None:
         """Keep a client's credentials current until cancelled.
@@ -146,7 +146,7 @@ class Renewal:
         """
         while True:
             await run_until_first_done(self._follow_servers(), self._wait_for_takeover())
-            self.error = ""
+            self.error = None
 
     async def _wait_for_takeover(self) -> None:
         store = self._identity_store
@@ -168,7 +168,7 @@ class Renewal:
             reply = await (self._wait_for_grant(wait_s) if can_wait else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
-            self.error = _summarize_errors(self._errors_by_server) if failures else ""
+            self.error = _summarize_errors(self._errors_by_server) if failures else None
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
