@@ -20,7 +20,7 @@ from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
-from pyconsul_agent.config.validate import CANNOT_START_SUFFIX
+from pyconsul_agent.config.validate import ConfigWarning
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.syslog import FACILITIES
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
@@ -46,34 +46,39 @@ def check_options(options: Options, environ: Mapping[str, str]) -> None:
             raise ConfigError(f"syslog_facility: invalid syslog facility: {options.syslog_facility}")
 
 
-def preflight_warnings(options: Options, env: Env) -> list[str]:
+def preflight_warnings(options: Options, env: Env) -> list[ConfigWarning]:
     """Return the warnings that startup would log in addition to the configuration's own.
 
     Raises ConfigError for a damaged TLS file and, as Consul does, for a `data_dir` that is a file. Problems that
     startup flags or a different machine could fix are only warnings.
     """
-    warnings = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers_error(options)]
+    texts = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers_error(options)]
+    warnings = [ConfigWarning(text) for text in texts if text]
     if problem := ca_file_problem(options, env.files):
-        warnings.append(f"{problem}: {CANNOT_START_SUFFIX}")
+        warnings.append(_missing_path_warning(problem))
     with add_error_locations(options.origins):
         if env.files.is_file(options.data_dir):
             raise ConfigError(f'data_dir "{options.data_dir}" is not a directory')
-        return [*filter(None, warnings), *_directory_warnings(options, env.files), *_certificate_warnings(options, env)]
+        return [*warnings, *_directory_warnings(options, env.files), *_certificate_warnings(options, env)]
 
 
-def _directory_warnings(options: Options, files: Files) -> Iterator[str]:
+def _missing_path_warning(problem: str) -> ConfigWarning:
+    return ConfigWarning(f"{problem}: an agent cannot start without it", prevents_start=True)
+
+
+def _directory_warnings(options: Options, files: Files) -> Iterator[ConfigWarning]:
     """Yield a warning for each missing directory that the agent does not create at startup."""
     paths = [("log_file", options.log_file), ("pid_file", options.pid_file), *unix_socket_paths(options)]
     for key, path in paths:
         if (directory := posixpath.dirname(path)) and not files.is_dir(directory):
-            yield f"{key}: there is no directory {directory}: {CANNOT_START_SUFFIX}"
+            yield _missing_path_warning(f"{key}: there is no directory {directory}")
 
 
-def _certificate_warnings(options: Options, env: Env) -> list[str]:
+def _certificate_warnings(options: Options, env: Env) -> list[ConfigWarning]:
     rpc_tls, https_tls, _ = tls_settings(options)
     grpc_tls = grpc_tls_settings(options)
     if problems := unreadable_files(env.files, rpc_tls, https_tls, grpc_tls):
-        return [f"{problem}: {CANNOT_START_SUFFIX}" for problem in problems]
+        return [_missing_path_warning(problem) for problem in problems]
     is_issued = options.auto_encrypt.tls or options.enrolled is not None
     contexts = load_contexts(env.files, rpc_tls, https_tls, is_issued=is_issued, grpc=grpc_tls)
     if not contexts.certificates:
@@ -81,6 +86,6 @@ def _certificate_warnings(options: Options, env: Env) -> list[str]:
     tls = AgentTLS(contexts, domain=options.domain)
     name = tls.server_name(options.datacenter) if options.server else ""
     return [
-        " ".join([message, *(f'{key}="{value}"' for key, value in pairs.items())])
+        ConfigWarning(" ".join([message, *(f'{key}="{value}"' for key, value in pairs.items())]))
         for _, message, pairs in CertificateInspector(tls, env.clock.wall_ns, server_name=name).findings()
     ]

@@ -49,6 +49,10 @@ _TOKEN_PATTERN = patterns.pattern(
 )
 
 
+class UnparsableSource(ConfigError):
+    """A configuration source cannot be parsed. The message already names it, so no locations are added."""
+
+
 class Origins(Record):
     """The configuration files as (name, text) pairs, in the order in which they were merged."""
 
@@ -59,7 +63,7 @@ class Origins(Record):
 
     def add_locations(self, text: str) -> str:
         """Return the error message with the locations of the keys it mentions added to each line."""
-        if not self.files or text.startswith("failed to parse "):
+        if not self.files:
             return text
         key_lines_by_file = [(name, _key_lines(content)) for name, content in self.files]
         return "\n".join(_with_location(line, key_lines_by_file) for line in text.split("\n"))
@@ -70,6 +74,8 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
     """Add locations to any ConfigError raised inside the `with` block."""
     try:
         yield
+    except UnparsableSource as error:
+        raise error from None
     except ConfigError as error:
         raise ConfigError(origins.add_locations(str(error))) from None
 

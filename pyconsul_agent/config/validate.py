@@ -22,7 +22,7 @@ from pyconsul_agent.config.tls import resolve_tls_options
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.diagnosis import SEVERITIES
 from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
@@ -44,8 +44,6 @@ DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
-CANNOT_START_SUFFIX = "an agent cannot start without it"
-"""The suffix of a warning about a file or directory that is missing on this machine."""
 ALLOWED_VALUES_BY_KEY = {
     "present_version": ("", *PRESENTABLE_VERSIONS),
     "default_intention_policy": ("", "allow", "deny"),
@@ -59,6 +57,14 @@ TIMEOUTS_S_MIN = {
     "http_config.idle_timeout": 10,
 }
 """The minimum value of each timeout. Zero or less disables the timeout."""
+
+
+class ConfigWarning(Record):
+    """A warning about a valid configuration."""
+
+    text: str
+    prevents_start: bool = False
+    """Whether it is about a file or directory that the agent needs and this machine lacks."""
 
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:

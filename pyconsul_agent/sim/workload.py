@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from urllib.parse import quote
 
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import AppliedLog, History, Operation
@@ -308,7 +309,7 @@ class _Worker:
         self._record_conditional_result(
             operation, await self._workload.ask(operation, node, "PUT", path, operation.value.encode())
         )
-        if "invalid session" in operation.detail:
+        if find_code(operation.detail, ErrorCode.INVALID_SESSION):
             operation.outcome, self._session = "fail", ""
 
     async def _create_session(self, node: Node) -> None:

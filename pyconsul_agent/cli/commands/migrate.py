@@ -47,7 +47,8 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         notes.append("No configuration files were specified, so none were checked.")
     else:
         try:
-            options, notes = validate_options(context, paths, context.text("config-format"), **ASSUMED_FLAGS)
+            options, warnings = validate_options(context, paths, context.text("config-format"), **ASSUMED_FLAGS)
+            notes = [warning.text for warning in warnings]
             features = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")

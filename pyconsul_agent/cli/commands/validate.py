@@ -13,24 +13,27 @@ from pyconsul_agent.errors import ConfigError
 
 if TYPE_CHECKING:
     from pyconsul_agent.config.options import Options
+    from pyconsul_agent.config.validate import ConfigWarning
 
 CANNOT_START_NOTICE = (
     "The configuration is valid, but an agent cannot start with it until you provide the missing items above."
 )
 
 
-def collect_warnings(context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str) -> list[str]:
+def collect_warnings(
+    context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str
+) -> list[ConfigWarning]:
     """Validate a configuration and return its warnings. Raises ConfigError."""
     return validate_options(context, paths, config_format, **assumed_flags)[1]
 
 
 def validate_options(
     context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str
-) -> tuple[Options, list[str]]:
+) -> tuple[Options, list[ConfigWarning]]:
     """Return the validated options and their warnings. Files override the `assumed_flags` keys. Raises ConfigError."""
     from pyconsul_agent.config.configure import configure
     from pyconsul_agent.config.sources import Sources
-    from pyconsul_agent.config.validate import start_warnings
+    from pyconsul_agent.config.validate import ConfigWarning, start_warnings
 
     env = context.make_env()
     sources = Sources(
@@ -39,7 +42,8 @@ def validate_options(
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
     preflight = importlib.import_module("pyconsul_agent.app.preflight")
     preflight.check_options(options, context.environ)
-    return options, start_warnings(options) + preflight.preflight_warnings(options, env)
+    warnings = [ConfigWarning(text) for text in start_warnings(options)]
+    return options, warnings + preflight.preflight_warnings(options, env)
 
 
 def run(context: Context, paths: Sequence[str]) -> int:
@@ -47,8 +51,6 @@ def run(context: Context, paths: Sequence[str]) -> int:
 
     A reference to a missing path does not affect the exit code, because the path may exist on the target machine.
     """
-    from pyconsul_agent.config.validate import CANNOT_START_SUFFIX
-
     if not paths:
         return context.print_error("Must specify at least one config file or directory")
     defaults = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
@@ -56,8 +58,8 @@ def run(context: Context, paths: Sequence[str]) -> int:
         warnings = collect_warnings(context, paths, context.text("config-format"), **defaults)
     if not context.on("quiet"):
         for warning in warnings:
-            context.print_error(warning)
-        is_stopped = any(warning.endswith(CANNOT_START_SUFFIX) for warning in warnings)
+            context.print_error(warning.text)
+        is_stopped = any(warning.prevents_start for warning in warnings)
         context.print_line(CANNOT_START_NOTICE if is_stopped else "Configuration is valid!")
     return 0
 
