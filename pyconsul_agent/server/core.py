@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.env.base import Env
@@ -106,14 +107,7 @@ def make_core(
         dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s), memory=env.memory
     )
     agreed_time = AgreedTime(env.clock, lambda: server_clock_offsets(lan), log)
-
-    async def ask(server_id: str, request: JournalHeadRequest) -> JournalHead:
-        if (info := directory.by_id(server_id)) is None:
-            raise RPCError("the server is not a member of the gossip pool")
-        return await pool.call(
-            ServerAddress(info.name, info.address, info.port, info.datacenter), HISTORY_HEAD, request
-        )
-
+    ask = partial(_ask_journal_head, directory, pool)
     return Core(
         config=config,
         tokens=tokens,
@@ -134,6 +128,15 @@ def make_core(
         directory=directory,
         datacenters=Datacenters(config.datacenter, config.primary_datacenter, directory, lan, wan),
     )
+
+
+async def _ask_journal_head(
+    directory: ServerDirectory, pool: RPCPool, server_id: str, request: JournalHeadRequest
+) -> JournalHead:
+    if (info := directory.by_id(server_id)) is None:
+        raise RPCError("the server is not a member of the gossip pool")
+    address = ServerAddress(info.name, info.address, info.port, info.datacenter)
+    return await pool.call(address, HISTORY_HEAD, request)
 
 
 def make_pools(config: ServerConfig, env: Env, log: Log, meter: GossipMeter) -> tuple[GossipPool, GossipPool | None]:

@@ -111,20 +111,7 @@ def build_endpoints(
         _make_keyring_service(core, forwarder),
         coordinates,
         AutopilotOperator(store, raft, blocking, server_states),
-        PreparedQueries(
-            store,
-            raft,
-            blocking,
-            sorter,
-            datacenter=datacenter,
-            draw=env.random,
-            uuid=env.uuid,
-            other_datacenters=datacenters.others,
-            remote=remote,
-            tokens=access.tokens,
-            log=log,
-            gate=gate,
-        ),
+        _make_query_service(core, blocking, sorter, remote, access, gate),
         RaftOperator(raft, raft, core.lan, server_states, config.presented),
         UsageOperator(store, blocking, datacenter, datacenters.others, remote),
         *_mesh_services(core, blocking, consistency, connect_switch, gate, access),
@@ -168,6 +155,30 @@ def _key_services(core: Core, blocking: BlockingQueries, consistency: Consistenc
         ExpiringKeys(store, blocking, clock, keys.write, lambda: _present_servers(core), lists=key_list_policy),
         history,
         KeptValuesSetting(store, raft, blocking, config.history, core.log, history.unconfirmed_prefixes),
+    )
+
+
+def _make_query_service(
+    core: Core,
+    blocking: BlockingQueries,
+    sorter: DistanceSorter,
+    remote: RemoteCaller,
+    access: AccessControl,
+    gate: VersionGate,
+) -> PreparedQueries:
+    return PreparedQueries(
+        core.store,
+        core.raft,
+        blocking,
+        sorter,
+        datacenter=core.config.datacenter,
+        draw=core.env.random,
+        uuid=core.env.uuid,
+        other_datacenters=core.datacenters.others,
+        remote=remote,
+        tokens=access.tokens,
+        log=core.log,
+        gate=gate,
     )
 
 

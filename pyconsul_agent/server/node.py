@@ -104,46 +104,23 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._autopilot = make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
-        self._quota = quota = Quota(
-            config, env, core.store, core.raft, log.named("quota"), self._server_states, self._note_resources
-        )
-        self._autopilot.on_evaluated = quota.update_limit
+        self._quota = self._make_quota(core)
+        self._autopilot.on_evaluated = self._quota.update_limit
         self._access_control = access = make_access_control(core, self._call_as_server, web)
 
         # The endpoints: first Consul's, and then those of enrollment, peering and monitoring.
-        methods = build_endpoints(
-            core,
-            consistency,
-            session_timers,
-            self._server_states,
-            self._forwarder,
-            self._call_as_server,
-            self._introduce,
-            access,
-            http,
-        )
+        methods = self._make_methods(core, consistency, session_timers, http)
         self._enrolling = None
         if enrolling is not None:
             self._enrolling = enrolling(core, self._call_as_server, lambda: self._leader.ready)
             methods.endpoints.extend(self._enrolling.endpoints())
         self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
         methods.endpoints.extend(self.peering.endpoints())
-        divergence_watch = DivergenceWatch(
-            lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented
-        )
+        divergence_watch = _make_divergence_watch(core)
         self.monitoring = monitoring(self._monitored_parts(core, methods, divergence_watch))
         methods.endpoints.extend(self.monitoring.endpoints())
 
-        self._leader: LeaderLoop = make_leader_loop(
-            core,
-            self._autopilot,
-            session_timers,
-            methods,
-            access,
-            self._leader_wait.wake_waiters,
-            self.peering.lead,
-            self._enrolling,
-        )
+        self._leader: LeaderLoop = self._make_leader_loop(core, session_timers, methods)
         self._query_cache = methods.blocking.cache
         dispatcher = self._make_dispatcher(core, methods, consistency)
         self._bootstrapper = _make_bootstrapper(core, log)
@@ -155,7 +132,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._make_gauges(core, session_timers),
             self._make_leader_watch(core, divergence_watch),
             access.tokens,
-            quota,
+            self._quota,
         )
         core.raft.on_leader_change(self._on_leader_changed)
         self._pool_watcher = self._make_pool_watcher(core, listeners)
@@ -172,6 +149,37 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     def _introduce(self, node_name: str) -> Awaitable[None]:
         return self._leader.introduce(node_name)
+
+    def _make_quota(self, core: Core) -> Quota:
+        log = core.log.named("quota")
+        return Quota(core.config, core.env, core.store, core.raft, log, self._server_states, self._note_resources)
+
+    def _make_methods(
+        self, core: Core, consistency: Consistency, session_timers: SessionTimers, http: HTTPCall | None
+    ) -> ServerMethods:
+        return build_endpoints(
+            core,
+            consistency,
+            session_timers,
+            self._server_states,
+            self._forwarder,
+            self._call_as_server,
+            self._introduce,
+            self._access_control,
+            http,
+        )
+
+    def _make_leader_loop(self, core: Core, session_timers: SessionTimers, methods: ServerMethods) -> LeaderLoop:
+        return make_leader_loop(
+            core,
+            self._autopilot,
+            session_timers,
+            methods,
+            self._access_control,
+            self._leader_wait.wake_waiters,
+            self.peering.lead,
+            self._enrolling,
+        )
 
     def _monitored_parts(self, core: Core, methods: ServerMethods, divergence_watch: DivergenceWatch) -> MonitoredParts:
         return MonitoredParts(
@@ -463,6 +471,11 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
     async def _accept_raft(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         self._core.meters.rpc.raft_handoff.add()
         await self._raft.accept(reader, writer, f"{peer[0]}:{peer[1]}")
+
+
+def _make_divergence_watch(core: Core) -> DivergenceWatch:
+    config = core.config
+    return DivergenceWatch(lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented)
 
 
 def _make_bootstrapper(core: Core, log: Log) -> Bootstrapper:
