@@ -108,8 +108,10 @@ _WRITES_ANY_SERVICE = needs_predicate("service:write on any service", lambda by,
 _SERVICE_READ = needs("service:read", on="service_name")
 _INSTANCES_READ = needs_predicate("service:read on service_name, for connect and ingress", _can_read_requested_service)
 _KEY_LIST_DESCRIPTION = "key:read on each key, before it is cut at the separator"
-_FLAT_CALL_BYTES_MAX, _NESTED_CALL_BYTES_MAX = 256 * 1024, 16 * 1024
-"""Size limits for large calls that need no permission: one for flat strings and one for nested structs."""
+_FLAT_CALL_BYTES_MAX = 256 * 1024
+"""The size limit for a large call of flat strings that needs no permission."""
+_NESTED_CALL_BYTES_MAX = 16 * 1024
+"""The size limit for a large call of nested structs that needs no permission."""
 _READ_FILTERED = ANY_VALID_TOKEN.with_view(filter_reply)
 
 ACCESS_BY_METHOD: Mapping[str, Access] = {

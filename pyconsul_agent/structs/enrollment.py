@@ -29,8 +29,9 @@ NODE_NAME_PATTERN = patterns.pattern(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 JOIN_TOKEN_TTL_S_MAX = 10 * 365 * 86400
 GENERATION_TAG = "enrolled"
 """The gossip tag that advertises which generation of the cluster's trust record a machine has stored."""
-AUTHORITY_TAG, AUTHORITY_TAG_CHARACTERS = "ca", 12
+AUTHORITY_TAG = "ca"
 """The gossip tag that advertises the start of the fingerprint of a machine's CA, after a restore or a recovery."""
+AUTHORITY_TAG_CHARACTERS = 12
 EPHEMERAL = "ephemeral"
 """The marker for an ephemeral machine. Like a role, it is the first label of a name in the machine's certificate."""
 RETIRE_AFTER_S_MIN, RETIRE_AFTER_S_MAX = 1, 365 * 86400

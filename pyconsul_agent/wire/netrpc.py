@@ -30,8 +30,9 @@ HeaderT = TypeVar("HeaderT")
 BODY_BYTES_MAX = 64 * 1024 * 1024
 REPLY_BYTES_MAX = 2000 * 1024 * 1024
 """The maximum size of a server's reply, which may hold all keys. With its header, it fits a signed 32-bit size."""
-METHOD_CACHE_SIZE, CACHED_METHOD_LENGTH_MAX = 512, 64
-"""The cache size and maximum length for encoded method names. Every call writes the name in both headers."""
+METHOD_CACHE_SIZE = 512
+"""How many encoded method names are cached. Every call writes the name in both headers."""
+CACHED_METHOD_LENGTH_MAX = 64
 HEADER_BYTES_MAX = 256 * 1024
 """The maximum header size. It is large because a response header contains the error message, which may be long."""
 

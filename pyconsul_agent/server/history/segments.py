@@ -7,8 +7,9 @@ from pyconsul_agent.server.history.folder import JournalFiles, Segment
 from pyconsul_agent.server.history.metadata import KeptValues, busiest_owner
 
 MIB = 1024 * 1024
-DISK_SPACE_DIVISOR, VALUE_BYTES_MIN = 4, 8 * MIB
-"""Values take at most a quarter of the disk space that is available to them, if that is more than the minimum."""
+DISK_SPACE_DIVISOR = 4
+"""Values take at most a quarter of the disk space that is available to them, if that exceeds `VALUE_BYTES_MIN`."""
+VALUE_BYTES_MIN = 8 * MIB
 FILE_BYTES_MIN = 4096
 
 

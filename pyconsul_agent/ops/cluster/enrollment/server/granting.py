@@ -49,8 +49,9 @@ from pyconsul_agent.wire import msgpack, netrpc
 REQUEST_BYTES_MAX = 4096
 NONCE_BYTES = 16
 NONCES_MAX = RPCLimits().connections_max
-REPLICATION_POLLS, REPLICATION_POLL_S = 100, 0.05
-"""How many times, and how often, a server polls for the row that the leader has written."""
+REPLICATION_POLLS = 100
+"""How many times a server polls for the row that the leader has written."""
+REPLICATION_POLL_S = 0.05
 MARKING_TIMEOUT_S = 2.0
 NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
 TRIAL_RESTORE_REFUSAL = "this server is running a trial restore and does not admit machines"
