@@ -89,8 +89,11 @@ class Raft:
         # A received snapshot is stored before the term that came with it. After a crash between the two writes, the
         # stored term is older than the term of our last entry.
         s.term = max(hard_state.term, s.log.last_term)
-        s.vote_term, s.voted_for = hard_state.vote_term, hard_state.voted_for
-        s.log_id, s.new_log_id, s.yielded = hard_state.log_id, new_log_id, hard_state.yielded
+        s.vote_term = hard_state.vote_term
+        s.voted_for = hard_state.voted_for
+        s.log_id = hard_state.log_id
+        s.new_log_id = new_log_id
+        s.yielded = hard_state.yielded
         s.log_state = hard_state.log_state if s.term else LogState.NEW
         snapshotting.load(s, initial_state)
         s.timer_at = now + s.random_timeout(config.heartbeat_timeout_s)
@@ -286,7 +289,9 @@ class Raft:
         log = s.log
         # Entries held back for group commit do not start a transaction, but are included if one starts anyway.
         is_holding_entries = s.role is Role.LEADER and s.released <= log.stable
-        entries, install, should_revert = () if is_holding_entries else log.unstable(), None, False
+        entries = () if is_holding_entries else log.unstable()
+        install = None
+        should_revert = False
         if not (entries or log.truncate_from or log.compact_to or s.settle):
             if s.installing:
                 s.installing.dispatched = True
@@ -304,11 +309,14 @@ class Raft:
             return self._emit(flushed=True, before_sync=(*s.before, *s.after), committed=committed_entries)
         if entries:
             log.mark_storing()
-        truncate_from, compact_to, settle = log.truncate_from, log.compact_to, s.settle
+        truncate_from = log.truncate_from
+        compact_to = log.compact_to
+        settle = s.settle
         log.truncate_from = log.compact_to = None
         s.settle = False
         s.storing, s.hard_storing, s.hard_dirty = True, s.hard_dirty, False
-        s.storing_since, s.log_identity_dirty = now, False
+        s.storing_since = now
+        s.log_identity_dirty = False
         return self._emit(
             flushed=True,
             before_sync=tuple(s.before),

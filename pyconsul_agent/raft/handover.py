@@ -48,7 +48,8 @@ def step(s: State, now: float) -> None:
     elif s.leader_health.has_complaints and _is_unreachable(s, now):
         _start_transfer(s, REASON_UNREACHABLE, now)
     elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
-        s.stalls, s.stalled_at = _recent_stalls(s, now) + 1, now
+        s.stalls = _recent_stalls(s, now) + 1
+        s.stalled_at = now
         s.leader_health.stalled_since = now
         _start_transfer(
             s, REASON_NO_COMMITS, now, target=max(_eligible_successors(s, now), key=attrgetter("match")).server.id
@@ -118,7 +119,8 @@ def _slow_writes_s(s: State, now: float) -> float:
     is_slow = health.quorum_took_s is not None and took_s > max(SLOW_WRITE_S, SLOW_FACTOR * health.quorum_took_s)
     total_s = health.slow_writes_s + took_s if is_slow else 0.0
     if is_durable:
-        health.timed_index, health.slow_writes_s = 0, total_s
+        health.timed_index = 0
+        health.slow_writes_s = total_s
     return total_s
 
 

@@ -51,7 +51,9 @@ class Log:
         else:
             if initial_state.last_index:
                 self.compact_to = initial_state.last_index
-            self.first, self.last, self.last_term = self.snapshot_index + 1, self.snapshot_index, self.snapshot_term
+            self.first = self.snapshot_index + 1
+            self.last = self.snapshot_index
+            self.last_term = self.snapshot_term
         self.stable = self.last
         """The index of the last durable entry.
 
@@ -128,7 +130,8 @@ class Log:
             self._entry_sizes.clear()
             self._bytes = 0
             self.offset = index
-        self.last, self.last_term = index - 1, previous
+        self.last = index - 1
+        self.last_term = previous
         self.stable = min(self.stable, self.last)
         self._storing_index = min(self._storing_index, self.last)
 

@@ -49,7 +49,8 @@ def become_leader(s: State, now: float) -> None:
     s.elected_at = now
     identity.note_election(s, now)
     s.peers.clear()
-    s.leader_health, s.outranked = LeaderHealth(), False
+    s.leader_health = LeaderHealth()
+    s.outranked = False
     s.awaited_commit = s.current_at = s.lost_writes = None
     s.mark_log_complete()
     sync_peers(s, now)
@@ -87,8 +88,10 @@ def sync_peers(s: State, now: float, appended_index: int = 0) -> None:
             )
         else:
             if peer.server.address != server.address:
-                peer.failures, peer.retry_at = 0, now
-            peer.server, peer.leaving_index = server, 0
+                peer.failures = 0
+                peer.retry_at = now
+            peer.server = server
+            peer.leaving_index = 0
     for server_id, peer in list(s.peers.items()):
         if server_id not in members and not peer.leaving_index:
             peer.leaving_index = appended_index or s.log.last
@@ -102,7 +105,8 @@ def advance_commit(s: State) -> bool:
         return False
     index = quorum_value([s.log.stable if server.id == s.me.id else s.peers[server.id].match for server in voters])
     if s.unproven and index >= max(s.unproven, s.term_start):
-        s.unproven, s.settle = 0, True
+        s.unproven = 0
+        s.settle = True
         s.commit_index = max(s.commit_index, index)
         return True
     if index <= s.commit_index or index < s.term_start:
@@ -214,7 +218,8 @@ def _commit_is_due(s: State, peer: Peer, now: float) -> bool:
 
 
 def _send_entries(s: State, peer: Peer, now: float) -> bool:
-    log, config = s.log, s.config
+    log = s.log
+    config = s.config
     previous = peer.next - 1
     previous_term = log.term(previous)
     if previous_term is None or (peer.next <= log.last and peer.next < log.first):
@@ -231,7 +236,8 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
     peer.appends[sequence] = inflight
     peer.appends_bytes += inflight.size
     peer.served_at = now
-    peer.commit_sent, peer.commit_at = max(peer.commit_sent, min(inflight.commit, inflight.last)), None
+    peer.commit_sent = max(peer.commit_sent, min(inflight.commit, inflight.last))
+    peer.commit_at = None
     if peer.pipelining:
         peer.next = inflight.last + 1
     return peer.pipelining
@@ -300,7 +306,8 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
     record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
         lease.record_ack(peer, sequence, sent_at)
-        peer.log_state, peer.cannot_connect = reply.log_state, reply.cannot_connect
+        peer.log_state = reply.log_state
+        peer.cannot_connect = reply.cannot_connect
         peer.last_log = reply.last_log
         s.leader_health.has_complaints |= reply.cannot_connect
         if reply.log_state != LogState.COMPLETE and not peer.appends:
@@ -353,11 +360,13 @@ def _on_higher_term(s: State, term: int, now: float) -> None:
     has_no_rival = lease.has_no_rival(s, now)
     become_follower(s, now, term)
     if has_no_rival:
-        s.trusted_contact, s.timer_at = None, now
+        s.trusted_contact = None
+        s.timer_at = now
 
 
 def _on_append_accepted(s: State, peer: Peer, sequence: int, inflight: InflightRequest, now: float) -> None:
-    peer.failures, peer.retry_at = 0, now
+    peer.failures = 0
+    peer.retry_at = now
     peer.match = max(peer.match, inflight.last)
     peer.next = max(peer.next, inflight.last + 1)
     lease.record_ack(peer, sequence, inflight.at)

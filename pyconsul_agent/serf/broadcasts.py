@@ -87,7 +87,8 @@ class Broadcasts:
 
     def check_depth(self, members: int) -> list[LogLine]:
         """Prune queues that are too long for the pool's size, and return the warnings to log."""
-        config, lines = self._config, []
+        config = self._config
+        lines = []
         depth_max = max(config.queue_depth_min, 2 * members)
         for name, queue in (("Intent", self.intents), ("Event", self.events), ("Query", self.queries)):
             if len(queue) >= config.queue_depth_warning:

@@ -106,7 +106,8 @@ class Coalescer(MutableRecord):
 
     def next_deadline(self) -> float | None:
         """Return when `flush` next has events to deliver."""
-        member_due_at, user_due_at = self._member_window.due(), self._user_window.due()
+        member_due_at = self._member_window.due()
+        user_due_at = self._user_window.due()
         if member_due_at is None or user_due_at is None:
             return member_due_at if user_due_at is None else user_due_at
         return min(member_due_at, user_due_at)

@@ -21,7 +21,9 @@ from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
-ACLS_OFF, ACLS_ON, ACLS_LEGACY = "0", "1", "2"
+ACLS_OFF = "0"
+ACLS_ON = "1"
+ACLS_LEGACY = "2"
 GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
 UNIQUE_ID_VERSION_MIN = (0, 8, 5)
 """The first build in which two members of a joining list may not share an ID."""
@@ -148,7 +150,8 @@ def parse_server(member: Member) -> ServerInfo | None:
     if tags.get("role") != ROLE_SERVER:
         return None
     build = parse_version(tags.get("build", ""))
-    port, protocol = _parse_int(tags.get("port")), _parse_int(tags.get("vsn"))
+    port = _parse_int(tags.get("port"))
+    protocol = _parse_int(tags.get("vsn"))
     if build is None or port is None or protocol is None:
         return None
     optional_ints: dict[str, int] = {}
@@ -258,7 +261,8 @@ class LanRules(Record):
         return f"{text} member '{other_name}'" if other_name != member.name else None
 
     def _placement_error(self, member: Member) -> str | None:
-        server, client_dc = parse_server(member), client_datacenter(member)
+        server = parse_server(member)
+        client_dc = client_datacenter(member)
         datacenter = server.datacenter if server is not None else client_dc
         if datacenter is None:
             return None

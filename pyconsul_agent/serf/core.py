@@ -372,7 +372,8 @@ class Serf:
         meta = encode_tags(tags)
         if len(meta) > META_BYTES_MAX:
             raise ValueError(f"Encoded length of tags exceeds limit of {META_BYTES_MAX} bytes")
-        self._tags, self._meta = dict(tags), meta
+        self._tags = dict(tags)
+        self._meta = meta
 
     def forget_broadcasts(self) -> None:
         """Discard all pending broadcasts, for simulations that start with an established pool."""

@@ -13,7 +13,10 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.swim.keyring import Keyring, KeyringError
 from pyconsul_agent.wire.serf import KeyRequest, KeyResponse, decode_as, encode
 
-INSTALL, USE, REMOVE, LIST = "install-key", "use-key", "remove-key", "list-keys"
+INSTALL = "install-key"
+USE = "use-key"
+REMOVE = "remove-key"
+LIST = "list-keys"
 KEY_QUERY_PREFIX = "_serf_"
 
 NO_KEYRING_ERROR = "No keyring to modify (encryption not enabled)"

@@ -43,7 +43,9 @@ class SnapshotRecorder:
     def __init__(self, config: SerfConfig, start: SnapshotState, file_bytes: int = 0) -> None:
         self._config = config
         self._alive_members = dict(start.alive)
-        self._clock, self._event_clock, self._query_clock = start.clock, start.event_clock, start.query_clock
+        self._clock = start.clock
+        self._event_clock = start.event_clock
+        self._query_clock = start.query_clock
         self._pending_lines: list[str] = []
         self._file_bytes = file_bytes
         self._has_left = False

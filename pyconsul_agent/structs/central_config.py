@@ -103,7 +103,8 @@ def _upstream_configs_by_name(central: ServiceConfigResponse) -> UpstreamConfigs
 
 
 def _merge_proxy(local: ConnectProxyConfig, central: ServiceConfigResponse) -> ConnectProxyConfig:
-    own_settings, central_settings = local.transparent_proxy, central.transparent_proxy
+    own_settings = local.transparent_proxy
+    central_settings = central.transparent_proxy
     return replace(
         local,
         config=_overlay(central.proxy_config or {}, local.config or {}) or None,

@@ -132,7 +132,8 @@ def rows_of_peer(rows: Sequence[CheckServiceNode], peer: str) -> Sequence[CheckS
 
 def best_address(instance: CheckServiceNode, *, wan: bool) -> tuple[str, int]:
     """Return the host and port of an instance. With `wan`, prefer the address for callers in other datacenters."""
-    node, service = instance.node or Node(), instance.service or NodeService()
+    node = instance.node or Node()
+    service = instance.service or NodeService()
     host, port = service.address or node.address, service.port
     if wan and (wan_address := (service.tagged_addresses or {}).get("wan")):
         return wan_address.address or host, wan_address.port or port

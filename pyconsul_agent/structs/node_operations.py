@@ -6,7 +6,9 @@ from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import WriteRequest
 
-ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER = "enable-maintenance", "disable-maintenance", "deregister"
+ENABLE_MAINTENANCE = "enable-maintenance"
+DISABLE_MAINTENANCE = "disable-maintenance"
+DEREGISTER = "deregister"
 BY_AGENT, BY_CATALOG = "agent", "catalog"
 
 NODE_MAINTENANCE_CHECK_ID = "_node_maintenance"

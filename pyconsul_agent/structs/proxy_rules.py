@@ -36,7 +36,8 @@ def connect_native_problem(service: NodeService) -> str | None:
 
 
 def _proxy_problems(service: NodeService, newer_wording: bool) -> Iterable[str]:
-    proxy, lacks_port = service.proxy, not service.port and not service.socket_path
+    proxy = service.proxy
+    lacks_port = not service.port and not service.socket_path
     if lacks_port and newer_wording:
         yield "Port or SocketPath must be set for a connect-proxy"
     if not proxy.destination_service_name:
@@ -82,7 +83,8 @@ def _upstream_problem(upstream: Upstream) -> str | None:
 
 
 def _gateway_problems(service: NodeService) -> Iterable[str]:
-    proxy, kind = service.proxy, service.kind
+    proxy = service.proxy
+    kind = service.kind
     if kind in ("mesh-gateway", "terminating-gateway") and not service.port:
         yield f"Port must be non-zero for a {kind}"
     if service.connect.sidecar_service is not None:

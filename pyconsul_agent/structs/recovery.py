@@ -7,7 +7,9 @@ from pyconsul_agent.structs.enrollment import MachineProgress
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.raft import Server
 
-REPORT, BEGIN, CONFIRM = "report", "begin", "confirm"
+REPORT = "report"
+BEGIN = "begin"
+CONFIRM = "confirm"
 
 
 class DataCopy(GoStruct):

@@ -26,7 +26,9 @@ from pyconsul_agent.structs.checks import STATUSES, CheckType, check_problem
 from pyconsul_agent.structs.proxy_rules import service_problems
 from pyconsul_agent.structs.sidecars import SUFFIX, build_sidecar, with_default_type
 
-META_PAIRS_MAX, META_KEY_LENGTH_MAX, META_VALUE_LENGTH_MAX = 64, 128, 512
+META_PAIRS_MAX = 64
+META_KEY_LENGTH_MAX = 128
+META_VALUE_LENGTH_MAX = 512
 META_RESERVED_PREFIX = "consul-"
 WEIGHT_MAX = PORT_MAX = 65_535
 PLACEHOLDER_PORT_RANGE = (1, 1)

@@ -129,7 +129,8 @@ def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
         size = count_rows(row) if isinstance(row, HoldsRows) else _row_weight(row) if isinstance(row, HoldsValue) else 1
         if count and count + size > SLICE_ROWS:
             yield rows[start:position]
-            start, count = position, 0
+            start = position
+            count = 0
         count += size
     if count:
         yield rows[start:]

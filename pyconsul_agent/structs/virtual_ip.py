@@ -54,7 +54,8 @@ class ManualIPsResponse(GoStruct):
 
 def without_virtual_ips(stored_service: NodeService, registered_service: NodeService) -> NodeService:
     """Return a catalog instance without the virtual IPs that the servers added to its registration."""
-    own_addresses, stored_addresses = registered_service.tagged_addresses or {}, stored_service.tagged_addresses or {}
+    own_addresses = registered_service.tagged_addresses or {}
+    stored_addresses = stored_service.tagged_addresses or {}
     addresses = {
         tag: address
         for tag, address in stored_addresses.items()

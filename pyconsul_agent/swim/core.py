@@ -537,7 +537,8 @@ class _LogThrottle:
     def limit(self, line: LogLine, now: float) -> LogLine | None:
         """Return the line to log, or None if it is suppressed."""
         if int(now) != self._current_second:
-            self._current_second, self._logged_count = int(now), 0
+            self._current_second = int(now)
+            self._logged_count = 0
         if self._logged_count >= BAD_INPUT_LOGS_PER_S:
             self._suppressed_count += 1
             return None

@@ -30,8 +30,13 @@ KEY_FILE = "backup.key"
 KEY_FILE_BYTES_MAX = 16 * 1024
 KEYS_MAX = 256
 MAGIC = b"pyconsul backup "
-FORMAT_1, FORMAT_2 = MAGIC + b"1\n", MAGIC + b"2\n"
-KEY_BYTES, KEY_ID_BYTES, NONCE_BYTES, TAG_BYTES, CHECKSUM_BYTES = 32, 8, 12, 16, 32
+FORMAT_1 = MAGIC + b"1\n"
+FORMAT_2 = MAGIC + b"2\n"
+KEY_BYTES = 32
+KEY_ID_BYTES = 8
+NONCE_BYTES = 12
+TAG_BYTES = 16
+CHECKSUM_BYTES = 32
 WRAPPED_KEY_OFFSET = len(FORMAT_2) + KEY_ID_BYTES
 HEADER_BYTES_BY_FORMAT = {FORMAT_1: WRAPPED_KEY_OFFSET + 16, FORMAT_2: WRAPPED_KEY_OFFSET + 2 * KEY_BYTES + TAG_BYTES}
 BLOCK_BYTES = 64 * 1024
@@ -76,7 +81,8 @@ def encrypt_archive(
 
     wrapped_key = _hpke_suite().encrypt(file_key, X25519PublicKey.from_public_bytes(public_key), info=FORMAT_2)
     header = FORMAT_2 + _key_id(public_key) + wrapped_key
-    cipher, checksum = AESGCM(file_key), hashlib.sha256(header)
+    cipher = AESGCM(file_key)
+    checksum = hashlib.sha256(header)
     yield header
     for number, block in enumerate(_split_blocks(archive, itertools.repeat(BLOCK_BYTES))):
         nonce = token_bytes(NONCE_BYTES)
@@ -101,7 +107,8 @@ def without_checksum(backup: Iterable[bytes]) -> Iterator[bytes]:
 
     No key is needed. Raises DecodeError.
     """
-    checksum, rest = hashlib.sha256(), b""
+    checksum = hashlib.sha256()
+    rest = b""
     for chunk in backup:
         rest += chunk
         content, rest = rest[:-CHECKSUM_BYTES], rest[-CHECKSUM_BYTES:]
@@ -169,7 +176,8 @@ def _key_id(key: bytes) -> bytes:
 
 def _split_blocks(chunks: Iterable[bytes], sizes: Iterator[int]) -> Iterator[bytes]:
     """Yield blocks of these sizes, and a last one that is shorter and may be empty."""
-    buffer, size = bytearray(), next(sizes)
+    buffer = bytearray()
+    size = next(sizes)
     for chunk in chunks:
         buffer += chunk
         while len(buffer) >= size:

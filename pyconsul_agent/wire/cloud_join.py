@@ -78,7 +78,8 @@ def without_secrets(address: str) -> str:
             return f"{EXEC_PREFIX}hidden"
         return f"{EXEC_PREFIX}{program} hidden" if arguments else f"{EXEC_PREFIX}{program}"
     non_secret_keys = {"provider", *(key for keys in NON_SECRET_KEYS.values() for key in keys)}
-    tokens, pairs = tokenize(address), []
+    tokens = tokenize(address)
+    pairs = []
     if len(tokens) % 3 or set(tokens[1::3]) != {"="}:
         return "provider=hidden"  # keys cannot be distinguished from values
     for key, value in zip(tokens[::3], tokens[2::3], strict=True):

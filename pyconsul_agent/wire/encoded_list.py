@@ -47,7 +47,8 @@ class EncodedList:
             batch.append(data)
             if size - yielded_bytes >= BATCH_BYTES:
                 yield batch
-                batch, yielded_bytes = [], size
+                batch = []
+                yielded_bytes = size
         if keep:
             self._runs = runs
             self.size = min(size, self._bytes_max)
@@ -59,7 +60,8 @@ class EncodedList:
         while start < len(rows):
             run = self._known_run(rows, start)
             if run is None:
-                end, weight = start, 0
+                end = start
+                weight = 0
                 while end < len(rows) and weight < ROWS_PER_RUN and self._known_run(rows, end) is None:
                     weight += count_rows(rows[end : end + 1])
                     end += 1

@@ -73,7 +73,8 @@ def cost_problem(expectation: Expectation | None) -> str | None:
 
 
 def _first_problem(expectation: Expectation, *, is_http: bool, method: str) -> str | None:
-    statuses, paths = expectation.status or (), expectation.json or {}
+    statuses = expectation.status or ()
+    paths = expectation.json or {}
     if not is_http:
         return "Expect is only supported for HTTP checks"
     if len(statuses) > STATUSES_MAX or not all(100 <= status <= 999 for status in statuses):
@@ -119,7 +120,8 @@ def status_failure(expected_statuses: Sequence[int], status: int, *, follow_redi
 
 def body_failures(expectation: Expectation, start: bytes, total: int, content_type: str) -> list[str]:
     """Return a line for each failed body expectation. `start` is the beginning of a body of `total` bytes."""
-    text, is_truncated = _decode_body(start, content_type), total > len(start)
+    text = _decode_body(start, content_type)
+    is_truncated = total > len(start)
     failures = []
     if expectation.body:
         size = f"the first {len(start)} of {total}" if is_truncated else total

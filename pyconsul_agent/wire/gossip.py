@@ -37,7 +37,8 @@ MAP_KEYS_MAX = 64
 
 ADDRESS_CACHE_SIZE = 4096
 """The cache size for packed addresses. Every packet carries a few addresses, and they repeat."""
-UINT16_MAX, UINT32_MAX = (1 << 16) - 1, (1 << 32) - 1
+UINT16_MAX = (1 << 16) - 1
+UINT32_MAX = (1 << 32) - 1
 
 
 class MessageType(enum.IntEnum):
@@ -364,7 +365,9 @@ _ENCODER_BY_TYPE: dict[type[Any], Callable[[Any], bytes]] = {
 
 def _accusation_decoder(form: type[Suspect | Dead]) -> Callable[[FieldGetter], Suspect | Dead | None]:
     def quick(get_field: FieldGetter) -> Suspect | Dead | None:
-        incarnation, node, sender = get_field(b"Incarnation"), get_field(b"Node"), get_field(b"From")
+        incarnation = get_field(b"Incarnation")
+        node = get_field(b"Node")
+        sender = get_field(b"From")
         if type(incarnation) is int and 0 <= incarnation <= UINT32_MAX and type(node) is type(sender) is bytes:
             return form(
                 incarnation, node.decode("utf-8", TEXT_ERROR_HANDLER), sender.decode("utf-8", TEXT_ERROR_HANDLER)
@@ -379,7 +382,8 @@ def _decode_alive(get_field: FieldGetter) -> Alive | None:
     node = get_field(b"Node")
     address = get_field(b"Addr")
     port = get_field(b"Port")
-    meta, versions = get_field(b"Meta"), get_field(b"Vsn")
+    meta = get_field(b"Meta")
+    versions = get_field(b"Vsn")
     if (
         type(incarnation) is type(port) is int
         and 0 <= incarnation <= UINT32_MAX
@@ -392,9 +396,13 @@ def _decode_alive(get_field: FieldGetter) -> Alive | None:
 
 
 def _decode_state(get_field: FieldGetter) -> PushNodeState | None:
-    name, state = get_field(b"Name"), get_field(b"State")
-    incarnation, address, port = get_field(b"Incarnation"), get_field(b"Addr"), get_field(b"Port")
-    meta, versions = get_field(b"Meta"), get_field(b"Vsn")
+    name = get_field(b"Name")
+    state = get_field(b"State")
+    incarnation = get_field(b"Incarnation")
+    address = get_field(b"Addr")
+    port = get_field(b"Port")
+    meta = get_field(b"Meta")
+    versions = get_field(b"Vsn")
     if (
         type(incarnation) is type(port) is type(state) is int
         and 0 <= incarnation <= UINT32_MAX
@@ -409,15 +417,19 @@ def _decode_state(get_field: FieldGetter) -> PushNodeState | None:
 
 
 def _decode_ack(get_field: FieldGetter) -> Ack | None:
-    number, payload = get_field(b"SeqNo"), get_field(b"Payload")
+    number = get_field(b"SeqNo")
+    payload = get_field(b"Payload")
     if type(number) is int and 0 <= number <= UINT32_MAX and (payload is None or type(payload) is bytes):
         return Ack(number, payload)
     return None
 
 
 def _decode_ping(get_field: FieldGetter) -> Ping | None:
-    number, node = get_field(b"SeqNo"), get_field(b"Node")
-    address, port, source = get_field(b"SourceAddr"), get_field(b"SourcePort"), get_field(b"SourceNode")
+    number = get_field(b"SeqNo")
+    node = get_field(b"Node")
+    address = get_field(b"SourceAddr")
+    port = get_field(b"SourcePort")
+    source = get_field(b"SourceNode")
     if (
         type(number) is type(port) is int
         and 0 <= number <= UINT32_MAX

@@ -20,7 +20,9 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.gossip import MessageType
 from pyconsul_agent.wire.gossip_packet import label_header, split_label
 
-NONCE_LENGTH, TAG_LENGTH, PADDING_BLOCK = 12, 16, 16
+NONCE_LENGTH = 12
+TAG_LENGTH = 16
+PADDING_BLOCK = 16
 OVERHEAD_BY_VERSION = {0: 1 + NONCE_LENGTH + TAG_LENGTH + PADDING_BLOCK, 1: 1 + NONCE_LENGTH + TAG_LENGTH}
 """The bytes that encryption adds, by version (for version 0, the maximum). This is also a block's minimum length."""
 STREAM_HEADER_LENGTH = 5

@@ -149,7 +149,8 @@ class StreamReader:
         if not head:
             return False
         if head[0] != MessageType.HAS_LABEL:
-            label, end = b"", 0
+            label = b""
+            end = 0
         else:
             if len(head) < 2 or len(head) < 2 + head[1]:
                 return False

@@ -312,7 +312,8 @@ class MessageSplitter:
 
     def _scan_message(self) -> bool:
         """Continue scanning. Return True once the end of the message is found."""
-        buffer, size = self._buffer, len(self._buffer)
+        buffer = self._buffer
+        size = len(self._buffer)
         while self._position < size:
             head = buffer[self._position]
             step = self._measure_value(head, size)

@@ -10,7 +10,9 @@ from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, field
 
-FINGERPRINT_BYTES, SECRET_BYTES, CHECKSUM_BYTES = 32, 24, 4
+FINGERPRINT_BYTES = 32
+SECRET_BYTES = 24
+CHECKSUM_BYTES = 4
 BODY_CHARACTERS = (FINGERPRINT_BYTES + SECRET_BYTES + CHECKSUM_BYTES) * 8 // 5
 ID_CHARACTERS = 12
 QUOTE_CHARACTERS = "\"'"

@@ -23,8 +23,11 @@ LAST_CODE = (1 << LAST_WIDTH) - 1
 def compress(data: bytes) -> bytes:
     """Compress `data` to the same bytes as Go's compress/lzw."""
     output = bytearray()
-    bits, bit_count = CLEAR, FIRST_WIDTH
-    width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
+    bits = CLEAR
+    bit_count = FIRST_WIDTH
+    width = FIRST_WIDTH
+    high = END
+    overflow = FIRST_OVERFLOW
     table: dict[int, int] = {}  # (prefix code << 8 | next byte) -> code
     code = -1
     for byte in data:
@@ -46,7 +49,9 @@ def compress(data: bytes) -> bytes:
         if high == LAST_CODE:
             bits |= CLEAR << bit_count
             bit_count += width
-            width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
+            width = FIRST_WIDTH
+            high = END
+            overflow = FIRST_OVERFLOW
             table = {}
         else:
             table[key] = high
@@ -75,9 +80,12 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
     chunks: list[bytes] = []
     size = 0
     table: dict[int, bytes] = {}
-    width, high, overflow = FIRST_WIDTH, END, FIRST_OVERFLOW
+    width = FIRST_WIDTH
+    high = END
+    overflow = FIRST_OVERFLOW
     previous_entry: bytes | None = None
-    bits, bit_count = 0, 0
+    bits = 0
+    bit_count = 0
     for byte in data:
         bits |= byte << bit_count
         bit_count += 8
@@ -88,7 +96,10 @@ def decompress(data: bytes, bytes_max: int) -> bytes:
         bit_count -= width
         if code == CLEAR:
             table = {}
-            width, high, overflow, previous_entry = FIRST_WIDTH, END, FIRST_OVERFLOW, None
+            width = FIRST_WIDTH
+            high = END
+            overflow = FIRST_OVERFLOW
+            previous_entry = None
             continue
         if code == END:
             return b"".join(chunks)

@@ -213,7 +213,8 @@ def _builder(target_type: Any, strict: bool = False) -> Convert:
     scalar_decoder = _SCALAR_DECODERS.get(target_type)
     if scalar_decoder is not None:
         return scalar_decoder
-    origin, arguments = typing.get_origin(target_type), typing.get_args(target_type)
+    origin = typing.get_origin(target_type)
+    arguments = typing.get_args(target_type)
     if origin in (types.UnionType, typing.Union):
         inner_types = [argument for argument in arguments if argument is not type(None)]
         return _optional_builder(_builder(inner_types[0], strict) if len(inner_types) == 1 else _reject_untyped)
@@ -366,13 +367,15 @@ def _compile_builder(kind: Any, strict: bool) -> Convert:
 
     It is twice as fast as a loop, and decoding dominates RPC time.
     """
-    hints, names = field_types(kind), {"kind": kind, "no_map": _decode_non_map, "zero": kind()}
+    hints = field_types(kind)
+    names = {"kind": kind, "no_map": _decode_non_map, "zero": kind()}
     lines = ["if type(value) is not dict: return no_map(kind, value)", "get = value.get"]
     if strict:
         names |= {"covers": struct_shape(kind)[0].issuperset, "MayLoseFields": MayLoseFields}
         lines.append("if not covers(value): raise MayLoseFields")
     for field in fields(kind):
-        name, hint = field.name, hints[field.name]
+        name = field.name
+        hint = hints[field.name]
         names[f"zero_{name}"] = getattr(names["zero"], name)
         names[f"build_{name}"] = partial(_resolve_builder, names, f"build_{name}", hint, strict)
         expression = f"zero_{name} if item is None else build_{name}(item)"

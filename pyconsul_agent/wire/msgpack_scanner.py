@@ -65,14 +65,16 @@ class ValueScanner:
         Raises DecodeError if it is invalid or over a limit.
         """
         if self._position == self._start < len(buffer) and (end := self._short_value_end(buffer)):
-            self._pending, self._position = [], end
+            self._pending = []
+            self._position = end
             return end
         return self._scan(buffer)
 
     def _short_value_end(self, buffer: bytearray | bytes) -> int:
         """Return the end of a complete value that is too short to exceed the size limits, or 0 for any other value."""
         unpacker, self._unpacker = self._unpacker or msgpack.Unpacker(read_size=1024), None
-        head_bytes, start_offset = buffer[self._start : self._start + self._short_value_max], unpacker.tell()
+        head_bytes = buffer[self._start : self._start + self._short_value_max]
+        start_offset = unpacker.tell()
         try:
             unpacker.feed(head_bytes)
             unpacker.skip()
@@ -84,20 +86,28 @@ class ValueScanner:
         return self._start + size
 
     def _scan(self, buffer: bytearray | bytes) -> int | None:
-        pending, position, items = self._pending, self._position, self._items
-        available_bytes, limit, items_max = len(buffer), self._start + self._bytes_max, self._items_max
-        stop_offset, scalar_sizes = min(available_bytes, limit), _SCALAR_SIZES
+        pending = self._pending
+        position = self._position
+        items = self._items
+        available_bytes = len(buffer)
+        limit = self._start + self._bytes_max
+        items_max = self._items_max
+        stop_offset = min(available_bytes, limit)
+        scalar_sizes = _SCALAR_SIZES
         items_left = pending[-1] if pending else 0
         while True:
             while not items_left:
                 if len(pending) <= 1:
-                    self._pending, self._position, self._items = [], position, items
+                    self._pending = []
+                    self._position = position
+                    self._items = items
                     return position
                 pending.pop()
                 items_left = pending[-1]
             if items + items_left <= items_max:
                 # Runs of scalars make up most of the input, so this loop does the minimum for each.
-                size, run = 0, items_left
+                size = 0
+                run = items_left
                 while items_left and position < stop_offset:
                     size = scalar_sizes[buffer[position]]
                     if not size:
@@ -118,7 +128,8 @@ class ValueScanner:
             child_count = 0
             if not size:
                 if lead < 0xA0:
-                    size, child_count = 1, _CHILD_COUNTS[lead - 0x80]
+                    size = 1
+                    child_count = _CHILD_COUNTS[lead - 0x80]
                 else:
                     header = _read_long_header(buffer, position, available_bytes)
                     if header is None:
@@ -141,7 +152,8 @@ class ValueScanner:
                 pending.append(child_count)
                 items_left = child_count
         pending[-1] = items_left
-        self._position, self._items = position, items
+        self._position = position
+        self._items = items
         return None
 
 

@@ -16,7 +16,10 @@ from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration
 
 StructT = TypeVar("StructT")
 
-VARINT, FIXED64, BYTES, FIXED32 = 0, 1, 2, 5
+VARINT = 0
+FIXED64 = 1
+BYTES = 2
+FIXED32 = 5
 VARINT_BYTES_MAX = 10
 ELEMENTS_MAX = 200_000
 """The maximum fields per message, including nested ones. Each may become an object larger than its encoding."""
@@ -92,7 +95,8 @@ def _fields(data: bytes, budget: ElementBudget, depth: int) -> Iterator[tuple[in
     while offset < len(data):
         budget.decode_into(depth)
         key, offset = _read_varint(data, offset)
-        number, kind = key >> 3, key & 7
+        number = key >> 3
+        kind = key & 7
         if not 0 < number < 1 << 29:
             raise DecodeError(f"invalid protobuf field number {number}", offset=offset)
         value: Any
@@ -395,7 +399,8 @@ def _read_struct(data: bytes, budget: ElementBudget, depth: int) -> dict[str, An
     for number, kind, entry in _fields(data, budget, depth):
         if (number, kind) != (1, BYTES):
             continue
-        key, item = "", None
+        key = ""
+        item = None
         for inner_number, inner_kind, inner_value in _fields(entry, budget, depth + 1):
             if (inner_number, inner_kind) == (1, BYTES):
                 key = inner_value.decode("utf-8", "surrogateescape")

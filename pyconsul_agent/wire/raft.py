@@ -207,10 +207,12 @@ class ReplyDecoder:
         if end is None:
             return None
         view = memoryview(self._buffer)
-        error_bytes, body = bytes(view[: self._error_end]), bytes(view[self._error_end : end])
+        error_bytes = bytes(view[: self._error_end])
+        body = bytes(view[self._error_end : end])
         view.release()
         del self._buffer[:end]
-        self._is_scan_started, self._error_end = False, None
+        self._is_scan_started = False
+        self._error_end = None
         error = "" if error_bytes == _NO_ERROR else msgpack.decode(str, error_bytes)
         if body == b"\xc0":
             return error, None

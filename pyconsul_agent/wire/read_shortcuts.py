@@ -41,7 +41,8 @@ def is_plain_read(method: Method[Any, Any], request: Any, datacenter: str) -> bo
 
 def split_at_token(request: QueryOptions) -> tuple[bytes, bytes]:
     """Return the bytes of an encoded request before and after the value of its `Token`."""
-    encoded_request, token = encode(request), encode(request.token)
+    encoded_request = encode(request)
+    token = encode(request.token)
     end = encoded_request.rindex(_TOKEN_FIELD + token) + len(_TOKEN_FIELD)  # only boolean fields follow it
     return encoded_request[:end], encoded_request[end + len(token) :]
 
@@ -60,7 +61,8 @@ class CachedReply:
         if last_contact and data.count(_LAST_CONTACT_FIELD) == 1:
             number = _DURATION_PATTERN.match(data, data.index(_LAST_CONTACT_FIELD) + len(_LAST_CONTACT_FIELD))
             if number is not None:
-                self._before_last_contact, self._after_last_contact = data[: number.start()], data[number.end() :]
+                self._before_last_contact = data[: number.start()]
+                self._after_last_contact = data[number.end() :]
 
     def __len__(self) -> int:
         return len(self._before_last_contact) + len(self._after_last_contact or b"")
@@ -114,7 +116,8 @@ class KeyReplyEncoder:
     def encode(self, found: DirEntry | int, last_contact: int) -> bytes:
         """Encode a `KVS.Get` reply. `found` is the entry, or the query index if the key does not exist."""
         if isinstance(found, int):
-            index, entries = found, None
+            index = found
+            entries = None
         else:
             row = {
                 b"CreateIndex": found.create_index,
@@ -125,7 +128,8 @@ class KeyReplyEncoder:
                 b"Session": found.session,
                 b"Value": found.value,
             }
-            index, entries = found.modify_index or 1, [row]
+            index = found.modify_index or 1
+            entries = [row]
         reply = {
             b"Backend": 0,
             b"ConsistencyLevel": b"",
@@ -152,7 +156,10 @@ def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
         if entries is None:
             return index, last_contact
         (row,) = entries
-        locks, flags, create_index, value = row[b"LockIndex"], row[b"Flags"], row[b"CreateIndex"], row[b"Value"]
+        locks = row[b"LockIndex"]
+        flags = row[b"Flags"]
+        create_index = row[b"CreateIndex"]
+        value = row[b"Value"]
         if not type(locks) is type(flags) is type(create_index) is int or row[b"ModifyIndex"] != index:
             return None
         if type(row[b"Key"]) is not bytes or (value is not None and type(value) is not bytes):

@@ -30,7 +30,10 @@ from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, pack, to_plai
 
 T = TypeVar("T")
 
-UINT8_MAX, UINT16_MAX, UINT32_MAX, UINT64_MAX = (1 << 8) - 1, (1 << 16) - 1, (1 << 32) - 1, (1 << 64) - 1
+UINT8_MAX = (1 << 8) - 1
+UINT16_MAX = (1 << 16) - 1
+UINT32_MAX = (1 << 32) - 1
+UINT64_MAX = (1 << 64) - 1
 CONTAINER_ITEMS_MAX = 1 << 17
 """The maximum number of items in a list or map.
 

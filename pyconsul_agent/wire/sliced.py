@@ -191,7 +191,9 @@ class _SlicedDecoder:
 
     def _read_rows(self, row_type: Any) -> Steps[tuple[Any, ...]]:
         """Read an array whose rows need no slicing themselves. Each new run is decoded as an array of its own."""
-        unpacker, data, known_runs = self.unpacker, self._data, self._known_runs.runs.get(row_type)
+        unpacker = self.unpacker
+        data = self._data
+        known_runs = self._known_runs.runs.get(row_type)
         rows: list[Any] = []
         rows_left = unpacker.read_array_header()
         bounds = [unpacker.tell()]  # the start of the rows that are not decoded yet, and the end of each
@@ -237,7 +239,8 @@ def _slicing_plan(target_type: Any) -> tuple[Any, Any]:
 
     Return `tuple` or `dict` with the item type, a `HoldsRows` class with its fields by wire name, or (None, None).
     """
-    origin, arguments = typing.get_origin(target_type), typing.get_args(target_type)
+    origin = typing.get_origin(target_type)
+    arguments = typing.get_args(target_type)
     if origin in (types.UnionType, typing.Union) and arguments[1:] == (type(None),):
         return _slicing_plan(arguments[0])
     if origin is tuple:
@@ -245,6 +248,7 @@ def _slicing_plan(target_type: Any) -> tuple[Any, Any]:
     if origin in (Mapping, dict):
         return dict, arguments[1]
     if origin is None and isinstance(target_type, type) and issubclass(target_type, HoldsRows):
-        hints, kind = typing.get_type_hints(target_type), typing.cast(Any, target_type)
+        hints = typing.get_type_hints(target_type)
+        kind = typing.cast(Any, target_type)
         return target_type, {field.metadata["wire"].encode(): (field.name, hints[field.name]) for field in fields(kind)}
     return None, None

@@ -108,7 +108,8 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
         configuration = _decode_configuration(document)
         configuration_index = _number_field(document, "ConfigurationIndex")
     else:
-        configuration, configuration_index = decode_peers(_base64_field(document, "Peers")), index
+        configuration = decode_peers(_base64_field(document, "Peers"))
+        configuration_index = index
     meta = SnapshotMeta(
         id=_string_field(document, "ID"),
         index=index,
@@ -207,7 +208,8 @@ def _tar_pieces(meta: SnapshotMeta, state: Iterable[bytes], modified_unix_s: int
     meta_json = encode_meta(meta)
     yield _tar_header(META_NAME, len(meta_json), modified_unix_s) + meta_json + _tar_padding(len(meta_json))
     yield _tar_header(STATE_NAME, meta.size, modified_unix_s)
-    digest, written_bytes = hashlib.sha256(), 0
+    digest = hashlib.sha256()
+    written_bytes = 0
     for chunk in state:
         digest.update(chunk)
         written_bytes += len(chunk)

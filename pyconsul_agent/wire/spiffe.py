@@ -9,7 +9,8 @@ from urllib.parse import quote, unquote
 _SEGMENT_PATTERN = r"([^/?#\s]+)"
 _SERVICE_PATH = f"/ns/default/dc/{_SEGMENT_PATTERN}/svc/{_SEGMENT_PATTERN}"
 _AGENT_PATH = f"/agent/client/dc/{_SEGMENT_PATTERN}/id/{_SEGMENT_PATTERN}"
-SERVER, MESH_GATEWAY = "agent/server", "gateway/mesh"
+SERVER = "agent/server"
+MESH_GATEWAY = "gateway/mesh"
 
 
 class Identity(NamedTuple):

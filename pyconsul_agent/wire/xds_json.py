@@ -42,14 +42,16 @@ def parse_object(text: str) -> Document:
 
 def parse(message: str, text: str) -> Document:
     """Parse one message, with or without its `@type`. Raises ValueError that names the invalid field."""
-    message, document = message.removeprefix(TYPE_PREFIX), parse_object(text)
+    message = message.removeprefix(TYPE_PREFIX)
+    document = parse_object(text)
     if document.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
         raise ValueError(f"@type must be {TYPE_PREFIX}{message}")
     return _parse_message(message, document, "")
 
 
 def _parse_message(message: str, source: Document, path: str) -> Document:
-    fields, document = message_fields(message), {}
+    fields = message_fields(message)
+    document = {}
     names_by_spelling = {re.sub(r"_(.)", lambda match: match[1].upper(), name): name for name in fields}
     for key, value in source.items():
         name = names_by_spelling.get(key, key)
@@ -78,7 +80,8 @@ def _parse_value(kind: str, value: Any, path: str) -> Any:
 
 
 def _parse_any(value: Document, path: str) -> Document:
-    url, other_fields = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
+    url = value.get("@type")
+    other_fields = {key: item for key, item in value.items() if key != "@type"}
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]

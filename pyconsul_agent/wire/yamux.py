@@ -172,7 +172,8 @@ class Session:
 
         Return whether the data was framed immediately.
         """
-        stream, size = self._streams.get(number), len(data)
+        stream = self._streams.get(number)
+        size = len(data)
         if (
             stream is None
             or (stream.queued or stream.finish_wanted or stream.must_ack or not stream.accepted)
@@ -257,7 +258,8 @@ class Session:
     def receive(self, data: bytes, now: float) -> None:
         """Process bytes from the peer, which may be split anywhere."""
         position = 0 if self._partial_header or self._payload_left else self._process_data_frames(data)
-        view, size = memoryview(data), len(data)
+        view = memoryview(data)
+        size = len(data)
         while position < size and self._end_reason is None:
             if self._payload_left:
                 count = min(self._payload_left, size - position)
@@ -419,7 +421,8 @@ class Session:
 
     def _process_data_frames(self, data: bytes) -> int:
         """Process the leading complete, data-only frames, which carry nearly all RPCs. Return the offset after them."""
-        position, size = 0, len(data)
+        position = 0
+        size = len(data)
         while (payload_start := position + HEADER.size) < size:
             version, kind, flags, number, length = HEADER.unpack_from(data, position)
             stream = self._streams.get(number)
@@ -510,7 +513,9 @@ class Session:
         """Handle a data frame's header. The window is checked here, without waiting for the announced payload."""
         if stream is not None and not self._charge_window(stream, length):
             return
-        self._payload_stream, self._payload_left, self._payload_has_fin = stream, length, has_fin
+        self._payload_stream = stream
+        self._payload_left = length
+        self._payload_has_fin = has_fin
         if not length and has_fin and stream is not None:
             self._on_fin(stream)
 

@@ -21,7 +21,10 @@ from pyconsul_agent.record import Record
 HEADER = struct.Struct(">BBHII")
 VERSION = 0
 
-SYN, ACK, FIN, RST = 1, 2, 4, 8
+SYN = 1
+ACK = 2
+FIN = 4
+RST = 8
 
 
 class FrameType(enum.IntEnum):

@@ -53,7 +53,9 @@ def encode(value: object, *, pretty: bool = False) -> bytes:
 
 def encode_chunks(value: Any, *, pretty: bool = False, each: Render | None = None) -> Iterator[bytes]:
     """Yield the output of `encode`, one slice of rows at a time. `each` converts the rows of a list first."""
-    depth, buffer, compact_pieces = 0, b"", _encode_pieces(value, each)
+    depth = 0
+    buffer = b""
+    compact_pieces = _encode_pieces(value, each)
     del value
     for chunk in compact_pieces:
         buffer += chunk
@@ -69,7 +71,8 @@ def _encode_pieces(value: Any, render_row: Render | None = None) -> Iterator[byt
         yield dump(render(value))
     elif isinstance(value, list | tuple):
         yield b"["
-        separator, pending_batches = b"", deque(batches(value))
+        separator = b""
+        pending_batches = deque(batches(value))
         del value  # free the rows slice by slice, because freeing 50,000 at once takes 0.1 s
         while pending_batches:
             rows = pending_batches.popleft() if render_row is None else list(map(render_row, pending_batches.popleft()))
@@ -262,7 +265,8 @@ def _format_float(value: float) -> str:
     magnitude = abs(value)
     if magnitude != 0 and (magnitude < 1e-6 or magnitude >= 1e21):
         mantissa, exponent = repr(value).split("e") if "e" in repr(value) else f"{value:e}".split("e")
-        sign, digits = exponent[0] if exponent[0] in "+-" else "+", exponent.lstrip("+-").lstrip("0")
+        sign = exponent[0] if exponent[0] in "+-" else "+"
+        digits = exponent.lstrip("+-").lstrip("0")
         return f"{mantissa.removesuffix('.0')}e{sign}{digits if sign == '-' else digits.rjust(2, '0')}"
     text = repr(value)
     if "e" in text:
@@ -276,7 +280,8 @@ def _format_float(value: float) -> str:
 
 
 def _struct_renderer(kind: Any) -> Render:
-    hints, members = field_types(kind), []
+    hints = field_types(kind)
+    members = []
     names: dict[str, Any] = {
         "by_type": _RENDERERS,
         "utf8": _replace_invalid_utf8,
@@ -287,7 +292,8 @@ def _struct_renderer(kind: Any) -> Render:
     for field in fields(kind):
         if field.metadata.get("json_hidden"):
             continue
-        hint, item = hints[field.name], f"value.{field.name}"
+        hint = hints[field.name]
+        item = f"value.{field.name}"
         if hint is Duration and (kind is HealthCheckDefinition or field.metadata.get("json_duration")):
             expression = f"duration({item})"
         elif hint in (int, bool, Duration):
@@ -329,7 +335,8 @@ def _indent_piece(compact_json: bytes, depth: int) -> tuple[bytes, int]:
     """Indent a piece that starts at `depth`. Return it with the depth at its end."""
     parts: list[bytes] = []
     tokens = _TOKEN_PATTERN.findall(compact_json)
-    position, count = 0, len(tokens)
+    position = 0
+    count = len(tokens)
     while position < count:
         token = tokens[position]
         if token in (b"{", b"["):

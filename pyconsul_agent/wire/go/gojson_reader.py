@@ -298,7 +298,8 @@ def _fields(struct_type: Any, rules: _DecodeRules) -> dict[str, _Field]:
     for field in fields(struct_type):
         if field.metadata.get("json_hidden"):
             continue
-        go_name, convert = field.metadata["wire"], _converter(hints[field.name], rules)
+        go_name = field.metadata["wire"]
+        convert = _converter(hints[field.name], rules)
         if convert is _decode_duration and issubclass(struct_type, CheckType):
             convert = _decode_check_duration
         elif struct_type is Expectation and field.name == "status":
@@ -368,7 +369,8 @@ def _converter(hint: Any, rules: _DecodeRules) -> Convert:
         return scalar_converter
     if is_record(hint):
         return partial(_decode_struct, hint, rules)
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     if origin in (types.UnionType, typing.Union):
         inner_type = next(argument for argument in arguments if argument is not type(None))
         return _decode_base64 if inner_type is bytes else _converter(inner_type, rules)

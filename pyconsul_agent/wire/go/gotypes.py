@@ -72,7 +72,9 @@ def parse_duration(text: str) -> Duration:
     while position < len(text):
         part = _DURATION_PART.match(text, position)
         assert part is not None
-        integer_part, fraction, unit = part.group(1), part.group(2) or "", part.group(3)
+        integer_part = part.group(1)
+        fraction = part.group(2) or ""
+        unit = part.group(3)
         count = _parse_digits(integer_part)
         if not (integer_part or fraction) or count > DURATION_MAX:
             raise ValueError(f"time: invalid duration {quote(text)}")
@@ -100,12 +102,14 @@ def _parse_digits(digits: str) -> int:
 
 def _parse_fraction(scale: int, digits: str) -> int:
     """Convert a decimal fraction of a unit. Like Go, use floating point and only the digits that fit into 63 bits."""
-    value, divisor = 0, 1.0
+    value = 0
+    divisor = 1.0
     for digit in digits:
         next_value = value * 10 + int(digit)
         if next_value > DURATION_MAX:
             break
-        value, divisor = next_value, divisor * 10
+        value = next_value
+        divisor = divisor * 10
     return int(value * (scale / divisor))
 
 

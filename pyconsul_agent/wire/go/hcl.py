@@ -206,7 +206,8 @@ class _Parser:
         return values
 
     def number(self, match: re.Match[str]) -> int | float:
-        start, literal = self.at, match.group()
+        start = self.at
+        literal = match.group()
         self.at = match.end()
         if re.match(r"[\w.]", self.text[self.at : self.at + 1]):
             raise self.fail("malformed number", start)
@@ -261,7 +262,8 @@ class _Parser:
         return chr(code_point)
 
     def interpolation(self, start: int) -> str:
-        start_offset, brace_depth = self.at, 0
+        start_offset = self.at
+        brace_depth = 0
         for position in range(self.at, len(self.text)):
             character = self.text[position]
             brace_depth += (character == "{") - (character == "}")
@@ -280,7 +282,8 @@ class _Parser:
         )
         if end is None:
             raise self.fail("heredoc not terminated", start)
-        body, indent = self.text[match.end() : end.start()].replace("\r\n", "\n"), end.group(1)
+        body = self.text[match.end() : end.start()].replace("\r\n", "\n")
+        indent = end.group(1)
         self.at = end.end()
         if not match.group(1):
             return body + indent  # the indentation before the end marker is part of the text

@@ -157,7 +157,9 @@ class _Decoder:
         value = unwrap_single(value) if path else value
         if not isinstance(value, dict):
             raise _Problems(f"'{path}' expected a map, got '{go_kind(value)}'")
-        fields, fold, values = self._rules.fields(struct_type), self._rules.fold, dict[str, Any]()
+        fields = self._rules.fields(struct_type)
+        fold = self._rules.fold
+        values = dict[str, Any]()
         for key in sorted(value, key=lambda key: key not in fields or fields[key].shown != key):
             item = value[key]
             field = fields.get(fold(key))
@@ -183,7 +185,8 @@ class _Decoder:
         scalar_decoder = self._rules.scalars.get(hint)
         if scalar_decoder is not None:
             return ZERO_VALUES[hint] if value is None else scalar_decoder(value, path)
-        origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+        origin = typing.get_origin(hint)
+        arguments = typing.get_args(hint)
         if origin in (types.UnionType, typing.Union):
             inner_type = next(argument for argument in arguments if argument is not type(None))
             return None if value is None else self.convert(inner_type, value, path, depth)

@@ -71,7 +71,8 @@ class Regexp(Record):
 
     def groups(self, text: str) -> tuple[str, ...]:
         """Return the first match and its groups, or an empty tuple. Groups that did not participate are empty."""
-        data, count = _encode_utf8(text), self.program.groups + 1
+        data = _encode_utf8(text)
+        count = self.program.groups + 1
         Budget().spend(self.width * len(data) * (1 + count // 8))  # each step copies the groups' positions
         match = self.program.search(data)
         if match is None:
@@ -190,11 +191,14 @@ def _size_and_width(text: str) -> tuple[int, int]:
 
     In a run of literals, the active positions cannot outnumber the occurrences of the run's first character.
     """
-    size, width, first_literal = 0, 1, ""
+    size = 0
+    width = 1
+    first_literal = ""
     open_groups: list[tuple[int, int]] = []
     previous_totals = size, width  # the totals before the element that a repeat operator would apply to
     for token in _SYNTAX_TOKEN.finditer(text):
-        kind, word = token.lastgroup, token[0]
+        kind = token.lastgroup
+        word = token[0]
         if word == r"\C":  # matches a single byte, which RE2 supports but Go does not
             raise BadRegexp(r"error parsing regexp: invalid escape sequence: `\C`")
         if kind == "open":
@@ -208,11 +212,13 @@ def _size_and_width(text: str) -> tuple[int, int]:
                 size = previous_totals[0] + (size - previous_totals[0]) * repeat_count
                 width = previous_totals[1] + max(width - previous_totals[1], 1) * repeat_count
         elif kind == "operator":
-            size, width = size + 1, width + 1
+            size = size + 1
+            width = width + 1
         elif kind == "literal":
             previous_totals = size, width
             first_literal = first_literal or word.casefold()
-            size, width = size + 1, width + (word.casefold() == first_literal)
+            size = size + 1
+            width = width + (word.casefold() == first_literal)
         elif kind != "flags" and word != r"\Q\E":
             previous_totals = size, width
             unicode_class_count = word.count(r"\p") + word.count(r"\P")
