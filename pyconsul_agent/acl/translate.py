@@ -70,12 +70,14 @@ def _format_hcl(item: Item) -> str:
 
 def _tokens(text: str) -> Iterator[tuple[str, str, int, int]]:
     """Yield the kind, text, first line and last line of each lexical token."""
-    line, offset = 0, 0
+    line = 0
+    offset = 0
     for match in _HCL_TOKEN_PATTERN.finditer(text):
         line += text.count("\n", offset, match.start())
         last_line = line + match.group().count("\n")
         yield str(match.lastgroup), match.group().rstrip("\r"), line, last_line
-        line, offset = last_line, match.end()
+        line = last_line
+        offset = match.end()
 
 
 def _parse_block(tokens: Iterator[tuple[str, str, int, int]]) -> list[_Statement]:

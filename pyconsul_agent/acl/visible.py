@@ -55,7 +55,8 @@ def can_see_check(authorizer: Authorizer, check: HealthCheck) -> bool:
 
 def can_see_instance(authorizer: Authorizer, instance: CheckServiceNode | ServiceInfo) -> bool:
     """Return whether an instance's node and service are visible. A gateway's service may have no instance."""
-    node, service = instance.node, instance.service
+    node = instance.node
+    service = instance.service
     if service is not None and service.peer_name:
         return authorizer.imports_read()
     return (node is None or authorizer.node_read(node.node)) and (

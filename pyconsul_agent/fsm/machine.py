@@ -98,7 +98,8 @@ class StateMachine:
         data = entry.data or b""
         if data[:1] in _LOG_VERIFIER:
             return None
-        actor, key_to_forget = "", b""
+        actor = ""
+        key_to_forget = b""
         try:
             if entry.extensions:
                 info, actor, key_to_forget = _read_extensions(entry.extensions)
@@ -123,7 +124,8 @@ class StateMachine:
                 self._warn(f"command type {kind} is not implemented and was skipped")
             return None
         started_at = self._now()
-        body, proposed_requests = data[1:], self.proposed.requests
+        body = data[1:]
+        proposed_requests = self.proposed.requests
         decoded_request = proposed_requests.pop(body, None) if proposed_requests else None
         if kind == CommandType.TXN and type(decoded_request) is TxnRequest:
             handler = partial(commands.apply_decoded_txn, decoded_request)

@@ -276,7 +276,8 @@ class _Loader:
 
     def _restore_index(self, value: Any) -> None:
         index = build(IndexEntry, value)
-        name, peer = index.key.removeprefix(LOCAL_PEER_PREFIX), ""
+        name = index.key.removeprefix(LOCAL_PEER_PREFIX)
+        peer = ""
         if name.startswith("peer.") and ":" in name:
             peer, _, name = name.removeprefix("peer.").partition(":")
         name = name.lower() if name.startswith(node_index.PREFIX) else name
@@ -333,7 +334,9 @@ class _Loader:
             self.tables.checks.put(check_key(check.node, check.check_id), self._with_index(check))
 
     def _restore_imported(self, request: RegisterRequest) -> None:
-        tables, peer, name = self.tables, request.peer_name, request.node
+        tables = self.tables
+        peer = request.peer_name
+        name = request.node
         is_only_node = request.service is None and request.check is None
         if is_only_node or tables.imported_nodes.get(peer_key(peer, name)) is None:
             tables.imported_nodes.put(peer_key(peer, name), self._with_index(node_from_request(request)))

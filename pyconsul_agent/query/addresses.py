@@ -24,10 +24,12 @@ ANY_FAMILY = 0
 
 def host_address(default: str, tagged_addresses: Mapping[str, str], family: int, *, wan: bool) -> str:
     """Return the address to use for an IP version (4, 6 or ANY_FAMILY)."""
-    v4, v6 = tagged_addresses.get("lan_ipv4", ""), tagged_addresses.get("lan_ipv6", "")
+    v4 = tagged_addresses.get("lan_ipv4", "")
+    v6 = tagged_addresses.get("lan_ipv6", "")
     if wan:
         default = tagged_addresses.get("wan") or default
-        v4, v6 = tagged_addresses.get("wan_ipv4") or v4, tagged_addresses.get("wan_ipv6") or v6
+        v4 = tagged_addresses.get("wan_ipv4") or v4
+        v6 = tagged_addresses.get("wan_ipv6") or v6
     if family == 4:
         return v4 or default
     return v6 or default if family == 6 else v6 or v4 or default

@@ -15,7 +15,8 @@ CoordinateSet = Mapping[str, VivaldiCoordinate]
 
 def distance_s(origin: VivaldiCoordinate, other: VivaldiCoordinate) -> float:
     """Estimate the round-trip time in seconds, which is infinite if the dimensions differ."""
-    origin_vector, other_vector = origin.vec or (), other.vec or ()
+    origin_vector = origin.vec or ()
+    other_vector = other.vec or ()
     if len(origin_vector) != len(other_vector):
         return math.inf
     raw = math.dist(origin_vector, other_vector) + origin.height + other.height

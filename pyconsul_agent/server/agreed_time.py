@@ -29,7 +29,8 @@ def server_clock_offsets(lan: GossipPool) -> list[float | None]:
     """Return how many seconds ahead each other live server's clock is, or None for one that has not reported yet."""
     if not lan.has_started:  # there may be other servers
         return [None]
-    local_name, reports = lan.local_member().name, lan.reports.received
+    local_name = lan.local_member().name
+    reports = lan.reports.received
     servers = (
         member for member in lan.members() if member.tags.get("role") == ROLE_SERVER and member.name != local_name
     )
@@ -109,9 +110,11 @@ class AgreedTime:
 
     def _untrusted_jump_s(self) -> float:
         """Return the size, in seconds, of a forward clock jump that is not trusted yet."""
-        epoch_s, now = self._epoch_s(), self._clock.monotonic()
+        epoch_s = self._epoch_s()
+        now = self._clock.monotonic()
         if self._jumped_at is None:
             self._jumped_at = now
         if epoch_s - self._trusted_epoch_s <= SKEW_WARNING_S or now - self._jumped_at >= JUMP_HOLD_S:
-            self._trusted_epoch_s, self._jumped_at = epoch_s, None
+            self._trusted_epoch_s = epoch_s
+            self._jumped_at = None
         return epoch_s - self._trusted_epoch_s

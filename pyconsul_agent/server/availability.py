@@ -44,7 +44,8 @@ class StateWatch:
 
     async def run(self) -> None:
         """Check the state until cancelled."""
-        raft, was_usable = self._raft, True
+        raft = self._raft
+        was_usable = True
         while True:
             await next_tick()
             is_disk_stalled = raft.write_pending_s > STALL_THRESHOLD_S
@@ -96,7 +97,8 @@ class LeaderPortWatch:
 
     def _leader(self) -> ServerAddress | None:
         """Return the leader if it is another pyconsul server. A Consul server would ignore the report."""
-        raft, directory = self._core.raft, self._core.directory
+        raft = self._core.raft
+        directory = self._core.directory
         info = directory.by_id(raft.leader_id)
         return directory.server_at(raft.leader_address) if info is not None and info.is_ours else None
 

@@ -155,10 +155,12 @@ class BlockingQueries:
             return self.finish(reply)
         threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
-        can_block, basis = True, self._rights_basis(options.token)
+        can_block = True
+        basis = self._rights_basis(options.token)
         while True:
             generation = self._store.generation
-            watch, is_outdated = WatchSet(), False
+            watch = WatchSet()
+            is_outdated = False
             reply = query(watch)
             is_large = not isinstance(reply, QueryMeta)
             if not isinstance(reply, QueryMeta):
@@ -226,7 +228,8 @@ class BlockingQueries:
 
         `on_end` is called exactly once: during the first commit that touches `watch`, or else at the deadline.
         """
-        blocked_read, has_ended = _BlockedRead(self._wake_queue), False
+        blocked_read = _BlockedRead(self._wake_queue)
+        has_ended = False
 
         def touched() -> None:
             nonlocal has_ended

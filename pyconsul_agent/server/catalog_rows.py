@@ -52,7 +52,8 @@ class CatalogRows:
         authorizer = self._authorizer_if_ready(secret, stale)
         if authorizer is None:
             return None
-        store, tags = filtered_store(self._store, authorizer), (tag,) if tag else ()
+        store = filtered_store(self._store, authorizer)
+        tags = (tag,) if tag else ()
         service_rows = store.tables.services.lookup("name", fold(service))
         if len(service_rows) > LARGE_ROW_COUNT:
             return None

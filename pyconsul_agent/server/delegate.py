@@ -154,7 +154,8 @@ class ServerDelegate(LanMember):
 
     def servers_to_call(self) -> Sequence[ServerAddress]:
         """Return the servers that this one depends on: the leader, or all other live servers if there is no leader."""
-        leader, config = self._raft.leader_address, self._config
+        leader = self._raft.leader_address
+        config = self._config
         other_servers = [
             info
             for id_, info in servers_by_id(self._lan.members(), config.datacenter).items()

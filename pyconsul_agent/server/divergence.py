@@ -31,7 +31,8 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
     if server.is_ours:
         return []
     release = presented_for_release(server.build)
-    subject, risks = f"server {server.name} is Consul {release.version}", []
+    subject = f"server {server.name} is Consul {release.version}"
+    risks = []
     if release.later_commands:
         risks.append(f"{subject}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
     missing_features = [row for row in STORED_FEATURES if getattr(presented_version, row) and not getattr(release, row)]
@@ -96,7 +97,8 @@ class DivergenceWatch:
 
     def lines(self) -> tuple[str, ...]:
         """Return the current divergence report, one line per finding."""
-        servers, store = list(self._servers()), self._store()
+        servers = list(self._servers())
+        store = self._store()
         is_mixed = not all(server.is_ours for server in servers)
         if is_mixed or self._was_mixed:  # the Consul server may have left just after a split
             self._last_mixed_index = max(store.splits.values(), default=0)

@@ -212,7 +212,8 @@ class Feed:
         """Reread the whole view, and return the differences as parts of an event."""
         if self._watcher_id is not None:
             self._store.watchers.unregister(self._watcher_id)
-        watch, view = WatchSet(), self._visible_store()
+        watch = WatchSet()
+        view = self._visible_store()
         index, instances = health.service_nodes(view, watch, self._name, connect=self._is_connect)
         if self._peer:
             watch, read_watch = WatchSet(), watch
@@ -254,7 +255,8 @@ class Feed:
         if self.rights is not MANAGE_ALL and not self._peer:
             instances = [instance for instance in instances if self._is_visible(instance)]
         old_rows = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
-        new_rows, respelled_instances = [], []
+        new_rows = []
+        respelled_instances = []
         for instance in instances:
             assert instance.node is not None and instance.service is not None
             key = service_key(instance.node.node, instance.service.id)

@@ -98,7 +98,8 @@ class ServerGauges:
             yield "session_ttl.active", self._sessions(), {}
 
     def _state_gauges(self) -> Iterator[Gauge]:
-        tables, labels = self._store().tables, {"datacenter": self._datacenter}
+        tables = self._store().tables
+        labels = {"datacenter": self._datacenter}
         yield "state.nodes", len(tables.nodes), labels
         yield "state.services", sum(1 for _ in tables.services.index_keys("name")), labels
         yield "state.service_instances", len(tables.services), labels

@@ -96,7 +96,8 @@ async def _list_peerings(call: RemoteCaller, body: bytes, metadata: Metadata) ->
 
 
 async def _get_peering(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
-    reply, name = await _read(call, methods.PEERING_STATES, metadata), RawMessage(body).text(1).lower()
+    reply = await _read(call, methods.PEERING_STATES, metadata)
+    name = RawMessage(body).text(1).lower()
     rows = [peering.PEERING.encode(row) for row in reply.peerings if row.name.lower() == name]
     return _encode_reply(reply, rows, rows_field=1)
 
@@ -112,6 +113,7 @@ async def _list_bundles(call: RemoteCaller, body: bytes, metadata: Metadata) -> 
 
 
 async def _get_bundle(call: RemoteCaller, body: bytes, metadata: Metadata) -> Reply:
-    reply, name = await _read_bundles(call, metadata), RawMessage(body).text(1).lower()
+    reply = await _read_bundles(call, metadata)
+    name = RawMessage(body).text(1).lower()
     rows = [row for row in reply.messages if RawMessage(row).text(NAME).lower() == name]
     return _encode_reply(reply, rows, rows_field=2, index_field=1)

@@ -39,7 +39,9 @@ class MeteredDispatch:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Rate-limit and measure `Dispatcher.call`."""
-        started_at, has_failed, was_rate_limited = self._now(), True, False
+        started_at = self._now()
+        has_failed = True
+        was_rate_limited = False
         read = method.is_read
         try:
             if self.limiter.active:
@@ -58,7 +60,8 @@ class MeteredDispatch:
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Rate-limit and measure `Dispatcher.serve`."""
-        started_at, has_failed = self._now(), True
+        started_at = self._now()
+        has_failed = True
         self._meter.record_network_call()
         try:
             if self.limiter.active:
@@ -80,7 +83,9 @@ def meter_endpoints(endpoints: Sequence[Endpoint], meter: RPCMeter, clock: Clock
 
 
 def _meter_endpoint(endpoint: Endpoint, meter: RPCMeter, now: Callable[[], float]) -> Endpoint:
-    name, metric, run = endpoint.method.name, endpoint.method.metric, endpoint.run
+    name = endpoint.method.name
+    metric = endpoint.method.metric
+    run = endpoint.run
     if metric:
         samples = meter.method(metric)
 

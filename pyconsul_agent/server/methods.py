@@ -143,7 +143,9 @@ def _make_blocking_queries(core: Core, consistency: Consistency, access: AccessC
 
 def _key_services(core: Core, blocking: BlockingQueries, consistency: Consistency) -> Sequence[EndpointProvider]:
     """Build the endpoints for keys, their expiry and their history."""
-    config, store, raft = core.config, core.store, core.raft
+    config = core.config
+    store = core.store
+    raft = core.raft
     clock = core.env.clock
     keys = KeyValues(
         store, raft, blocking, clock.monotonic, ready=consistency.ready, proposed_requests=core.machine.proposed
@@ -277,7 +279,10 @@ def _mesh_services(
     access: AccessControl,
 ) -> Sequence[EndpointProvider]:
     """Build the endpoints of the service mesh."""
-    config, env, store, raft = core.config, core.env, core.store, core.raft
+    config = core.config
+    env = core.env
+    store = core.store
+    raft = core.raft
     datacenter = config.datacenter
     default_allow = config.intention_policy == "allow" if config.intention_policy else access.default_allow
     return (

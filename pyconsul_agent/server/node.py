@@ -289,7 +289,9 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     def _make_port_servers(self, core: Core) -> tuple[Streaming, RPCServer]:
         """Create the streaming service and the RPC server that share the server port."""
-        config, env, log = core.config, core.env, core.log
+        config = core.config
+        env = core.env
+        log = core.log
         streaming = Streaming(
             core.dialer,
             env.clock,

@@ -88,7 +88,8 @@ class QueryCache:
             return private_result.serve(watch)
         if cached_result is None and private_result is None and not self._results.admits(key):
             return on_frozen_view(store, authorizer, query, view)(watch)
-        log, query_watch = ReadLog(store), WatchSet()
+        log = ReadLog(store)
+        query_watch = WatchSet()
         reply = on_frozen_view(cast(Store, RecordingStore(store, log)), authorizer, query, view)(query_watch)
 
         def keep(reply: QueryMeta) -> QueryMeta:

@@ -46,7 +46,8 @@ class RequestLimiter:
         self._is_leader = is_leader
         self._meter = meter
         self.limit_log = LimitLog(now, log.warn, "RPC exceeded allowed rate limit")
-        self._reads, self._writes = TokenBucket(-1, 0, now()), TokenBucket(-1, 0, now())
+        self._reads = TokenBucket(-1, 0, now())
+        self._writes = TokenBucket(-1, 0, now())
         self.set_rates(rates)
 
     def set_rates(self, rates: RequestRates) -> None:
@@ -65,7 +66,8 @@ class RequestLimiter:
             self._now()
         ):
             return
-        kind, is_enforced = "global/read" if is_read else "global/write", self._mode == "enforcing"
+        kind = "global/read" if is_read else "global/write"
+        is_enforced = self._mode == "enforcing"
         self._meter.over_limit(kind, self._mode)
         key = f"limits.request_limits.{'read' if is_read else 'write'}_rate"
         client = source.rpartition(":")[0] or source

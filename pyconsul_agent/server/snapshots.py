@@ -228,7 +228,8 @@ class Snapshots:
 
 def _next_archive_chunk(chunks: Iterator[bytes]) -> bytes:
     """Return about `CHUNK_BYTES` more bytes of an archive, or no bytes at its end. Runs on the worker."""
-    parts, size = [], 0
+    parts = []
+    size = 0
     for part in chunks:
         parts.append(part)
         size += len(part)

@@ -92,7 +92,8 @@ class ServerWrites:
             return False
         if not entry.key or (request.op == "lock" and not self._can_lock_now(entry)):
             return False
-        extensions, actor = None, ""
+        extensions = None
+        actor = ""
         if self._has_acls:
             caller = known_caller(self._tokens, request.token)
             if caller is None or not may_set_key(caller.authorizer, entry.key):

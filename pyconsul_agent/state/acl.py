@@ -32,10 +32,13 @@ from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID, MANAGEMENT_POLICY, 
 from pyconsul_agent.structs.base import convert_struct
 from pyconsul_agent.wire.go.gotypes import quote
 
-TOKENS, POLICIES, ROLES = "acl-tokens", "acl-policies", "acl-roles"
+TOKENS = "acl-tokens"
+POLICIES = "acl-policies"
+ROLES = "acl-roles"
 AUTHORIZATION_TABLES = (TOKENS, POLICIES, ROLES)
 """The tables that determine a token's permissions."""
-BINDING_RULES, AUTH_METHODS = "acl-binding-rules", "acl-auth-methods"
+BINDING_RULES = "acl-binding-rules"
+AUTH_METHODS = "acl-auth-methods"
 BOOTSTRAP_INDEX = "acl-token-bootstrap"
 BOOTSTRAP_NOT_ALLOWED = "ACL bootstrap no longer allowed"
 

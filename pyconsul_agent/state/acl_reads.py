@@ -161,7 +161,8 @@ def with_link_names(store: Store, token: ACLToken) -> ACLToken:
     if not token.policies and not token.roles:
         return token
     tables = store.tables
-    policies, roles = _refresh_links(tables.acl_policies, token.policies), _refresh_links(tables.acl_roles, token.roles)
+    policies = _refresh_links(tables.acl_policies, token.policies)
+    roles = _refresh_links(tables.acl_roles, token.roles)
     if policies is token.policies and roles is token.roles:
         return token
     return replace(token, policies=policies, roles=roles)

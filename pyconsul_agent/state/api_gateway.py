@@ -35,7 +35,9 @@ from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire import envoy_routes
 from pyconsul_agent.wire.go.gotypes import quote
 
-SET_STATUS, UPSERT, DELETE = "upsert-with-status-cas", "upsert-cas", "delete-cas"
+SET_STATUS = "upsert-with-status-cas"
+UPSERT = "upsert-cas"
+DELETE = "delete-cas"
 ROUTES_PER_SLICE = 32
 WHOLE_ENTRY = ResourceReference()
 

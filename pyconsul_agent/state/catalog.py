@@ -143,7 +143,8 @@ def instances(
     which any service last lost its final instance, or else `service.<name>` (with `connect`, there may be instances
     without a proxy), or else the highest index of the tables in `missing`. Names are case-insensitive.
     """
-    index_name, min_index = "connect" if connect else "name", 0
+    index_name = "connect" if connect else "name"
+    min_index = 0
     watch.lookup(SERVICES, index_name, fold(name))
     rows = yield from store.tables.services.lookup_in_steps(index_name, fold(name))
     if connect:
@@ -181,7 +182,8 @@ def gateway_instances(store: Store, watch: WatchSet, name: str, kind: str) -> tu
     The index is the highest of the mappings and the gateways. It does not decrease when a gateway is removed.
     """
     watch.lookup(GATEWAY_SERVICES, "service", fold(name))
-    index, all_rows = 0, []
+    index = 0
+    all_rows = []
     for mapping in store.tables.gateway_services.lookup("service", fold(name)):
         if mapping.gateway_kind != kind:
             continue
@@ -197,7 +199,8 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
     watch.table(CONFIG_ENTRIES)
     watch.row(INDEX_TABLE, exact_key(GATEWAY_SERVICES))
     prefix = gateway_prefix(gateway) if gateway else b""
-    index, mappings = store.index(GATEWAY_SERVICES), []
+    index = store.index(GATEWAY_SERVICES)
+    mappings = []
     kinds_enabled_index = feature_enabled_index(store.tables, VIRTUAL_IPS)
     for row in store.tables.gateway_services.scan(prefix):
         index = max(index, row.modify_index)
@@ -211,7 +214,8 @@ def gateway_services(store: Store, watch: WatchSet, gateway: str) -> tuple[int, 
         # The link was written before links stored their kind.
         is_unmarked = not kinds_enabled_index or row.modify_index < kinds_enabled_index
         if is_unmarked and row.gateway_kind == TERMINATING_GATEWAY and _is_destination(store, row.service.name):
-            index, row = max(index, store.index(CONFIG_ENTRIES)), replace(row, service_kind="destination")
+            index = max(index, store.index(CONFIG_ENTRIES))
+            row = replace(row, service_kind="destination")
         mappings.append(row)
     return index, mappings
 

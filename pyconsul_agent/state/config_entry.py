@@ -259,7 +259,8 @@ def _validate_graph(tables: Tables, kind: str, name: str, entry: ConfigEntry | N
         return
     affected_entries = _AffectedEntries(tables, kind, name, entry)
     overrides: Overrides = {entry_key(kind, name): entry}
-    protocols, start_node_types = {}, {}
+    protocols = {}
+    start_node_types = {}
     # This selects the name format in errors. If virtual IPs are enabled, all servers are newer than 1.10.
     with_partitions = bool(feature_enabled_index(tables, VIRTUAL_IPS))
     exported_names = _exported_services(

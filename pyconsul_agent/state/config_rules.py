@@ -273,7 +273,8 @@ def _validate_redirect(entry: ServiceResolverConfigEntry, redirect: ServiceResol
 
 
 def _validate_failover(entry: ServiceResolverConfigEntry, subset: str, failover: ServiceResolverFailover) -> None:
-    prefix, subsets = f"Bad Failover[{quote(subset)}]", entry.subsets or {}
+    prefix = f"Bad Failover[{quote(subset)}]"
+    subsets = entry.subsets or {}
     if subset != WILDCARD and subset not in subsets:
         raise RPCError(f"{prefix}: not a valid subset")
     if not (
@@ -358,7 +359,9 @@ def _validate_ingress(entry: IngressGatewayConfigEntry, presented_version: Prese
 
 
 def _validate_listener(listener: IngressListener, presented_version: Presented, *, tls: bool) -> None:
-    protocol, services, suffix = listener.protocol, listener.services or (), f"(listener on port {listener.port})"
+    protocol = listener.protocol
+    services = listener.services or ()
+    suffix = f"(listener on port {listener.port})"
     if protocol not in LISTENER_PROTOCOLS:
         raise RPCError(f"protocol must be 'tcp', 'http', 'http2', or 'grpc'. '{protocol}' is an unsupported protocol")
     if not services:
@@ -369,7 +372,8 @@ def _validate_listener(listener: IngressListener, presented_version: Presented, 
         else:
             protocols = "protocol = 'http'"
         raise RPCError(f"Multiple services per listener are only supported for {protocols} {suffix}")
-    names, hosts = set(), set()
+    names = set()
+    hosts = set()
     owners: dict[str, str] = {}
     for service in services:
         if protocol == "tcp" and service.name == WILDCARD:

@@ -452,7 +452,8 @@ class _Compiler:
 
 def _merge_split(outer: DiscoverySplit, inner: DiscoverySplit) -> DiscoverySplit:
     """Merge a nested split into its parent. Header changes apply in the order that requests and responses pass them."""
-    outer_definition, inner_definition = outer.definition or ServiceSplit(), inner.definition or ServiceSplit()
+    outer_definition = outer.definition or ServiceSplit()
+    inner_definition = inner.definition or ServiceSplit()
     definition = replace(
         inner_definition,
         request_headers=_merge_modifiers(outer_definition.request_headers, inner_definition.request_headers),

@@ -16,7 +16,9 @@ from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 from pyconsul_agent.wire import external_checks as external
 from pyconsul_agent.wire.external_checks import PREFIX, REPORTS_PREFIX, Report
 
-RUNNING, UNKNOWN, UNATTENDED = "running", "unknown", "unattended"
+RUNNING = "running"
+UNKNOWN = "unknown"
+UNATTENDED = "unattended"
 NO_RUNNER_MESSAGE = "no agent with external_checks is running"
 DISABLED_HINT = f"; if this is permanent, delete the keys under {PREFIX.decode()}"
 

@@ -11,7 +11,9 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 
-CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
+CRITICAL = "critical"
+WARNING = "warning"
+MAINTENANCE = "maintenance"
 OUTPUT_CHARACTERS_MAX = 300
 
 

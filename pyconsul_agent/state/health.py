@@ -96,7 +96,8 @@ def service_nodes(
 
 def service_on_nodes(store: Store, name: str, nodes: Iterable[bytes], *, connect: bool) -> list[CheckServiceNode]:
     """Return the results of `service_nodes` for the nodes with these keys, excluding gateways."""
-    lookup, index = store.tables.services.lookup_with_prefix, "connect" if connect else "name"
+    lookup = store.tables.services.lookup_with_prefix
+    index = "connect" if connect else "name"
     return [with_checks(store, row) for node in nodes for row in lookup(index, fold(name), node + SEPARATOR)]
 
 
@@ -128,7 +129,8 @@ def _all_with_checks(store: Store, rows: Iterable[ServiceRow]) -> Iterator[Check
     """Apply `with_checks` to rows sorted by node, looking up each node and its checks only once."""
     lookup = store.tables.checks.lookup
     for name, node_rows in groupby(rows, attrgetter("node")):
-        node, node_level_checks = store.tables.nodes.get(fold(name)), lookup("node_service", service_key(name, ""))
+        node = store.tables.nodes.get(fold(name))
+        node_level_checks = lookup("node_service", service_key(name, ""))
         for row in node_rows:
             instance_checks = lookup("node_service", service_key(name, row.service.id)) if row.service.id else ()
             yield CheckServiceNode(

@@ -115,7 +115,8 @@ def _on_entry_change(txn: Txn, old: ConfigEntry | None, new: ConfigEntry | None)
 
 
 def _on_metadata_change(txn: Txn, old: SystemMetadataEntry | None, new: SystemMetadataEntry | None) -> None:
-    row, was_written = old or new, txn.store.index(intention.INTENTIONS, CONFIG_ENTRIES) > 0
+    row = old or new
+    was_written = txn.store.index(intention.INTENTIONS, CONFIG_ENTRIES) > 0
     if row is not None and fold(row.key) == fold(intention.FORMAT_KEY) and was_written:
         txn.raise_index(intention.MIGRATION_INDEX)
 

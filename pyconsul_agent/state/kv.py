@@ -71,7 +71,9 @@ def page(store: Store, watch: WatchSet, request: KeyPageRequest, can_see: Callab
     The index is that of the table. Keys that `can_see` rejects do not count toward the limit.
     """
     watch.prefix(KVS, request.prefix)
-    table, prefix, separator = store.tables.kvs, request.prefix, request.seperator if request.names_only else b""
+    table = store.tables.kvs
+    prefix = request.prefix
+    separator = request.seperator if request.names_only else b""
     names: list[bytes] = []
     start: bytes | None = request.after + b"\0" if request.after else prefix
     scanned_count = 0

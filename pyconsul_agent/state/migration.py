@@ -115,7 +115,8 @@ def _unsupported_in_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
         features = chain(_unsupported_in_entry(entry), _unsupported_in_jwts(tables, entry))
         yield from ((row, _entry_label(entry)) for row in features)
     for instance in instances:
-        service, node = instance.service, tables.nodes.get(fold(instance.node))
+        service = instance.service
+        node = tables.nodes.get(fold(instance.node))
         address = service.address or (node.address if node else "")
         yield from ((row, service.service) for row in _unsupported_in_instance(service.kind, service.proxy, address))
         if (service.meta or {}).get(unsupported.WAN_FEDERATION_KEY) == "1":

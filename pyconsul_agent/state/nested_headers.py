@@ -38,7 +38,8 @@ def _nested_splits(
     splitters: Mapping[bytes, ServiceSplitterConfigEntry], owner: str, split: ServiceSplit
 ) -> Iterator[tuple[str, ServiceSplit]]:
     """Yield the splits nested below a split, each with the name of its splitter."""
-    seen_names, stack = {fold(owner)}, [split]
+    seen_names = {fold(owner)}
+    stack = [split]
     while stack:
         current = stack.pop()
         name = fold(current.service)

@@ -17,7 +17,9 @@ Counts = defaultdict[str, Counter[str]]
 def overview(store: Store) -> Steps[CatalogSummary]:
     """Count nodes, instances and checks by status. A node or instance has the worst status of its own checks."""
     tables = store.tables
-    nodes, services, checks = Counts(Counter), Counts(Counter), Counts(Counter)
+    nodes = Counts(Counter)
+    services = Counts(Counter)
+    checks = Counts(Counter)
     worst_status_by_key: dict[bytes, str] = {}
 
     def count_check(check: HealthCheck) -> None:

@@ -51,7 +51,8 @@ class _PeerTables:
     """A substitute for `Tables`. Local gateways and config entries do not apply to a peer, so they appear empty."""
 
     def __init__(self, tables: Tables, peer: str, *, is_hidden: bool) -> None:
-        source, prefix = _EMPTY_TABLES if is_hidden else tables, peer_key(peer, "")
+        source = _EMPTY_TABLES if is_hidden else tables
+        prefix = peer_key(peer, "")
         self.nodes = _PeerRows(source.imported_nodes, prefix)
         self.services = _PeerRows(source.imported_services, prefix)
         self.checks = _PeerRows(source.imported_checks, prefix)

@@ -30,7 +30,8 @@ def empty_basis(secret: str) -> PermissionBasis:
 
 def permission_basis(store: Store, secret_id: str) -> PermissionBasis:
     """Return the token, roles and policies that determine a secret's permissions."""
-    tables, watch = store.tables, WatchSet()
+    tables = store.tables
+    watch = WatchSet()
     token = tables.acl_tokens.get(exact_key(secret_id))
     if token is None:
         return NO_BASIS

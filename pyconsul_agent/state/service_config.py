@@ -33,7 +33,8 @@ from pyconsul_agent.structs.virtual_ip import PeeredServiceName
 def resolve(store: Store, watch: WatchSet, request: ServiceConfigRequest) -> ServiceConfigResponse:
     """Return the merged configuration of a service. Raises RPCError if the global protocol is not a string."""
     reader = _EntryReader(store, watch)
-    proxy, service = reader.proxy(), reader.service(request.name)
+    proxy = reader.proxy()
+    service = reader.service(request.name)
     reply = ServiceConfigResponse(index=store.index(CONFIG_ENTRIES))
     protocol = ""
     if proxy is not None:
@@ -127,13 +128,15 @@ def _protocol(proxy: ProxyConfigEntry) -> str:
 
 
 def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigEntry) -> ServiceConfigResponse:
-    expose_config, service_expose = reply.expose, service.expose
+    expose_config = reply.expose
+    service_expose = service.expose
     expose_config = replace(
         expose_config,
         checks=expose_config.checks or service_expose.checks,
         paths=service_expose.paths or expose_config.paths,
     )
-    transparent_proxy, service_transparent = reply.transparent_proxy, service.transparent_proxy
+    transparent_proxy = reply.transparent_proxy
+    service_transparent = service.transparent_proxy
     transparent_proxy = replace(
         transparent_proxy,
         outbound_listener_port=service_transparent.outbound_listener_port or transparent_proxy.outbound_listener_port,

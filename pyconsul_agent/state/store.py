@@ -307,7 +307,10 @@ class Txn:
             self._undo_to(position)
             table.put_all(keys, rows)
         self._undo_to(0)
-        self._touched_keys, self._bulk_deletions, self._lock_delays, self.splits = set(), [], [], ()
+        self._touched_keys = set()
+        self._bulk_deletions = []
+        self._lock_delays = []
+        self.splits = ()
         self._key_expiries = {}
 
     def _undo_to(self, length: int) -> None:

@@ -208,7 +208,8 @@ class Table(Generic[RowT]):
             if old_row is not None:
                 self.size_bytes -= size_of(old_row)
         for index, function in self._index_functions.items():
-            old_index_keys, new_index_keys = () if old_row is None else function(old_row), function(row)
+            old_index_keys = () if old_row is None else function(old_row)
+            new_index_keys = function(row)
             if old_index_keys == new_index_keys:
                 continue
             entries = self._indexes[index]

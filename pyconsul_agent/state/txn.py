@@ -210,7 +210,8 @@ def _is_cas_stale(stored_index: int | None, expected_index: int) -> bool:
 
 
 def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
-    name, cas_index = op.node.node, op.node.modify_index
+    name = op.node.node
+    cas_index = op.node.modify_index
     existing = txn.tables.nodes.get(fold(name))
     stored_index = existing.modify_index if existing else None
     if op.verb == "get":
@@ -233,7 +234,8 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
 
 
 def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
-    key, cas_index = service_key(op.node, op.service.id), op.service.modify_index
+    key = service_key(op.node, op.service.id)
+    cas_index = op.service.modify_index
     description = f'service "{op.service.id}" on node "{op.node}"'
     existing = txn.tables.services.get(key)
     stored_index = existing.service.modify_index if existing else None
@@ -255,7 +257,8 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
 
 
 def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
-    key, cas_index = check_key(op.check.node, op.check.check_id), op.check.modify_index
+    key = check_key(op.check.node, op.check.check_id)
+    cas_index = op.check.modify_index
     description = f'check "{op.check.check_id}" on node "{op.check.node}"'
     existing = txn.tables.checks.get(key)
     stored_index = existing.modify_index if existing else None

@@ -99,7 +99,8 @@ def release(txn: Txn, name: str, *, gateway: str = "", peer: str = "") -> None:
     If `peer` is set, the caller has deleted the imported service's last instance. compat: local entries and gateways
     keep that address reserved too, and a proxy does not keep its destination's address reserved.
     """
-    tables, key = txn.tables, fold(name)
+    tables = txn.tables
+    key = fold(name)
     row = tables.virtual_ips.get(row_key(name, peer))
     if (
         row is None
@@ -190,7 +191,8 @@ def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, Ser
     } | addresses
     if new_addresses != old_addresses:
         # compat: Consul's copy of the instance has empty tags and metadata where it had none.
-        tags, meta = row.service.tags or (), row.service.meta or {}
+        tags = row.service.tags or ()
+        meta = row.service.meta or {}
         service = replace(row.service, tags=tags, meta=meta, tagged_addresses=new_addresses, modify_index=txn.index)
         txn.put(txn.tables.services, service_key(row.node, service.id), replace(row, service=service))
         txn.raise_index("services", service_index(service.service), kind_index_name(service.kind))
@@ -198,10 +200,12 @@ def _update_tagged_addresses(txn: Txn, row: ServiceRow, addresses: dict[str, Ser
 
 def set_manual_ips(txn: Txn, request: ServiceVirtualIP) -> ManualIPsResponse:
     """Assign manual addresses to a service, removing them from others. Does nothing if it has no virtual IP."""
-    table, key = txn.tables.virtual_ips, row_key(request.service.service_name.name, request.service.peer)
+    table = txn.tables.virtual_ips
+    key = row_key(request.service.service_name.name, request.service.peer)
     if key not in table.rows:
         return ManualIPsResponse()
-    claimed_ips, unassigned_from = frozenset(request.manual_ips or ()), []
+    claimed_ips = frozenset(request.manual_ips or ())
+    unassigned_from = []
     for other_key, row in list(table.rows.items()):
         if row.service.service_name != request.service.service_name and claimed_ips.intersection(row.manual_ips or ()):
             remaining_ips = tuple(ip for ip in row.manual_ips or () if ip not in claimed_ips)

@@ -144,7 +144,8 @@ def expand_variables(text: str, variables: Mapping[str, str]) -> str:
         word = _VARIABLE_PATTERN.match(text, start + 2)
         if word is None:
             raise ValueError(_parse_error(text, start + 2, "expression"))
-        end, name = word.end(), word[1]
+        end = word.end()
+        name = word[1]
         if text.startswith("(", end):
             raise ValueError(f"1:{word.start(1) + 1}: unknown function called: {name}")
         if not text.startswith("}", end):

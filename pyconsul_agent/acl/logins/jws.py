@@ -64,7 +64,8 @@ class SignedToken(Record):
         return any(self._is_signed_by(key.public) for key in keys if not self.key_id or key.id in (None, self.key_id))
 
     def _is_signed_by(self, key: PublicKey) -> bool:
-        family, digest = self.algorithm[:2], _HASHES.get(self.algorithm[2:])
+        family = self.algorithm[:2]
+        digest = _HASHES.get(self.algorithm[2:])
         try:
             if isinstance(key, ed25519.Ed25519PublicKey):
                 if self.algorithm != "EdDSA":
@@ -123,7 +124,8 @@ def _split_json_jws(text: str) -> tuple[list[str], dict[str, Any]]:
     document = parse_json_object(text.encode("utf-8", "replace"), unique=True) or {}
     match document.get("signatures") or [document]:
         case [dict(one)]:
-            parts, header = [one.get("protected", ""), document.get("payload"), one.get("signature")], one.get("header")
+            parts = [one.get("protected", ""), document.get("payload"), one.get("signature")]
+            header = one.get("header")
             if all(isinstance(part, str) for part in parts) and isinstance(header, dict | None):
                 return parts, header or {}
     raise ValueError("square/go-jose: a JWS in JSON format must have a payload and one signature")

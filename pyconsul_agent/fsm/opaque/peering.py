@@ -14,14 +14,30 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
 
 # Fields of a peering, and three of its states.
-ID, NAME, DELETED_AT, STATE, CA_PEMS, ADDRESSES = 1, 2, 4, 6, 8, 10
-CREATE_INDEX, MODIFY_INDEX, STREAM_STATUS, REMOTE, MANUAL_ADDRESSES = 11, 12, 13, 17, 18
-PENDING, DELETING, TERMINATED = 1, 5, 6
+ID = 1
+NAME = 2
+DELETED_AT = 4
+STATE = 6
+CA_PEMS = 8
+ADDRESSES = 10
+CREATE_INDEX = 11
+MODIFY_INDEX = 12
+STREAM_STATUS = 13
+REMOTE = 17
+MANUAL_ADDRESSES = 18
+PENDING = 1
+DELETING = 5
+TERMINATED = 6
 # Fields of a trust bundle, in addition to NAME.
-ROOT_PEMS, BUNDLE_CREATE_INDEX, BUNDLE_MODIFY_INDEX = 4, 6, 7
+ROOT_PEMS = 4
+BUNDLE_CREATE_INDEX = 6
+BUNDLE_MODIFY_INDEX = 7
 # Fields of a peering's secrets, and of a request to change them, in addition to ID.
 ESTABLISHMENT, STREAM = 2, 3
-GENERATE, EXCHANGE, PROMOTE, ESTABLISH = 2, 3, 4, 5
+GENERATE = 2
+EXCHANGE = 3
+PROMOTE = 4
+ESTABLISH = 5
 
 EMPTY_MESSAGE = RawMessage()
 
@@ -86,7 +102,8 @@ def write(txn: Txn, request: RawMessage) -> None:
     if 1 not in request.only(1, 2, 3).numbers:
         raise DecodeError("the peering command contains no peering")
     row = request.message(1)
-    state, old_peering = row.integer(STATE), PEERINGS.get(txn, _name_key(row))
+    state = row.integer(STATE)
+    old_peering = PEERINGS.get(txn, _name_key(row))
     if not _name_key(row) or _is_deleted(row) != (state == DELETING):
         raise RPCError("a peering needs a name, and a deletion time if and only if it is being deleted")
     if old_peering is None:
@@ -102,7 +119,8 @@ def write(txn: Txn, request: RawMessage) -> None:
 
 
 def _updated_peering(old_peering: RawMessage, row: RawMessage) -> RawMessage:
-    old_state, new_state = old_peering.integer(STATE), row.integer(STATE)
+    old_state = old_peering.integer(STATE)
+    new_state = row.integer(STATE)
     if (old_peering.text(ID), _is_dialer(old_peering)) != (row.text(ID), _is_dialer(row)):
         raise RPCError("a peering's ID and dialing side cannot be changed")
     if old_state == DELETING or old_state == new_state == TERMINATED:
@@ -131,7 +149,8 @@ def terminate(txn: Txn, request: RawMessage) -> None:
 def write_bundle(txn: Txn, request: RawMessage) -> None:
     """Store the trust bundle in field 1, and copy its roots to the peering."""
     bundle = request.only(1).message(1)
-    peering, old_bundle = PEERINGS.get(txn, _name_key(bundle)), BUNDLES.get(txn, _name_key(bundle))
+    peering = PEERINGS.get(txn, _name_key(bundle))
+    old_bundle = BUNDLES.get(txn, _name_key(bundle))
     if peering is None or peering.integer(STATE) == DELETING:
         raise RPCError("the trust bundle's peering is unknown or being deleted")
     roots = [pem and pem.removesuffix("\n") + "\n" for pem in bundle.texts(ROOT_PEMS)]
@@ -152,7 +171,8 @@ def write_secrets(txn: Txn, request: RawMessage) -> None:
         return
     step = max(steps)
     step_secrets = request.only(ID, step).message(step).only(1, 2)
-    secret, peering = step_secrets.text(2 if step == EXCHANGE else 1), PEERINGS.find(txn, _id_key(request))
+    secret = step_secrets.text(2 if step == EXCHANGE else 1)
+    peering = PEERINGS.find(txn, _id_key(request))
     if not secret or peering is None or _is_dialer(peering) != (step == ESTABLISH):
         raise RPCError("the secret is empty, the peering is unknown, or this handshake step belongs to the peer")
     if step in (GENERATE, EXCHANGE) and SECRETS.find(txn, _parse_uuid(secret)):

@@ -11,11 +11,16 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
 
 # Fields of a command, and its operations.
-OPERATION, WRITE_REQUEST, DELETE_REQUEST = 1, 2, 3
+OPERATION = 1
+WRITE_REQUEST = 2
+DELETE_REQUEST = 3
 WRITE, DELETE = 1, 2
 # Fields of a resource, and of its ID.
 ID, VERSION = 1, 3
-UID, NAME, TYPE, TENANCY = 1, 2, 3, 4
+UID = 1
+NAME = 2
+TYPE = 3
+TENANCY = 4
 
 
 def _key(holder: RawMessage) -> bytes:
@@ -23,7 +28,8 @@ def _key(holder: RawMessage) -> bytes:
     identity = holder.message(ID).only(UID, NAME, TYPE, TENANCY)
     if TYPE not in identity.numbers:
         raise DecodeError("the resource has no type")
-    kind, tenancy = identity.message(TYPE).only(1, 2, 3), identity.message(TENANCY).only(1, 2, 3)
+    kind = identity.message(TYPE).only(1, 2, 3)
+    tenancy = identity.message(TENANCY).only(1, 2, 3)
     parts = kind.text(1), kind.text(3), tenancy.text(1), tenancy.text(3), tenancy.text(2), identity.text(NAME)
     return join(*map(exact_key, parts))
 

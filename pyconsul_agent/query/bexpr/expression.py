@@ -117,7 +117,8 @@ def _compile(tree: Expression, known_fields: Mapping[str, Field], regex_budget: 
 def _compile_comparison(match: Match, fields: Mapping[str, Field], regex_budget: _RegexBudget) -> Predicate:
     """Validate the selector, the operator and the value, in this order, and compile them into a predicate."""
     path = _selector_fields(match.selector, fields)
-    last_field, selector_text = path[-1], quote(".".join(match.selector))
+    last_field = path[-1]
+    selector_text = quote(".".join(match.selector))
     if match.operator not in last_field.operators:
         raise FilterError(f"Invalid match operator {quote(match.operator)} for selector {selector_text}")
     operand = None if match.value is None else _coerce(last_field, match.value, selector_text)

@@ -200,7 +200,8 @@ def chain(part: Matcher, separator: Matcher, build: Callable[[list[Any]], Any]) 
         result = part(run, at)
         if result is None:
             return None
-        end, values = result[0], [result[1]]
+        end = result[0]
+        values = [result[1]]
         while (separator_result := separator(run, end)) is not None and (
             result := part(run, separator_result[0])
         ) is not None:

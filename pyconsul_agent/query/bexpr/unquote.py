@@ -31,7 +31,8 @@ def unquote(literal: str) -> str:
 
 
 def _unescape(match: re.Match[str]) -> bytes:
-    kind, text = match.lastgroup, match[match.lastgroup or 0]
+    kind = match.lastgroup
+    text = match[match.lastgroup or 0]
     if kind == "plain":
         return text.encode("utf-8", "surrogateescape")
     if kind == "simple":

@@ -38,7 +38,10 @@ def build_access_control(
     core: Core, remote: RemoteCaller, http_client: HTTPClient, settings: ACLSettings
 ) -> AccessControl:
     """Build the access control of a server with ACLs enabled. Called by `server.node.make_access_control`."""
-    config, env, store, raft = core.config, core.env, core.store, core.raft
+    config = core.config
+    env = core.env
+    store = core.store
+    raft = core.raft
     log = core.log.named("acl")
     datacenter_role = DatacenterRole(
         config.datacenter,
@@ -135,7 +138,9 @@ def _make_replication(
 def _make_resolver(
     core: Core, remote: RemoteCaller, settings: ACLSettings, role: DatacenterRole, log: Log
 ) -> ServerTokens:
-    config, clock, store = core.config, core.env.clock, core.store
+    config = core.config
+    clock = core.env.clock
+    store = core.store
     authorizers = AuthorizerCache(default_allow=settings.default_allow)
 
     def leader_has_acls_off() -> bool:

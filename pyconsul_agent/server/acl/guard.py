@@ -70,7 +70,8 @@ class Guard:
 
     def __call__(self, endpoint: Endpoint) -> RequestHandler:
         """Wrap an endpoint with its ACL checks. Raises LookupError if the method declares no permissions."""
-        method, run = endpoint.method, endpoint.run
+        method = endpoint.method
+        run = endpoint.run
         access = self._method_permissions.get(method.name)
         if access is None:
             raise LookupError(f"{method.name} does not declare its required permissions")
@@ -78,7 +79,9 @@ class Guard:
             raise LookupError(f"{method.name}: the endpoint and the ACL table disagree")
         if not access.uses_token:
             return _as_actor(run, _TOKENLESS_ACTORS[method.name]) if method.name in _TOKENLESS_ACTORS else run
-        tokens, takes_caller, filter_reply = self._tokens, endpoint.needs_token, access.filter
+        tokens = self._tokens
+        takes_caller = endpoint.needs_token
+        filter_reply = access.filter
         basis = self._rights_basis if access.uses_view or method.name in _FILTERED_WITHOUT_VIEW else empty_basis
 
         async def guarded(request: Any) -> Any:

@@ -72,7 +72,8 @@ class TxnAuthorizer:
             existing_node = self._store.tables.nodes.first("id", fold(requested_node.id)) if requested_node.id else None
             return op.node.verb == GET and not self._authorizer.node_read((existing_node or requested_node).node)
         if op.service is not None and op.service.verb == GET:
-            node, requested_service = op.service.node, op.service.service
+            node = op.service.node
+            requested_service = op.service.service
             row = self._store.tables.services.get(service_key(node, requested_service.id))
             name = (requested_service.service or requested_service.id) if row is None else row.service.service
             return not self._authorizer.service_read(name)

@@ -170,7 +170,9 @@ class PublishedKeys:
             ca_cert = config.oidc_discovery_ca_cert
             name = "OIDCDiscoveryURL"
         else:
-            url, ca_cert, name = config.jwks_url, config.jwks_ca_cert, "JWKSURL"
+            url = config.jwks_url
+            ca_cert = config.jwks_ca_cert
+            name = "JWKSURL"
         try:
             return jws.parse_key_set(await self._web(url, ca_cert=ca_cert))
         except (ValueError, NetError) as error:

@@ -55,7 +55,8 @@ class VisibleRows(Generic[RowT]):
     @property
     def rows(self) -> dict[bytes, RowT]:
         """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
-        authorizer, rows = self._view.rights, self._table.rows
+        authorizer = self._view.rights
+        rows = self._table.rows
         return {} if self._hides_all else {key: row for key, row in rows.items() if self._can_see(authorizer, row)}
 
     def get(self, key: bytes) -> RowT | None:
@@ -89,7 +90,8 @@ class VisibleRows(Generic[RowT]):
         return self._hides_all
 
     def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
-        authorizer, can_see = self._view.rights, self._can_see
+        authorizer = self._view.rights
+        can_see = self._can_see
         visible_rows = [row for row in rows if can_see(authorizer, row)]
         self._view.has_hidden |= len(visible_rows) < len(rows)
         return visible_rows
@@ -197,7 +199,8 @@ class View:
 
     @cached_property
     def checks(self) -> Any:
-        authorizer, table = self.rights, self._unfiltered.checks
+        authorizer = self.rights
+        table = self._unfiltered.checks
         if authorizer.node_read_all() and authorizer.service_read_all():
             return table
         return _VisibleChecks(self, table, visible.can_see_check, authorizer.nodes.highest < READ)
@@ -231,7 +234,8 @@ class View:
 
     @cached_property
     def prepared_queries(self) -> Any:
-        authorizer, table = self.rights, self._unfiltered.prepared_queries
+        authorizer = self.rights
+        table = self._unfiltered.prepared_queries
         if authorizer.acl_write():
             return table
         return VisibleRows(self, table, visible.can_see_query, authorizer.queries.highest < READ)
@@ -303,7 +307,8 @@ def _on_imported_rows(
     """Adapt a catalog query to read the rows imported from a peer. The caller sees either all of them or none."""
 
     def steps(store: Store, watch: WatchSet) -> Steps[Any]:
-        is_hidden, looked_at = not authorizer.imports_read(), WatchSet()
+        is_hidden = not authorizer.imports_read()
+        looked_at = WatchSet()
         reply = query(peer_catalog(store, peer, is_hidden=is_hidden), looked_at)
         if not isinstance(reply, QueryMeta):
             reply = yield from reply

@@ -75,7 +75,8 @@ class Authority:
         self._env = env
         self._log = log
         self._lock = asyncio.Lock()
-        self._failure, self._retry_at = "", float("-inf")
+        self._failure = ""
+        self._retry_at = float("-inf")
         self._worker_thread = env.blocking.worker("connect-ca")
         self._active_provider: tuple[CAConfiguration, Provider] | None = None
 
@@ -161,7 +162,8 @@ class Authority:
                 raise RPCError(str(error)) from None
 
     def _provider_for(self, config: CAConfiguration) -> Provider:
-        settings, env = parse_settings(config), self._env
+        settings = parse_settings(config)
+        env = self._env
         if config.provider == "vault":
             return VaultProvider(
                 settings, self._vault_client(settings), env.uuid, self.now, is_primary=not self._primary
@@ -199,7 +201,8 @@ class Authority:
         root = self._tables.active_root()
         if stored_config is None or root is None or stored_config.provider != new_config.provider:
             return False
-        old_settings, new_settings = decode_settings(stored_config), provider.settings
+        old_settings = decode_settings(stored_config)
+        new_settings = provider.settings
         # compat: in Consul 1.10, changing the key type updates the stored configuration but does not rotate the key.
         same_kind = new_settings.key_kind == old_settings.key_kind
         if self._primary is None and provider.root_signs_leaves:

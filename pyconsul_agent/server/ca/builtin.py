@@ -62,7 +62,8 @@ class BuiltinProvider:
         return KeyPair(issuing.issue(template, key), issuing.key_pem(key))
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
-        key, name = await self._new_key(), ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
+        key = await self._new_key()
+        name = ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
         signed_pem = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
         return KeyPair(
             issuing.certificate_pem(_matching_certificate(key, signed_pem, "intermediate")), issuing.key_pem(key)

@@ -65,7 +65,8 @@ def check_new_root(text: str, trust_domain: str) -> None:
     This must be checked up front, because a rotation reissues every leaf.
     """
     root = issuing.load_certificate(text)
-    key, curves = root.public_key(), [curve.name for curve in issuing.CURVES.values()]
+    key = root.public_key()
+    curves = [curve.name for curve in issuing.CURVES.values()]
     if isinstance(key, ec.EllipticCurvePublicKey) and key.curve.name not in curves:
         raise ValueError(f"the curve of the root certificate is {key.curve.name}, not one of {', '.join(curves)}")
     if key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo) not in root.tbs_certificate_bytes:
@@ -102,7 +103,8 @@ def _is_in_subtree(name: str, subtree: x509.GeneralName) -> bool:
 
 def check_intermediate(text: str, root: CARoot, now: int) -> None:
     """Raise ValueError unless certificates signed by this intermediate would be valid under `root`."""
-    certificate, parent = issuing.load_certificate(text), issuing.load_certificate(root.root_cert)
+    certificate = issuing.load_certificate(text)
+    parent = issuing.load_certificate(root.root_cert)
     check_ca(certificate, "intermediate", now)
     constraints = issuing.find_extension(parent, x509.BasicConstraints)
     if constraints is not None and constraints.path_length == 0:

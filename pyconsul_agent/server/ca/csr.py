@@ -60,7 +60,8 @@ def _read(text: str) -> tuple[str, CertificatePublicKeyTypes, list[x509.GeneralN
     try:
         csr = x509.load_pem_x509_csr(data)
         names = list(issuing.find_extension(csr, x509.SubjectAlternativeName) or ())
-        key, is_signed = csr.public_key(), csr.is_signature_valid
+        key = csr.public_key()
+        is_signed = csr.is_signature_valid
     except issuing.PARSE_ERRORS:
         raise ValueError("CSR is malformed") from None
     if not is_signed:

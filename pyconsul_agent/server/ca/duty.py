@@ -139,7 +139,8 @@ class CADuty:
         self._failures[message] = cause
 
     async def _maintain(self) -> None:
-        failures, index = 0, 0
+        failures = 0
+        index = 0
         while True:
             self._warn_of_expiry()
             if await self._attempt():

@@ -71,7 +71,8 @@ class CSRSigner:
 
     def _authorize(self, request: SigningRequest, caller: ResolvedToken, domain: str) -> SigningRequest:
         """Authorize a request. An agent's trust domain is replaced, because the agent cannot know it yet."""
-        identity, authorizer = request.identity, caller.authorizer
+        identity = request.identity
+        authorizer = caller.authorizer
         if identity.role:
             if not (authorizer.acl_write() if identity.role == SERVER else authorizer.mesh_write()):
                 raise PermissionDenied(lacks="acl:write" if identity.role == SERVER else "mesh:write")

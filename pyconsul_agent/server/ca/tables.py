@@ -50,7 +50,8 @@ class CATables:
 
     def active(self) -> tuple[CAConfiguration, CARoot]:
         """Return the configuration and the active root. Raises RPCError if there is no CA yet."""
-        config, root = self.config(), self.active_root()
+        config = self.config()
+        root = self.active_root()
         if config is None or root is None:
             raise RPCError("CA is uninitialized and unable to sign certificates yet: no root certificate")
         return config, root

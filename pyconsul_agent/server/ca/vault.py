@@ -47,7 +47,8 @@ class VaultProvider:
         self._new_uuid = new_uuid
         self._now = now
         self._is_primary = is_primary
-        self._root, self._intermediate = settings.root_path.strip("/"), settings.intermediate_path.strip("/")
+        self._root = settings.root_path.strip("/")
+        self._intermediate = settings.intermediate_path.strip("/")
         self._has_role = False
 
     async def root(self, trust_domain: str) -> KeyPair:

@@ -75,7 +75,8 @@ class VaultAPI:
         """Reload the TLS files, and renew or replace the token. Return the seconds until the next refresh is due."""
         self._tls = None
         token = await self.data("auth/token/lookup-self")
-        left_s, lease_s = _duration_field(token, "ttl"), _duration_field(token, "creation_ttl")
+        left_s = _duration_field(token, "ttl")
+        lease_s = _duration_field(token, "creation_ttl")
         if token.get("renewable"):
             path = "auth/token/renew-self"
             left_s = _duration_field(
@@ -120,7 +121,8 @@ class VaultAPI:
 
     async def _send_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
-        body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
+        body = json.dumps(fields, sort_keys=True).encode()
+        now = self._env.clock.monotonic
         user_key = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
         refusals = self._refused_logins.get_and_touch(user_key) or self._refused_logins.put(
             user_key, LoginFailures(kind)

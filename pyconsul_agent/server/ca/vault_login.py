@@ -147,10 +147,14 @@ class LoginFailures:
     def add(self, body: bytes, reason: str, now: float) -> None:
         """Record a rejected login."""
         self._count = self._count + 1 if now - self._last_at < LOCKOUT_RESET_S else 1
-        self._last_at, self._last_credentials, self.reason = now, body, reason
+        self._last_at = now
+        self._last_credentials = body
+        self.reason = reason
         if body == self._accepted_credentials:
             self._accepted_credentials = b""
 
     def accept(self, body: bytes) -> None:
         """Record a successful login, which resets Vault's failure count."""
-        self._count, self._last_credentials, self._accepted_credentials = 0, b"", body
+        self._count = 0
+        self._last_credentials = b""
+        self._accepted_credentials = body

@@ -55,7 +55,10 @@ from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import quote
 
-UPSERT, UPSERT_CAS, DELETE, DELETE_CAS = "upsert", "upsert-cas", "delete", "delete-cas"
+UPSERT = "upsert"
+UPSERT_CAS = "upsert-cas"
+DELETE = "delete"
+DELETE_CAS = "delete-cas"
 NOT_MIGRATED_ERROR = "Intentions are read only while being upgraded to config entries"
 
 

@@ -130,7 +130,8 @@ class History(RPCService):
     def _others_may_know_more(self, request: ChangesRequest, reply: IndexedChanges) -> bool:
         if self._journal_and_reader is None:
             return not request.follows  # a blocking read cannot be delegated to another server
-        journal, changes = self._journal_and_reader[0], reply.changes or ()
+        journal = self._journal_and_reader[0]
+        changes = reply.changes or ()
         if reply.gone:
             return reply.gone != OTHER_HISTORY_ERROR and request.after <= reply.index
         if request.rest and not changes and request.after <= journal.complete_after:
@@ -377,7 +378,8 @@ class History(RPCService):
             await propose(
                 self._proposer, CommandType.TXN, TxnRequest(datacenter=request.datacenter), prefix=APPLY_FAILED
             )
-        index, prefix = self._applied_index(), request.key.decode(errors="replace")
+        index = self._applied_index()
+        prefix = request.key.decode(errors="replace")
         self._log.info("erasing earlier values from the journal", prefix=prefix, actor=actor or UNKNOWN)
         return ForgetReply(index=index, pending=await self.unconfirmed_prefixes(request.token))
 
@@ -391,7 +393,8 @@ class History(RPCService):
 
     async def _unconfirmed_servers(self, token: str) -> tuple[str, ...]:
         """Wait for the servers to finish all pending erasures, and return the names of those that did not confirm."""
-        servers, request = self._servers(), JournalHeadRequest(token=token, erased_through=self._applied_index())
+        servers = self._servers()
+        request = JournalHeadRequest(token=token, erased_through=self._applied_index())
         confirmations = await asyncio.gather(*(self._confirms_erasure(server_id, request) for server_id in servers))
         pending = (name for name, has_erased in zip(servers.values(), confirmations, strict=True) if not has_erased)
         return tuple(sorted(pending))

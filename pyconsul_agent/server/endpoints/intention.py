@@ -54,7 +54,8 @@ from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.go.gotypes import quote
 
 NOT_FOUND = "Intention not found"
-CONFIG_ORIGIN, LEGACY_ORIGIN = "config", "legacy"
+CONFIG_ORIGIN = "config"
+LEGACY_ORIGIN = "legacy"
 
 
 class Intentions(StoreService):
@@ -156,7 +157,8 @@ class Intentions(StoreService):
         query = request.match
         if query is None:
             raise RPCError("Match must be specified on args")
-        index, matches = 0, []
+        index = 0
+        matches = []
         for entry in query.entries or ():
             index, rows = intention.match(store, watch, entry.name, by_source=query.type == "source")
             if not entry.knows_header_fields and any(newer_header_field(row.permissions or ()) for row in rows):

@@ -54,7 +54,8 @@ class KeptValuesSetting(RPCService):
     @rpc_handler(methods.HISTORY_KEPT)
     async def get_kept_prefixes(self, request: DCSpecificRequest) -> KeptPrefixes:
         """Return the key prefixes whose values this server's journal records, and the source of that setting."""
-        current, index = self._current_setting(), self._store.index(SYSTEM_METADATA)
+        current = self._current_setting()
+        index = self._store.index(SYSTEM_METADATA)
         return self._blocking.finish(KeptPrefixes(index=index, prefixes=current.prefixes, source=current.source))
 
     @rpc_handler(methods.HISTORY_KEEP)
@@ -69,7 +70,8 @@ class KeptValuesSetting(RPCService):
         # The barrier covers that case. The lock covers two requests that pass the barrier before either has proposed.
         async with self._change_lock:
             await self._proposer.barrier()
-            old_setting, effective_setting = self._current_setting(), new_setting.effective(self._config)
+            old_setting = self._current_setting()
+            effective_setting = new_setting.effective(self._config)
             dropped_prefixes = tuple(
                 prefix for prefix in old_setting.prefixes if not prefix.startswith(effective_setting.prefixes)
             )

@@ -161,7 +161,8 @@ class NodeOperations(RPCService):
     async def _apply_through_agent(
         self, member: Member, pending: PendingOperation, caller: ResolvedToken
     ) -> OrderOutcome:
-        node, order = pending.node, pending.order
+        node = pending.node
+        order = pending.order
         for _ in range(round(FETCH_TIMEOUT_S / WAKE_INTERVAL_S)):
             self._lan.reports.announce_operations(member)
             if await _is_set_within(pending.fetched, WAKE_INTERVAL_S):

@@ -78,7 +78,8 @@ class Peerings(StoreService):
         from pyconsul_agent.fsm.opaque.peering import BUNDLES, NAME
 
         watch.row(INDEX_TABLE, exact_key(BUNDLES.index))
-        index, rows = store.index(BUNDLES.index), BUNDLES.all(store.tables)
+        index = store.index(BUNDLES.index)
+        rows = BUNDLES.all(store.tables)
         if index and request.service_name and request.service_kind != MESH_GATEWAY_KIND:
             from pyconsul_agent.state.mesh_exports import calling_peers
 

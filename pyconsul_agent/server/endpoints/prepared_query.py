@@ -113,7 +113,8 @@ def passes_filters(row: CheckServiceNode, query: ServiceQuery) -> bool:
             continue
         if check.status == "critical" or (query.only_passing and check.status != "passing"):
             return False
-    node_meta, service_meta = row.node.meta or {}, row.service.meta or {}
+    node_meta = row.node.meta or {}
+    service_meta = row.service.meta or {}
     if any(node_meta.get(name) != value for name, value in (query.node_meta or {}).items()):
         return False
     if any(service_meta.get(name) != value for name, value in (query.service_meta or {}).items()):
@@ -159,7 +160,8 @@ class PreparedQueries(StoreService):
     @rpc_handler(methods.PREPARED_QUERY_APPLY)
     async def apply(self, request: PreparedQueryRequest, *, caller: ResolvedToken) -> str:
         """Create, update or delete a query, and return its ID."""
-        query, existing = request.query or PreparedQuery(), None
+        query = request.query or PreparedQuery()
+        existing = None
         if request.op == "create":
             if query.id:
                 raise RPCError("ID must be empty when creating a new prepared query")
@@ -327,7 +329,8 @@ class PreparedQueries(StoreService):
         """Try the query's failover datacenters and cluster peers in order, and return the first reply
         with instances.
         """
-        failover_count, is_incomplete = 0, False
+        failover_count = 0
+        is_incomplete = False
         for target in failover_targets(query.service.failover, self._other_datacenters()):
             failover_count += 1
             if target.peer:

@@ -74,7 +74,8 @@ def query_handler(
             return not row or getattr(reply, row) is not None
 
         def make(family: StoreService, bound_method: Callable[..., Any]) -> Endpoint:
-            store, blocking = family._store, family._blocking
+            store = family._store
+            blocking = family._blocking
 
             def run(request: Any, *, caller: Any = None) -> Awaitable[Any]:
                 """Start the query. This is not a coroutine, to save a frame in every blocked read."""

@@ -95,7 +95,8 @@ class CommitProbe:
             stopwatch.stop(now)
 
     def _await_entry(self, index: int, now: float) -> None:
-        self._awaited_index, self._last_seen_pending_at = index, now
+        self._awaited_index = index
+        self._last_seen_pending_at = now
         self.stopwatch.start(now)
 
     async def _commit_barrier(self) -> None:

@@ -71,7 +71,8 @@ class LinkProbe:
         if info is None:
             self._results[peer.id] = _Result(self._now(), "gossip does not report the server as alive")
             return
-        server, problem = ServerAddress(info.name, info.address, info.port, info.datacenter), ""
+        server = ServerAddress(info.name, info.address, info.port, info.datacenter)
+        problem = ""
         try:
             async with timeout(PROBE_TIMEOUT_S):
                 await self._pool.probe(server, STATUS_PING, Empty())

@@ -69,7 +69,8 @@ def split_rows(rows: Iterable[Row]) -> Iterator[Sequence[Row]]:
     for row in rows:
         if size >= BLOCK_BYTES:
             yield run
-            run, size = [], 0
+            run = []
+            size = 0
         run.append(row)
         size += row_size(row)
     yield run
@@ -108,7 +109,8 @@ def _encode_frame(body: bytes) -> bytes:
 def readable_blocks(data: bytes) -> list[Block]:
     """Return the blocks in `data` up to the first one that is incomplete or damaged."""
     blocks: list[Block] = []
-    offset, view = 0, memoryview(data)
+    offset = 0
+    view = memoryview(data)
     while offset + _FRAME_HEADER.size <= len(data):
         length, checksum = _FRAME_HEADER.unpack_from(data, offset)
         body = view[offset + _FRAME_HEADER.size : offset + _FRAME_HEADER.size + length]

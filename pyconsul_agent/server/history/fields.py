@@ -55,7 +55,8 @@ def diff_config_entry(old: Any, new: Any) -> bytes:
     skipped_fields = _OMITTED_FIELDS
     if entry_kind(new or old) == "service-intentions":
         skipped_fields |= {"Sources"}
-        old_sources, now = _intention_sources(old), _intention_sources(new)
+        old_sources = _intention_sources(old)
+        now = _intention_sources(new)
         differing = [
             name
             for name in sorted(old_sources | now)

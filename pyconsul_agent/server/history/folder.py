@@ -49,7 +49,10 @@ from pyconsul_agent.server.history.rows import KeepPredicate
 WRITE_BUFFER_BYTES = 1024 * 1024
 T = TypeVar("T")
 
-PREFIXES_FILE, TERMS_FILE, FLOORS_FILE, GAPS_FILE = "prefixes", "terms", "floors", "gaps"
+PREFIXES_FILE = "prefixes"
+TERMS_FILE = "terms"
+FLOORS_FILE = "floors"
+GAPS_FILE = "gaps"
 SETTING_FILE = "setting"
 INDEX_SUFFIX = ".index"
 FORMAT_VERSION = 2
@@ -245,7 +248,8 @@ class JournalFiles:
         names = self._files.list_dir(self._path) if self._files.is_dir(self._path) else []
         segments = []
         for match in filter(None, map(_SEGMENT_NAME.fullmatch, names)):
-            after_index, size = int(match[1]), self._files.size(f"{self._path}/{match[0]}")
+            after_index = int(match[1])
+            size = self._files.size(f"{self._path}/{match[0]}")
             segments.append(Segment(after_index, int(match[2]), after_index, size, has_rows=True, format=int(match[3])))
         first_v2_index = min((segment.after for segment in segments if segment.format > 1), default=None)
         if first_v2_index is not None and any(
@@ -321,7 +325,8 @@ class JournalFiles:
                 self._files.sync_dir(self._path)
             segment.size = new_size
             if isinstance(index, GrowingIndex):
-                self._indexes[segment], segment.value_bytes = index, index.value_bytes
+                self._indexes[segment] = index
+                segment.value_bytes = index.value_bytes
 
         await self._run_in_worker(write)
 

@@ -153,15 +153,18 @@ class Journal:
             self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
-            self.truncation_reason, self._unreadable = REASON_DAMAGED, True
+            self.truncation_reason = REASON_DAMAGED
+            self._unreadable = True
         if self.segments.live:
             first_segment, last_segment = self.segments.live[0], self.segments.live[-1]
-            self.since, self._since_ns = first_segment.after, first_segment.began_ns
+            self.since = first_segment.after
+            self._since_ns = first_segment.began_ns
             self.recorded_index = self._written_index = self._tail_base_index = last_segment.through
             self._last_run_ns = last_segment.began_ns
             for segment, next_segment in pairwise(self.segments.live):
                 if segment.ends_at_gap:
-                    self._gap_index, self._gap_ns = next_segment.after, next_segment.began_ns
+                    self._gap_index = next_segment.after
+                    self._gap_ns = next_segment.began_ns
             if last_segment.through == last_segment.after:
                 self.segments.dropped.append(self.segments.live.pop())
 
@@ -377,9 +380,13 @@ class Journal:
             log = self._log.info if reason == REASON_REPLACED else self._log.warn  # a restore is not an error
             log("starting a new journal", index=index, reason=reason)
         self.segments.dropped += self.segments.live
-        self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
+        self.segments.live = []
+        self.segments.open = None
+        self._tail = []
+        self._tail_sizes = []
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
-        self._gap_index, self._unwritten_gaps = 0, []
+        self._gap_index = 0
+        self._unwritten_gaps = []
         self.truncation_reason, self._since_ns, self._unwritten_bytes = reason, self._wall_ns(), 0
         self._reset_count += 1
         self.write_now(sync=True)
@@ -449,7 +456,8 @@ class Journal:
                 self._unsaved_settings.append((self.values.changed_at, self.setting))
         elif not self.write_error:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
-        self.write_error, self._sync = str(error), True
+        self.write_error = str(error)
+        self._sync = True
         segment, self.segments.open = self.segments.open, None  # the segment may end in a partial write
         if segment is not None and segment.through == segment.after:
             self.segments.live.remove(segment)
@@ -493,7 +501,8 @@ class Journal:
         crashed. After the restart, the segments would already cover the entries that caused these changes, and a
         snapshot may have replaced them in the log, so the changes would never be made.
         """
-        terms, values = self.terms, self.values
+        terms = self.terms
+        values = self.values
         # Raft keeps applying entries during every await below, and they may add more work. So each step works on a copy
         # and clears only what it has done, and the loop ends only when nothing is left, with no await between that
         # check and the return.
@@ -548,7 +557,8 @@ class Journal:
             self._saved_gaps = set(gaps)
             await self._save_metadata()
         gap_index = self._unwritten_gaps[0] if self._unwritten_gaps else 0
-        end_index, reset_count = gap_index or self.head, self._reset_count
+        end_index = gap_index or self.head
+        reset_count = self._reset_count
         rows = self.tail(self._written_index, end_index)
         size = sum(map(row_size, rows)) if gap_index else self._unwritten_bytes
         if (segment := self.segments.open) is None:

@@ -29,7 +29,9 @@ The journal refers to raft indexes, so it must be moved and deleted together wit
 """
 INDEXES_PER_MS = 100
 """An upper bound on the rate at which any cluster commits."""
-FETCH_ATTEMPTS_MAX, FETCH_PAUSE_S, FETCH_PAUSE_S_MAX = 12, 0.2, 30.0
+FETCH_ATTEMPTS_MAX = 12
+FETCH_PAUSE_S = 0.2
+FETCH_PAUSE_S_MAX = 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
 FetchJournalHead = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]

@@ -28,13 +28,19 @@ from pyconsul_agent.server.history.rows import value_bytes_of
 from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.table import fold, prefix_end
 
-KEY, ACTOR, FORM, TIME, DELETION = b"k", b"a", b"f", b"t", b"d"
+KEY = b"k"
+ACTOR = b"a"
+FORM = b"f"
+TIME = b"t"
+DELETION = b"d"
 NODE_NAME, SERVICE_NAME = b"n", b"s"
 """The subject prefixes for node and service names in their original case, which ACL rules match on.
 
 Node rows have an empty service name.
 """
-NODE_FOLDED, SERVICE_FOLDED, NAME_FOLDED = b"N", b"S", b"C"
+NODE_FOLDED = b"N"
+SERVICE_FOLDED = b"S"
+NAME_FOLDED = b"C"
 TIME_SHIFT_BITS = 32
 """The low bits dropped from a time in nanoseconds, so that its index keys are about four seconds apart."""
 SUBJECTS_PER_PAGE = 64
@@ -105,7 +111,8 @@ class SegmentIndex:
     """
 
     def __init__(self, offsets: Iterable[int] = (0,), last_indexes: Iterable[int] = (), value_bytes: int = 0) -> None:
-        self.offsets, self.last_indexes = array("Q", offsets), array("Q", last_indexes)
+        self.offsets = array("Q", offsets)
+        self.last_indexes = array("Q", last_indexes)
         self.value_bytes = value_bytes
 
     def blocks_with(self, condition: Condition) -> set[int]:
@@ -123,7 +130,8 @@ class SegmentIndex:
             for condition in other_conditions:
                 matching_blocks = matching_blocks and matching_blocks & self.blocks_with(condition)
             block_numbers |= matching_blocks
-        low, high = bisect_right(self.last_indexes, after_index), bisect_right(self.last_indexes, through_index)
+        low = bisect_right(self.last_indexes, after_index)
+        high = bisect_right(self.last_indexes, through_index)
         parts: list[tuple[int, int]] = []
         for number in sorted(number for number in block_numbers if low <= number <= high):
             start, end = self.offsets[number], self.offsets[number + 1]
@@ -142,7 +150,8 @@ class GrowingIndex(SegmentIndex):
 
     def add(self, block: Block, rows: Sequence[Row]) -> None:
         """Index the segment's next block."""
-        number, blocks_by_subject = len(self.last_indexes), self._blocks_by_subject
+        number = len(self.last_indexes)
+        blocks_by_subject = self._blocks_by_subject
         subjects = index_keys(rows)
         new_subjects = subjects.difference(blocks_by_subject)
         for subject in subjects - new_subjects:
@@ -180,7 +189,8 @@ class GrowingIndex(SegmentIndex):
             subjects[offset : offset + SUBJECTS_PER_PAGE] for offset in range(0, len(subjects), SUBJECTS_PER_PAGE)
         ]
         pages = [blocks.encode_checksummed((chunk, [*map(self._blocks_by_subject.get, chunk)])) for chunk in chunks]
-        first_subjects, page_ends = [chunk[0] for chunk in chunks], [*accumulate(map(len, pages), initial=0)]
+        first_subjects = [chunk[0] for chunk in chunks]
+        page_ends = [*accumulate(map(len, pages), initial=0)]
         head = (
             file_size,
             self.offsets.tolist(),
@@ -208,7 +218,9 @@ class StoredIndex(SegmentIndex):
         self.size = self._pages_offset + self._page_ends[-1]
 
     def blocks_with(self, condition: Condition) -> set[int]:
-        first_subjects, start, page_ends = self._page_first_subjects, self._pages_offset, self._page_ends
+        first_subjects = self._page_first_subjects
+        start = self._pages_offset
+        page_ends = self._page_ends
         page_ranges = [
             range(max(bisect_right(first_subjects, low) - 1, 0), bisect_left(first_subjects, high))
             for low, high in condition

@@ -110,7 +110,9 @@ class KeptValues:
 
     def change(self, prefixes: tuple[bytes, ...], index: int) -> None:
         """Keep the values under `prefixes` for changes after `index`."""
-        self.prefixes, self.changed_at, self.is_saved = prefixes, index, False
+        self.prefixes = prefixes
+        self.changed_at = index
+        self.is_saved = False
         self.restore_floors(self.floors)
 
     def restore_floors(self, floors: Mapping[bytes, int]) -> None:

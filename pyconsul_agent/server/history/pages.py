@@ -43,7 +43,8 @@ def _change_size(change: Change) -> int:
 
 def trim_to_page(request: ChangesRequest, changes: Sequence[Change]) -> tuple[Sequence[Change], bool]:
     """Return the first (or newest) changes that fit on a page, by the rules of `Page`, and whether they fill it."""
-    limit, size = _page_limit(request), 0
+    limit = _page_limit(request)
+    size = 0
     for count, change in enumerate(reversed(changes) if request.newest else changes, 1):
         size += _change_size(change)
         if count >= limit or size >= PAGE_BYTES:
@@ -82,7 +83,8 @@ class Page:
 
     def add_changes(self, rows: Sequence[Row], after_index: int, through_index: int) -> None:
         """Add the matching changes with an index in (`after_index`, `through_index`], oldest first."""
-        after_key, changes = self.behind, self.changes
+        after_key = self.behind
+        changes = self.changes
         for row in self.selection.candidates(rows):
             if changes and row[INDEX] != changes[-1].index and self.is_full:
                 self.is_closed = True
@@ -93,7 +95,8 @@ class Page:
                     if row[FORM] == KEYS_DELETED and (
                         len(changes) > max(self._limit, LIMIT_DEFAULT) or self._bytes >= PAGE_BYTES
                     ):
-                        self.rest, self.is_closed = change.key, True
+                        self.rest = change.key
+                        self.is_closed = True
                         return
 
     def add_newest_first(self, rows: Sequence[Row], after_index: int, through_index: int) -> None:
@@ -167,13 +170,15 @@ class Reader:
 
     async def _add_from_segments(self, page: Page, after_index: int, through_index: int, *, newest: bool) -> int:
         """Add changes from the first (or last) segments of a range, and return the index reached. Raises RPCError."""
-        journal, add_rows = self._journal, page.add_newest_first if newest else page.add_changes
+        journal = self._journal
+        add_rows = page.add_newest_first if newest else page.add_changes
         reached_index = through_index if newest else after_index
         async with self._slots:
             # The journal may have dropped segments, or started over, while this reader waited for the semaphore. If the
             # range no longer adjoins the reader's position, report no progress, so that the caller evaluates its
             # position again.
-            low, high = max(after_index, journal.since), min(through_index, journal.tail_after_index)
+            low = max(after_index, journal.since)
+            high = min(through_index, journal.tail_after_index)
             if low >= high or (high < through_index if newest else low > after_index):
                 return reached_index
             try:
@@ -182,7 +187,8 @@ class Reader:
                 raise RPCError(f"the journal cannot be read: {error}") from error
             size = 0
             for segment, end, read in results:
-                blocks, end = read or [], min(end, high)
+                blocks = read or []
+                end = min(end, high)
                 try:
                     if page.behind:
                         skipped_count = bisect_left(

@@ -68,7 +68,8 @@ class PeerJournals:
 
     async def read_all(self, request: ChangesRequest, through_index: int) -> Responses:
         """Read from all other servers' journals concurrently."""
-        pages, unresponsive_servers = [], []
+        pages = []
+        unresponsive_servers = []
 
         async def ask(server: ServerInfo) -> None:
             try:
@@ -115,7 +116,8 @@ def _with_skipped_commits(
     if all(page is best_page for page, _ in commits.values()):
         return best_page
     # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
-    indexes, truncated_pages = sorted(commits), [page.changes for page in pages if page.more and page.changes]
+    indexes = sorted(commits)
+    truncated_pages = [page.changes for page in pages if page.more and page.changes]
     for truncated_changes in truncated_pages:
         indexes = [
             index

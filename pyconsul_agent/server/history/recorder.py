@@ -72,7 +72,8 @@ class JournalRecorder:
         self._large_commit_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, LARGE_COMMIT_WARNING)
         self._store = store
         self._caught_up_index = caught_up_index
-        self._entry, self._actor = LogEntry(), ""
+        self._entry = LogEntry()
+        self._actor = ""
         self._is_replaying = True
         """Whether the current entry may predate this server's start."""
         self._recorded_prefixes: tuple[bytes, ...] = ()
@@ -81,7 +82,8 @@ class JournalRecorder:
 
     def on_apply(self, entry: LogEntry, actor: str, key_to_forget: bytes) -> None:
         """Note the entry that the following commits belong to, and carry out its request to forget values, if any."""
-        self._entry, self._actor = entry, actor
+        self._entry = entry
+        self._actor = actor
         if self._is_replaying:
             self._prepare_replayed(entry.index)
         if key_to_forget:

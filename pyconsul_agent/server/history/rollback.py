@@ -104,10 +104,15 @@ class Plan:
         )
         if planned_index and any(self._last_indexes[key] > planned_index for key in changed_keys):
             return RollbackReply(index=index, refusal=WRITTEN_SINCE_PLAN), ()
-        steps, ops, locked_keys, missing = [], [], [], []
+        steps = []
+        ops = []
+        locked_keys = []
+        missing = []
         for key in changed_keys:
-            first_change, now = self._first_changes[key], keys.get(key)
-            value, flags = first_change.previous_value or b"", first_change.previous_flags
+            first_change = self._first_changes[key]
+            now = keys.get(key)
+            value = first_change.previous_value or b""
+            flags = first_change.previous_flags
             is_same = (
                 first_change.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
             )

@@ -86,7 +86,8 @@ class CommitRowBuilder:
         """The total size of the rows according to `row_size`, summed while each row is still in the CPU cache."""
         self.has_omitted_values = False
         """Whether a value that should be kept did not fit in `value_bytes_max`."""
-        self._index, self._time_ns = index, time_ns
+        self._index = index
+        self._time_ns = time_ns
         self._kept_prefixes = prefixes
         self._value_bytes_left = value_bytes_max
 
@@ -103,7 +104,8 @@ class CommitRowBuilder:
         keys, rows = _merge_deleted_trees(trees, copy=bool(before))
         deleted_entries: list[DirEntry] = []
         for table, key, old in before.values():
-            row_type, new = _ROW_TYPE_BY_TABLE[table.name], table.rows.get(key)
+            row_type = _ROW_TYPE_BY_TABLE[table.name]
+            new = table.rows.get(key)
             if row_type & CATALOG_ROW_TYPES:
                 self._add_catalog(row_type, old, new)
                 continue
@@ -134,7 +136,8 @@ class CommitRowBuilder:
             return
         should_keep_value = new.key.startswith(self._kept_prefixes)
         if should_keep_value and self._value_bytes_left <= 0:
-            should_keep_value, self.has_omitted_values = False, True
+            should_keep_value = False
+            self.has_omitted_values = True
         row = key_set_row(self._time_ns, old, new, should_keep_value, self._actor)
         size = self._add(with_temporary_keys(row, (new.key,)) if new.key in expiring_keys else row)
         self._value_bytes_left -= size if should_keep_value else 0
@@ -174,7 +177,8 @@ class CommitRowBuilder:
         return columns if self._value_bytes_left >= 0 else ()
 
     def _add_catalog(self, row_type: int, old: Any, new: Any) -> None:
-        old_names, now = _catalog_names(row_type, old), _catalog_names(row_type, new)
+        old_names = _catalog_names(row_type, old)
+        now = _catalog_names(row_type, new)
         if old is not None and (new is None or old_names[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
@@ -182,7 +186,8 @@ class CommitRowBuilder:
             old = None
         if new is None or (row_type == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return
-        action, diff = "create", b""
+        action = "create"
+        diff = b""
         if old is not None:
             action = "update"
             diff = fields.diff_registration(*((old.service, new.service) if row_type == SERVICE else (old, new)))
@@ -224,9 +229,11 @@ class CommitRowBuilder:
         latest_row = new or old
         entry = previous = None
         if row_type == ACL:
-            names, diff = fields.acl_names(table.name, latest_row), fields.diff_acl(old, new)
+            names = fields.acl_names(table.name, latest_row)
+            diff = fields.diff_acl(old, new)
         else:
-            names, diff = fields.config_names(latest_row), fields.diff_config_entry(old, new)
+            names = fields.config_names(latest_row)
+            diff = fields.diff_config_entry(old, new)
             if self._value_bytes_left > 0:
                 entry, old_body = (None if row is None else fields.config_body(row) for row in (new, old))
                 previous = None if old_body is None else (old.modify_index, old_body)
@@ -306,7 +313,8 @@ def read_forget_tree_note(note: str) -> tuple[str, bytes]:
 
 def forget_row(index: int, time_ns: int, key: bytes, actor: str, *, is_prefix: bool) -> Row:
     """Build the row that records who erased the values of a key or a prefix."""
-    scope, name = "prefix" if is_prefix else "key", key.decode("utf-8", "surrogateescape")
+    scope = "prefix" if is_prefix else "key"
+    name = key.decode("utf-8", "surrogateescape")
     return index, time_ns, RESTORE, False, scope, name, "", FORGET, b"", None, None, actor
 
 

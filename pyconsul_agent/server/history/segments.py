@@ -44,7 +44,8 @@ class Segments:
     def count_over_limit(self) -> int:
         """Return how many of the oldest segments must be dropped to stay within `max_bytes`."""
         sizes = [*map(_row_bytes, self.live)]
-        excess_bytes, count = sum(sizes) - self._config.max_bytes, 0
+        excess_bytes = sum(sizes) - self._config.max_bytes
+        count = 0
         while excess_bytes > 0:
             excess_bytes -= sizes[count]
             count += 1
@@ -104,7 +105,8 @@ class Segments:
             await self._folder.erase_all(segment)
 
     def _exceeds_value_limit(self) -> bool:
-        value_bytes, limit = self.sizes[1], self._config.value_bytes_max
+        value_bytes = self.sizes[1]
+        limit = self._config.value_bytes_max
         if self.disk_free_bytes is not None:
             limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_SPACE_DIVISOR, VALUE_BYTES_MIN))
         return value_bytes > limit

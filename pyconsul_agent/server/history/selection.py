@@ -89,7 +89,9 @@ class Selection:
         self._kept_values = kept_values
         self.oldest_ns = cutoff_ns
         self._required_key_level = LIST if lists and not request.key else READ
-        self._node, self._service, self._name = fold(request.node), fold(request.service), fold(request.name)
+        self._node = fold(request.node)
+        self._service = fold(request.service)
+        self._name = fold(request.name)
         self._actor = "" if request.actor == UNKNOWN else request.actor or None
         self._block_filter: BlockFilter | None = None
         self._key_bounds: tuple[bytes, bytes] | None = None
@@ -122,7 +124,8 @@ class Selection:
 
     def watch(self) -> WatchSet:
         """Return the parts of the state that a commit must touch to produce a matching row."""
-        watch, request = WatchSet(), self._request
+        watch = WatchSet()
+        request = self._request
         if self.forms & KEY_ROW_TYPES and request.key:
             watch.row("kvs", request.key)
         elif self.forms & KEY_ROW_TYPES:
@@ -161,7 +164,8 @@ class Selection:
         return [[*shared_conditions, *conditions] for conditions in self._block_filter]
 
     def _build_block_filter(self) -> BlockFilter:
-        request, authorizer = self._request, self._rights
+        request = self._request
+        authorizer = self._rights
         keys: list[Condition] = []
         if request.key:
             keys.append([exact_range(lookup.KEY + request.key)])
@@ -202,7 +206,8 @@ class Selection:
 
     def candidates(self, rows: Sequence[Row]) -> Sequence[Row]:
         """Discard most rows that cannot match. This is cheaper than calling `changes` for each row."""
-        row_type_mask, selects_key = self.forms, self._selects_key
+        row_type_mask = self.forms
+        selects_key = self._selects_key
         # A key outside these bounds needs no ACL evaluation.
         if self._key_bounds is not None:
             low, high = self._key_bounds
@@ -226,8 +231,10 @@ class Selection:
             if self._selects_key(row[KEY]):
                 yield self._key_set_change(as_key_set(row))
         elif form == KEYS_DELETED:
-            deletion, head = as_keys_deleted(row), self._common_fields(row, "kv", "delete")
-            keys, temp_keys = deletion.keys, set(temporary_keys(row))
+            deletion = as_keys_deleted(row)
+            head = self._common_fields(row, "kv", "delete")
+            keys = deletion.keys
+            temp_keys = set(temporary_keys(row))
             for position in range(bisect_right(keys, after_key), len(keys)):
                 if self._selects_key(keys[position]):
                     previous = self._previous_fields(row, keys[position], deleted_version(deletion, position))
@@ -270,7 +277,8 @@ class Selection:
 
     def _selects_catalog(self, row: CatalogRow) -> bool:
         """Return whether the request selects this catalog row and the caller may read it."""
-        rights, node = self._rights, row.node
+        rights = self._rights
+        node = row.node
         if self._node and row.node_folded != self._node:
             return False
         if self._service and row.service_folded != self._service:
@@ -281,7 +289,8 @@ class Selection:
         return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
 
     def _selects_forget(self, row: NamedRow) -> bool:
-        request, key = self._request, exact_key(row.name)
+        request = self._request
+        key = exact_key(row.name)
         if request.kinds and FORGET not in request.kinds:
             return False
         covers_request = row.type == "prefix" and (request.key or request.prefix).startswith(key)

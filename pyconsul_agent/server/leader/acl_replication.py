@@ -145,7 +145,8 @@ class ACLReplication:
 
     async def _run(self, kind: ReplicatedKind) -> None:
         """Replicate one kind until cancelled."""
-        index, failures = 0, 0
+        index = 0
+        failures = 0
         self._adjust_running_count(1)
         try:
             while True:
@@ -155,7 +156,8 @@ class ACLReplication:
                         failures = 0
                         self._update_status(last_success=self._now(), **{kind.status: index})
                     except ConsulError as error:
-                        index, failures = 0, failures + 1
+                        index = 0
+                        failures = failures + 1
                         self._update_status(last_error=self._now(), last_error_message=truncate_message(str(error)))
                         self._log.warn(
                             "ACL replication error (will retry if still leader)", kind=kind.name, error=str(error)
@@ -257,6 +259,7 @@ def _batches(rows: Sequence[Any]) -> Iterator[list[Any]]:
         size += len(msgpack.encode(row))
         if size >= BATCH_BYTES:
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
     if part:
         yield part

@@ -145,7 +145,8 @@ class Autopilot:
         self._server_errors = {}
         responses = await asyncio.gather(*(self._fetch_stats(known_servers[server_id]) for server_id in server_ids))
         stats_by_id = {id_: stats for id_, stats in zip(server_ids, responses, strict=True) if stats is not None}
-        config, old_states = self._config(), self._server_states
+        config = self._config()
+        old_states = self._server_states
         self._server_states = evaluate_servers(
             configuration, known_servers, stats_by_id, leader, config, self._now(), old_states, self._server_errors
         )

@@ -74,7 +74,10 @@ def make_leader_loop(
     enrolling: ServerEnrollment | None = None,
 ) -> LeaderLoop:
     """Create the leader loop with all its duties. `on_ready` is called when a new leader may serve reads."""
-    config, store, raft, log = core.config, core.store, core.raft, core.log
+    config = core.config
+    store = core.store
+    raft = core.raft
+    log = core.log
     connect = methods.connect
     servers = partial(core.datacenters.servers_in, config.datacenter)
     migration = IntentionMigration(
@@ -154,7 +157,9 @@ def _make_reconciler(core: Core, autopilot: Autopilot, enrolling: ServerEnrollme
 
 def _expiry_duties(core: Core, timers: SessionTimers) -> list[tuple[str, Duty]]:
     """Return the duties that delete sessions, keys and tombstones when they expire."""
-    store, raft, log = core.store, core.raft, core.log
+    store = core.store
+    raft = core.raft
+    log = core.log
     now = core.env.clock.monotonic
     meter = core.meters.duties
     key_reaper = KeyReaper(store, raft, now)

@@ -44,7 +44,9 @@ from pyconsul_agent.structs.config_requests import (
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 from pyconsul_agent.structs.methods import CONFIG_ENTRY_GET, CONFIG_ENTRY_LIST_ALL
 
-PAUSE_S, PAUSE_MAX_S, WAIT_S = 1.0, 60.0, 60.0
+PAUSE_S = 1.0
+PAUSE_MAX_S = 60.0
+WAIT_S = 60.0
 LOCAL_KINDS = (EXPORTED_SERVICES, BOUND_API_GATEWAY)
 """The kinds that are specific to each datacenter and are not replicated."""
 KINDS_SINCE_1_9 = (SERVICE_INTENTIONS, MESH)

@@ -88,7 +88,8 @@ class UnattendedChecks:
     def _failure_ops(self, checks: Iterable[ExternalCheck]) -> Iterator[TxnOp]:
         tables = self._store.tables
         for check in checks:
-            node, row = tables.nodes.get(fold(check.node)), tables.checks.get(check_key(check.node, check.check_id))
+            node = tables.nodes.get(fold(check.node))
+            row = tables.checks.get(check_key(check.node, check.check_id))
             output = NOT_RUN_PREFIX + check.reason
             if node is None or row is None or not is_external(node) or (row.status, row.output) == (CRITICAL, output):
                 continue

@@ -86,7 +86,9 @@ class KeyReaper:
         """Write to the log how much time has passed, so that long timers continue after a restart."""
         store = self._store
         while True:
-            applied_index, generation, started_at = self._raft.applied_index, store.generation, self._now()
+            applied_index = self._raft.applied_index
+            generation = store.generation
+            started_at = self._now()
             await sleep(AGE_INTERVAL_S)
             if store.generation != generation or self._raft.unapplied(UNAPPLIED_BYTES_MAX) is None:
                 continue  # a restore has replaced the keys for which the time was measured, or is about to
@@ -123,7 +125,8 @@ class KeyReaper:
         return not isinstance(await outcome, Exception)
 
     def _delete_ops(self, keys: Iterable[bytes]) -> tuple[TxnOp, ...]:
-        ops, size = [], 0
+        ops = []
+        size = 0
         for key in keys:
             entry = DirEntry(key=key, modify_index=self._store.tables.kvs.rows[key].modify_index)
             ops.append(TxnOp(kv=TxnKVOp(verb="delete-cas", dir_ent=entry)))

@@ -30,8 +30,13 @@ from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.telemetry.stopwatch import STALL_THRESHOLD_S
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-LEADER, VOTER, NON_VOTER, STAGING = "leader", "voter", "non-voter", "staging"
-ALIVE, FAILED, LEFT = "alive", "failed", "left"
+LEADER = "leader"
+VOTER = "voter"
+NON_VOTER = "non-voter"
+STAGING = "staging"
+ALIVE = "alive"
+FAILED = "failed"
+LEFT = "left"
 
 NEVER_CONTACTED = Duration(-1)
 """The last-contact value of a server that has never heard from a leader."""
@@ -143,7 +148,8 @@ def evaluate_servers(
         leader = replace(leader, index=min(leader.index, leader_stats.last_index))
     server_states = {}
     for server in configuration.servers or ():
-        info, stats = known_servers.get(server.id), stats_by_id.get(server.id)
+        info = known_servers.get(server.id)
+        stats = stats_by_id.get(server.id)
         state = _evaluate_server(server, info, stats, leader, config, now, previous_states.get(server.id))
         if stats is None or state.node_status != ALIVE:
             reason = "no response" if state.node_status == ALIVE else f"{state.node_status} in gossip"
@@ -188,15 +194,21 @@ def _evaluate_server(
     now: Moment,
     previous_state: ServerState | None,
 ) -> ServerState:
-    last_contact, last_term, last_index = Duration(0), 0, 0
+    last_contact = Duration(0)
+    last_term = 0
+    last_index = 0
     if stats is not None:
-        last_contact, last_term, last_index = parse_last_contact(stats.last_contact), stats.last_term, stats.last_index
+        last_contact = parse_last_contact(stats.last_contact)
+        last_term = stats.last_term
+        last_index = stats.last_index
     elif previous_state is not None:
         last_contact = previous_state.last_contact
         last_term = previous_state.last_term
         last_index = previous_state.last_index
     node_status = _node_status(info)
-    lag_reason, awaited_entry, evidence = None, None, None
+    lag_reason = None
+    awaited_entry = None
+    evidence = None
     if stats is not None:
         lag_reason = _describe_lag(stats, leader, config)
         awaited_entry = _next_expected_entry(stats, leader, now.monotonic, previous_state)

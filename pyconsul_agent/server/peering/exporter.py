@@ -72,7 +72,8 @@ class Exporter:
 
     async def publish(self, key: ResourceKey) -> None:
         """Read a changed resource, and publish it on the stream. Raises StreamError."""
-        store, watch = self._store, WatchSet()
+        store = self._store
+        watch = WatchSet()
         type_url, name = key
         if type_url == ADDRESSES_TYPE_URL:
             if addresses := self._own_addresses():  # if there are none, the peer keeps its current addresses
@@ -123,7 +124,8 @@ class Exporter:
         Without mesh gateways there are none, and nothing is watched. `_note_gateways` marks them as changed when a
         gateway appears.
         """
-        store, watch = self._store, WatchSet()
+        store = self._store
+        watch = WatchSet()
         if not self._has_gateways or (bundle := own_trust_bundle(store)) is None:
             self._unwatch((SERVICE_TYPE_URL, name))
             return []
@@ -148,7 +150,8 @@ class Exporter:
         for name in (*sorted(names - old_names), *sorted(proxy_names ^ self._proxy_names)):
             if name in new_names:
                 self._stream.mark((SERVICE_TYPE_URL, name))
-        self.names, self._proxy_names = tuple(sorted(names)), proxy_names
+        self.names = tuple(sorted(names))
+        self._proxy_names = proxy_names
 
     def _watch(self, key: ResourceKey, watch: WatchSet) -> None:
         self._unwatch(key)

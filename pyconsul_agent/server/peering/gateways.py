@@ -55,7 +55,8 @@ def exported_proxies(store: Store, watch: WatchSet, peer: str, identity: Identit
 
     `identity` is the service's identity. The list is empty for a service that is not in the mesh.
     """
-    gateways, chain = mesh_gateways(store, watch), _exported_chain(store, watch, identity)
+    gateways = mesh_gateways(store, watch)
+    chain = _exported_chain(store, watch, identity)
     if chain is None:
         return []
     meta = _peer_meta(chain, peer, identity)

@@ -39,7 +39,8 @@ def own_addresses(config: ServerConfig, store: Store, datacenters: Datacenters, 
     """
     if peers_through_gateways(store):
         return gateway_addresses(store, wan=True)
-    wan_addresses, lan = [], []
+    wan_addresses = []
+    lan = []
     for server in datacenters.servers_in(config.datacenter):
         member = pool.member(server.name)
         port_tag = member.tags.get(PORT_TAG, "") if member is not None else ""

@@ -66,7 +66,8 @@ class Importer:
         self._raft = raft
         self._clock = clock
         self._rows = rows
-        self._id, self._peer = peering.id, peering.name
+        self._id = peering.id
+        self._peer = peering.name
         self._version_gate = gate
         self._service_sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
@@ -125,7 +126,8 @@ class Importer:
         await self._delete_empty_nodes(old_nodes)
 
     def _decode_instances(self, parts: Sequence[bytes], service: str) -> Steps[list[Instance]]:
-        instances, bytes_since_yield = [], 0
+        instances = []
+        bytes_since_yield = 0
         for part in parts:
             instances.append(to_imported_instance(part, self._peer, service))
             bytes_since_yield += len(part)

@@ -62,7 +62,8 @@ def to_imported_instance(data: bytes, peer: str, service_name: str) -> Instance:
         row = INSTANCE.decode(data)
     except DecodeError as error:
         raise StreamError(f"{error_prefix}: malformed data: {error}") from None
-    node, service = row.node or Node(), row.service or NodeService()
+    node = row.node or Node()
+    service = row.service or NodeService()
     names = (node.node, service.id, service.service)
     if not all(names) or "\0" in "".join(names) or service.service.lower() != service_name.lower():
         raise StreamError(f"{error_prefix}: the node name, service ID or service name is missing or invalid")
@@ -124,7 +125,8 @@ def _release_node_ids(tables: Tables, peer: str, nodes: Iterable[Node]) -> Itera
 def _store(tables: Tables, node: Node, service: NodeService, check: HealthCheck | None) -> Iterator[Command]:
     peer = node.peer_name
     key = peer_key(peer, node.node, service.id)
-    old_node, old_row = tables.imported_nodes.get(peer_key(peer, node.node)), tables.imported_services.get(key)
+    old_node = tables.imported_nodes.get(peer_key(peer, node.node))
+    old_row = tables.imported_services.get(key)
     old_checks = {
         other_check.check_id: other_check for other_check in tables.imported_checks.lookup("node_service", key)
     }

@@ -37,7 +37,8 @@ RETRY_S, RETRY_S_MAX = 0.25, 4.0
 BACKOFF_RESET_S = 10.0
 """How long a stream must stay up before the reconnect backoff is reset."""
 TERMINATION_WAIT_S = 2.0
-TERMINATION_RETRY_S, TERMINATION_RETRY_S_MAX = 2.0, 30.0
+TERMINATION_RETRY_S = 2.0
+TERMINATION_RETRY_S_MAX = 30.0
 HOUSEKEEPING_INTERVAL_S = 60.0
 REFUSALS_BEFORE_STANDBY = 2
 """How many times since its last stream a dialer must be refused as a duplicate before it considers itself a copy."""
@@ -182,7 +183,8 @@ class PeeringStreams:
         self._stream_secrets = {key: secret for key, secret in self._stream_secrets.items() if key in peerings}
 
     async def _do_housekeeping(self) -> None:
-        rows, now_s = self._rows, self._core.agreed_time.certain_s()
+        rows = self._rows
+        now_s = self._core.agreed_time.certain_s()
         for termination in rows.pending_terminations():
             if termination.until_s < now_s:
                 await rows.delete_pending_termination(termination.peering.id)
@@ -190,7 +192,9 @@ class PeeringStreams:
             await rows.put_signing_key(self._core.env.uuid())
 
     async def _keep_connected(self, peering_id: str, secret: str) -> None:
-        clock, failures, refusals = self._core.env.clock, 0, 0
+        clock = self._core.env.clock
+        failures = 0
+        refusals = 0
         while (peering := self._rows.find_by_id(peering_id)) is not None and not peering.has_ended:
             started_at = clock.monotonic()
             try:
@@ -263,7 +267,8 @@ class PeeringStreams:
 
     async def _retry_termination(self, termination: PendingTermination) -> None:
         """Dial the peer to report a deletion that happened while no stream was open."""
-        peering, failures = termination.peering, 0
+        peering = termination.peering
+        failures = 0
         while not await self._send_termination(termination):
             await sleep(backoff_s(failures, TERMINATION_RETRY_S, TERMINATION_RETRY_S_MAX))
             failures += 1
@@ -290,7 +295,8 @@ class PeeringStreams:
         return False
 
     def _new_session(self, peering: Peering, link: LinkStatus, receive: Receive, send: Send) -> Session:
-        core, importer = self._core, self._new_importer(peering)
+        core = self._core
+        importer = self._new_importer(peering)
         addresses = partial(own_addresses, core.config, core.store, core.datacenters, core.lan)
         make_exporter = partial(Exporter, core.store, core.config.datacenter, addresses, peering.name)
         return Session(core.env.clock, self._rows, peering, link, receive, send, importer, make_exporter)

@@ -202,7 +202,8 @@ class PeeringService:
         for peering in self.peerings():
             if streams is None or peering.has_ended or peering.state == PeeringState.PENDING:
                 continue
-            link, labels = streams.link(peering), {"peer_name": peering.name, "peer_id": peering.id}
+            link = streams.link(peering)
+            labels = {"peer_name": peering.name, "peer_id": peering.id}
             yield "peering.healthy", float(peering.state == PeeringState.ACTIVE and not link.problem), labels
             yield "peering.exported_services", len(link.exported), labels
             yield "peering.imported_services", len(link.imported), labels

@@ -58,7 +58,8 @@ class LinkStatus:
     def record_applied(self, imported_services: tuple[str, ...] | None) -> None:
         """Record the list of services that the peer exports, once it has been received."""
         if imported_services is not None and not (self.is_listed and imported_services is self.imported):
-            self.imported, self.is_listed = imported_services, True
+            self.imported = imported_services
+            self.is_listed = True
             self.changed.notify()
 
     @contextmanager

@@ -41,7 +41,8 @@ SILENCE_TIMEOUT_S = 40.0
 INBOX_BYTES_MAX = 16 * 1024 * 1024
 RESOURCE_OVERHEAD_BYTES = 1024
 UNSENT_MESSAGES_MAX = 50_000
-MESSAGES_BURST, MESSAGES_PER_S = 100_000.0, 5_000.0
+MESSAGES_BURST = 100_000.0
+MESSAGES_PER_S = 5_000.0
 TEXT_CHARACTERS_MAX = 512
 """The maximum length of a nonce, a service name, or a stored error message from the peer."""
 
@@ -201,8 +202,10 @@ class PeerStream:
             return
         self._forget_sent(key)
         self._nonce_counter += 1
-        type_url, nonce = key[0], f"{self._nonce_counter:08x}"
-        self._last_sent[key], self._keys_by_nonce[nonce] = (digest, nonce), key
+        type_url = key[0]
+        nonce = f"{self._nonce_counter:08x}"
+        self._last_sent[key] = (digest, nonce)
+        self._keys_by_nonce[nonce] = key
         resource = ProtobufAny(type_url=type_url, value=payload)
         response = Response(nonce=nonce, type_url=type_url, resource_id=key[1], resource=resource, operation=UPSERT)
         self._send(StreamMessage(response=response))

@@ -67,7 +67,8 @@ class PeeringLifecycle:
 
     async def generate(self, request: PeeringRequest) -> str:
         """Generate a token for the other cluster. It replaces any unused token for the same peering."""
-        core, external_addresses = self._core, request.server_external_addresses or ()
+        core = self._core
+        external_addresses = request.server_external_addresses or ()
         self._validate_and_find(request, dials=False)
         if problem := _addresses_problem(external_addresses):
             raise RPCError(f"invalid ServerExternalAddresses: {problem}")
@@ -79,7 +80,8 @@ class PeeringLifecycle:
         if not (addresses or external_addresses) and peers_through_gateways(core.store):
             raise RPCError("the mesh entry sets PeerThroughMeshGateways, but no mesh gateway is registered")
         peering = self._validate_and_find(request, dials=False) or Peering(id=core.env.uuid(), name=request.peer_name)
-        peering, secret = replace(peering, meta=request.meta or peering.meta), core.env.uuid()
+        peering = replace(peering, meta=request.meta or peering.meta)
+        secret = core.env.uuid()
         # Replace the signing secret, which invalidates any copy on a stolen server.
         await self._rows.put_signing_key(core.env.uuid())
         # Store the expiry first, so that a token is never valid without one.
@@ -236,7 +238,8 @@ class PeeringLifecycle:
 
     async def delete(self, request: PeeringRequest) -> None:
         """Mark a peering for deletion. The leader then notifies the peer and removes the imported data."""
-        core, peering = self._core, self._rows.named(request.peer_name)
+        core = self._core
+        peering = self._rows.named(request.peer_name)
         _check_partition(request)
         if peering is None or peering.state == PeeringState.DELETING:
             return
@@ -266,7 +269,8 @@ class PeeringLifecycle:
         return self._existing_peering(request.peer_name, dials=dials)
 
     def _check_request(self, request: PeeringRequest) -> None:
-        core, name = self._core, request.peer_name
+        core = self._core
+        name = request.peer_name
         _check_partition(request)
         if not _PEER_NAME_PATTERN.fullmatch(name):
             raise RPCError(

@@ -107,7 +107,8 @@ class Quota:
 
     def with_quota_check(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint with the quota check before it, if it can add rows."""
-        name, run = endpoint.method.name, endpoint.run
+        name = endpoint.method.name
+        run = endpoint.run
         if name not in GROWTH_ESTIMATORS:
             return endpoint
 

@@ -134,11 +134,13 @@ class BackupCopier:
         self, series: Series, local: Mapping[str, int], remote: Mapping[str, int], now: int
     ) -> dict[str, int]:
         """Upload a series' missing backups, newest first. Return the sizes of the new copies."""
-        directory, copied_sizes = series.folder, {}
+        directory = series.folder
+        copied_sizes = {}
         expired_names = self._expired_names(series, list({**remote, **local}), now)
         times = oldest_first(directory.parse_timestamps(local), now)
         for time in reversed(times):
-            name, path = directory.name_at(time), directory.path_at(time)
+            name = directory.name_at(time)
+            path = directory.path_at(time)
             is_newest = series is self._regular_series and time == times[-1]
             # The previous run of this agent may have stopped between an upload and its verification.
             needs_verification = name in self._unverified_uploads or (is_newest and not self._has_verified)

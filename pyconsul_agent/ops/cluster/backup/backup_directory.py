@@ -101,7 +101,8 @@ class BackupDirectory:
         """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""
         for time in retention.expired(self.times(now), now):
             self._files.remove(self.path_at(time))
-        times, deleted_paths = self.times(now), []
+        times = self.times(now)
+        deleted_paths = []
         for time in times[:-KEPT_WHEN_FULL]:
             if self._spare_bytes(state_bytes) > 2 * self._files.size(self.path_at(times[-1])):
                 break

@@ -11,9 +11,14 @@ from itertools import pairwise
 
 from pyconsul_agent.record import Record
 
-HOUR_S, DAY_S, WEEK_S = 3600, 86400, 7 * 86400
+HOUR_S = 3600
+DAY_S = 86400
+WEEK_S = 7 * 86400
 FIRST_MONDAY = 4 * DAY_S
-NEWEST_KEPT, HOURS_KEPT, DAYS_KEPT, WEEKS_KEPT = 24, 24, 7, 4
+NEWEST_KEPT = 24
+HOURS_KEPT = 24
+DAYS_KEPT = 7
+WEEKS_KEPT = 4
 
 
 class Retention(Record, kw_only=True):

@@ -42,7 +42,8 @@ class BackupWriter:
 
         Without a key the file is an ordinary archive. Raises OSError and ConsulError.
         """
-        directory, token_bytes = self._folder, self._env.token_bytes
+        directory = self._folder
+        token_bytes = self._env.token_bytes
         time = await self.worker(partial(directory.prepare, self._agreed_time.estimate_s(), self._state_bytes))
         source = await self._raft.open_snapshot()
         try:

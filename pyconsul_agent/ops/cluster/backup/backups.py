@@ -45,7 +45,8 @@ class Backups:
         retention: Retention,
         destination: Destination | None,
     ) -> None:
-        env, trust = core.env, identity_store.trust
+        env = core.env
+        trust = identity_store.trust
         self.keys = BackupKeys(env, core.store, core.raft, core.log, identity_store, core.config.data_dir)
         self._core = core
         self._identity_store = identity_store
@@ -202,7 +203,8 @@ class Backups:
 
     async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
-        now, generation = self._identity_store.now, self._identity_store.trust.generation
+        now = self._identity_store.now
+        generation = self._identity_store.trust.generation
         times = await self._writer.worker(lambda: self._folder.times(now))
         if times and times[-1] <= now:
             path = self._folder.path_at(times[-1])
@@ -247,7 +249,8 @@ class Backups:
     async def _save(self) -> None:
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
-        started_at, generation = self._now(), self._rows.trust().generation
+        started_at = self._now()
+        generation = self._rows.trust().generation
         index = self._core.raft.applied_index
         self._newest_path = await self._writer.save(self._public_key())
         self._saved_index = index

@@ -55,10 +55,12 @@ async def reenroll(
     The file with the next key is deleted last. After a crash, the next start thus repeats the request with the same
     key, which the servers then know.
     """
-    files, data_dir = env.files, options.data_dir
+    files = env.files
+    data_dir = options.data_dir
     unlock = lock_data_dir(files, data_dir)
     try:
-        identity, token = stored_identity(files, data_dir) or Identity(), _join_token(options, files)
+        identity = stored_identity(files, data_dir) or Identity()
+        token = _join_token(options, files)
         next_key_path = f"{data_dir}/{NEXT_KEY_FILE}"
         if files.exists(next_key_path):
             key = _read_key(files, next_key_path)

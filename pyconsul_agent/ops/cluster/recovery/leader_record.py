@@ -80,7 +80,8 @@ class LeaderRecord:
             spans.append(Span(first_ms=now_ms, last_ms=now_ms))
         if len(spans) > SPANS_MAX:  # forgetting a gap can only prevent a takeover
             spans[:2] = [replace(spans[1], first_ms=spans[0].first_ms)]
-        self.spans, self._has_own_span = tuple(spans), True
+        self.spans = tuple(spans)
+        self._has_own_span = True
 
     def _is_store_due(self) -> bool:
         if self.spans == self._stored_spans:

@@ -96,7 +96,8 @@ class RecoveryOperation:
 
     async def confirm(self, plan: Plan) -> None:
         """Wait for the recovered server to lead, and commit the confirmation of the takeover. Raises RecoveryFailed."""
-        server, deadline = plan.server, self._now() + LEADER_WAIT_S_MAX
+        server = plan.server
+        deadline = self._now() + LEADER_WAIT_S_MAX
         while True:
             result = await self._call_server(server.address)
             if isinstance(result, ServerReport):
@@ -119,7 +120,8 @@ class RecoveryOperation:
     async def wait_for_machines(self, plan: Plan, wait_s: float) -> list[MachineProgress] | None:
         """Wait for the clients and the running servers to join. Return the absent machines, or None if unknown."""
         running_names = {report.name for report in plan.reports if not report.is_stopped}
-        deadline, absent_machines = self._now() + wait_s, None
+        deadline = self._now() + wait_s
+        absent_machines = None
         while True:
             result = await self._call_server(plan.server.address)
             if isinstance(result, ServerReport) and result.machines:

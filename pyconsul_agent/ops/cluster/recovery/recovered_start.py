@@ -54,7 +54,8 @@ async def prepare(
 async def _prepare(
     options: Options, env: Env, log: Log, key: issuing.Key, prober: ServerProber, *, lacks_log: bool
 ) -> None:
-    files, data_dir = env.files, options.data_dir
+    files = env.files
+    data_dir = options.data_dir
     path = f"{data_dir}/{PEERS_FILE}"
     try:
         survivors = parse_peers(files.read(path)).servers or ()
@@ -88,7 +89,8 @@ async def _prepare(
         return
     unreachable_servers = set(count.unreachable) - {survivor.address for survivor in survivors}
     found_down = not rules.have_quorum(len(trust.servers), excluded_lack_log + [False] * len(unreachable_servers))
-    now, public_key = env.clock.wall_ns() // 10**9, key.public_key()
+    now = env.clock.wall_ns() // 10**9
+    public_key = key.public_key()
     recovery_id = hashlib.sha256(" ".join(sorted(survivor.id for survivor in survivors)).encode()).hexdigest()
     trust = rules.restored_trust(
         trust, certificates.fingerprint(public_key), now, found_down=found_down, recovery=recovery_id

@@ -40,7 +40,8 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
 
-CONTACT_BACKOFF_S, CONTACT_BACKOFF_S_MAX = 1.0, 10.0
+CONTACT_BACKOFF_S = 1.0
+CONTACT_BACKOFF_S_MAX = 10.0
 CONCURRENT_CONTACTS_MAX = 32
 GOSSIP_CONTACT_TIMEOUT_S = 2.0
 CONTACT_ROUNDS = 3
@@ -203,7 +204,8 @@ class RestoreRejoin:
         After a recovery, `hosts` provides the list of machines.
         """
         clock = self._env.clock.monotonic
-        log_absent_at, rounds = clock() + LOG_ABSENT_AFTER_S, 0
+        log_absent_at = clock() + LOG_ABSENT_AFTER_S
+        rounds = 0
         while self._identity_store.now < self._awaited_machines.until and not self._is_complete():
             self._update_awaited(hosts)
             if rival_address := await self._find_old_server_with_leader():
@@ -225,7 +227,8 @@ class RestoreRejoin:
 
     async def _pause(self, seconds: float) -> None:
         """Sleep, but wake up early if the takeover conditions change."""
-        store, takeover_terms = self._identity_store, self._identity_store.trust.takeover
+        store = self._identity_store
+        takeover_terms = self._identity_store.trust.takeover
         await store.changed.until(lambda: store.trust.takeover != takeover_terms, self._env.clock.monotonic() + seconds)
 
     def _returned_members(self) -> list[Member]:
@@ -243,7 +246,8 @@ class RestoreRejoin:
         awaited_machines = self._awaited_machines
         pending_hosts = dict(zip(awaited_machines.names, awaited_machines.hosts, strict=False))
         if awaited_machines.is_unlisted and (listed_hosts := hosts()):
-            pending_hosts, awaited_machines = dict(listed_hosts), replace(awaited_machines, is_unlisted=False)
+            pending_hosts = dict(listed_hosts)
+            awaited_machines = replace(awaited_machines, is_unlisted=False)
         returned_members = self._returned_members()
         for name in (self._options.node_name, *(member.name for member in returned_members)):
             pending_hosts.pop(name.lower(), None)
@@ -322,7 +326,8 @@ class RestoreRejoin:
 
         This needs no shared key, so it also reaches machines that missed a rotation or had one after the backup.
         """
-        env, bind = self._env, self._options.resolved.bind
+        env = self._env
+        bind = self._options.resolved.bind
         keyring = Keyring((env.token_bytes(SECRET_BYTES),))
         encryption = GossipEncryption(keyring, env.token_bytes, verify_incoming=True, verify_outgoing=True)
         local_host = None if bind in WILDCARD_ADDRESSES else bind
@@ -336,7 +341,8 @@ class RestoreRejoin:
 
     async def _find_old_server_with_leader(self) -> str:
         """Return a server from before the restore that has a leader, or "" if none responds."""
-        store, now = self._identity_store, self._env.clock.monotonic
+        store = self._identity_store
+        now = self._env.clock.monotonic
         async with self._poll_lock:
             if now() >= self._probe_cached_until:
                 trusted_fingerprints = ca_fingerprints(store.trust.succession)
@@ -347,7 +353,8 @@ class RestoreRejoin:
 
     def _is_rival(self, server: ServerGreeting) -> bool:
         """Return whether a server has a leader in a diverged copy of this cluster, and has not been removed here."""
-        trust, greeting = self._identity_store.trust, server.greeting
+        trust = self._identity_store.trust
+        greeting = server.greeting
         if not greeting.has_leader or greeting.begins != trust.begins:
             return False
         if trust.takeover.confirmed and server.fingerprint in trust.removed:

@@ -70,7 +70,8 @@ class ArchivedCA:
         """
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        nonce, plaintext = os.urandom(NONCE_BYTES), b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
+        nonce = os.urandom(NONCE_BYTES)
+        plaintext = b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
         text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, plaintext, SEALED_CA_STATE_ID.encode())).decode()
         row = CAConsulProviderState(id=SEALED_CA_STATE_ID, private_key=text)
         records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
@@ -114,7 +115,8 @@ class ArchivedCA:
         for chunk in self._read_state():
             yielded_offset = 0
             for _, _, span in self._records:
-                start, end = max(span.start - offset, 0), min(span.stop - offset, len(chunk))
+                start = max(span.start - offset, 0)
+                end = min(span.stop - offset, len(chunk))
                 if start < end:
                     yield False, chunk[yielded_offset:start]
                     yield True, chunk[start:end]

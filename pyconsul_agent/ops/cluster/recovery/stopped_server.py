@@ -57,7 +57,8 @@ class Survivor(Record):
 
 async def inspect_data_dir(env: Env, data_dir: str, log: Log) -> Survivor:
     """Read a stopped server's data directory. Raises ConfigError, StorageError."""
-    files, directory = env.files, f"{data_dir}/raft"
+    files = env.files
+    directory = f"{data_dir}/raft"
     if not any(files.exists(f"{directory}/{name}") for name in (LOG_FILE, HIGH_WATER_FILE)) or not files.exists(
         f"{data_dir}/node-id"
     ):

@@ -74,7 +74,8 @@ class SurvivingNode:
         self._lacks_log = lacks_log
         self._fatal = fatal
         self._throttled_log = ThrottledLog(env.clock.monotonic)
-        self._awaited_server, self._awaited_until = "", 0.0
+        self._awaited_server = ""
+        self._awaited_until = 0.0
 
     @property
     def awaited_server(self) -> str:
@@ -153,7 +154,8 @@ class SurvivingNode:
     async def _find_restored_cluster(self, servers: Collection[str], with_seeds: bool) -> None:
         if not servers and not with_seeds:
             return
-        trust, is_recovering = self._identity_store.trust, self._identity_store.identity.is_recovering
+        trust = self._identity_store.trust
+        is_recovering = self._identity_store.identity.is_recovering
         # A recovered server that missed a rotation has no CA that this machine accepts, but its key is known.
         count = await self._prober.probe_servers(
             self._trusted_cas(), servers, pinned_fingerprints=trust.servers, with_seeds=with_seeds

@@ -112,7 +112,8 @@ class AuthMethods(ACLService):
             if method.type != existing_method.type:
                 raise RPCError("the Type field of an Auth Method is immutable")
         check_method_type(method)
-        ttl, max_ttl = method.max_token_ttl, self._datacenter_role.lifetime_max
+        ttl = method.max_token_ttl
+        max_ttl = self._datacenter_role.lifetime_max
         if ttl and not LIFETIME_MIN <= ttl <= max_ttl:
             limit, word = (max_ttl, "more") if ttl > max_ttl else (LIFETIME_MIN, "less")
             raise RPCError(f"MaxTokenTTL {format_duration(ttl)} cannot be {word} than {format_duration(limit)}")

@@ -246,7 +246,8 @@ class Tokens(ACLService):
 
     def _apply_changes(self, token: ACLToken) -> ACLToken:
         """Return the stored token with the request's changes to its mutable fields. Raises RPCError."""
-        accessor_id, is_reworded = token.accessor_id, self._datacenter_role.presented.reworded_acl_errors
+        accessor_id = token.accessor_id
+        is_reworded = self._datacenter_role.presented.reworded_acl_errors
         existing_token = self._find_by_accessor(accessor_id)
         if existing_token is None:
             raise RPCError(f'Cannot find token "{accessor_id}"')
@@ -368,7 +369,8 @@ def management_token(description: str, secret_id: str = "") -> ACLToken:
 
 def _expiration(token: ACLToken, now_ns: int, max_ttl: Duration, *, newer_wording: bool) -> GoTime | None:
     """Return a new token's expiration time, or None if it does not expire. Raises RPCError."""
-    expires_at, ttl = token.expiration_time, token.expiration_ttl
+    expires_at = token.expiration_time
+    ttl = token.expiration_ttl
     if expires_at is None or expires_at.is_zero:
         if not ttl:
             return None

@@ -63,14 +63,16 @@ def make_authority(not_before: int, now: int, key: issuing.Key | None = None) ->
 
 def cross_sign_successor(new_ca: Authority, old_ca: Authority) -> str:
     """Return the new CA cross-signed by the old one, for machines that know only the old one."""
-    root, parent = issuing.load_certificate(new_ca.certificate), issuing.load_certificate(old_ca.certificate)
+    root = issuing.load_certificate(new_ca.certificate)
+    parent = issuing.load_certificate(old_ca.certificate)
     validity = root.not_valid_before_utc, root.not_valid_after_utc
     return issuing.cross_sign(root, x509.random_serial_number(), validity, issuing.load_key(old_ca.key), parent)
 
 
 def sign(trust: Trust, role: str, key: PublicKey, expires_at: int, extra_names: Sequence[str] = ()) -> str:
     """Return a machine's certificate. The server chooses its names: those of the role, and `extra_names`."""
-    signer, name = trust.authorities[0], f"{role}.{trust.datacenter}.{trust.domain}"
+    signer = trust.authorities[0]
+    name = f"{role}.{trust.datacenter}.{trust.domain}"
     names = dict.fromkeys((name, "localhost", "127.0.0.1", "::1", *extra_names))
     template = issuing.CertificateTemplate(
         serial=x509.random_serial_number(),

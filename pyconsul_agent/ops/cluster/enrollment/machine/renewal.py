@@ -155,7 +155,8 @@ class Renewal:
         await store.changed.until(lambda: is_after_restore(store.trust.generation, old_generation))
 
     async def _follow_servers(self) -> None:
-        failures, is_fresh = 0, False
+        failures = 0
+        is_fresh = False
         while True:
             # If the clock is ahead, every certificate looks due. Wait after each renewal, instead of renewing in a
             # loop.
@@ -227,7 +228,8 @@ class Renewal:
         self._errors_by_server = {}
         async with aclosing(self._server_addresses()) as addresses:
             async for host, port in addresses:
-                trust, record_failure = identity_store.trust, partial(self._record_failure, endpoint(host, port))
+                trust = identity_store.trust
+                record_failure = partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._enrollment_client.ask(
@@ -283,7 +285,8 @@ class Renewal:
             )
 
     async def _publish_tags(self, trust: Trust) -> None:
-        tags, new_tags = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
+        tags = self._lan.local_member().tags
+        new_tags = {GENERATION_TAG: str(trust.generation)}
         if trust.generation >= RESTORE_GENERATION_GAP:
             new_tags[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
         if not new_tags.items() <= tags.items():

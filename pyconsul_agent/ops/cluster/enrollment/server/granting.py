@@ -155,13 +155,15 @@ class GrantService:
             raise RPCError(netrpc.decoder_error_text(error.reason)) from None
         except ValueError as error:
             raise RPCError(str(error)) from None
-        trust, fingerprint = self._identity_store.trust, certificates.fingerprint(key)
+        trust = self._identity_store.trust
+        fingerprint = certificates.fingerprint(key)
         if not signs_nonce or fingerprint not in trust.servers or fingerprint in trust.removed:
             raise RPCError("only an enrolled server's key can recover the cluster")
         return request
 
     def _greeting(self, peer: Address) -> Greeting:
-        trust, earlier_cluster = self._identity_store.trust, self._earlier_cluster()
+        trust = self._identity_store.trust
+        earlier_cluster = self._earlier_cluster()
         return Greeting(
             succession=trust.succession,
             now=self._identity_store.now,
@@ -185,7 +187,8 @@ class GrantService:
         return certificates.verify_signing_request(csr, server), False
 
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
-        identity_store, fingerprint = self._identity_store, certificates.fingerprint(key)
+        identity_store = self._identity_store
+        fingerprint = certificates.fingerprint(key)
         if fingerprint in identity_store.trust.removed:
             if request.objects and signs_nonce:
                 self._earlier_cluster().note_removed_rival(

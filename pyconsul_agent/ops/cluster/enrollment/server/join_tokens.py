@@ -107,7 +107,8 @@ class JoinTokenEndpoints(RPCService):
         return replace(_token_info(row, 0), token=JoinToken(row.role, ca_fingerprint(authority), secret).text())
 
     async def _delete_expired(self) -> None:
-        stored_tokens, use_counts = self._rows.join_tokens(), self._use_counts()
+        stored_tokens = self._rows.join_tokens()
+        use_counts = self._use_counts()
         is_full = len(stored_tokens) >= JOIN_TOKENS_MAX
         retention_s = 0 if is_full else EXPIRED_RETENTION_S
         for token in stored_tokens:
@@ -121,7 +122,8 @@ class JoinTokenEndpoints(RPCService):
         """Return the join tokens with which a machine can still enroll."""
         if not self._is_ready():
             raise NoLeader
-        use_counts, now = self._use_counts(), self._now()
+        use_counts = self._use_counts()
+        now = self._now()
         rows = (row for row in self._rows.join_tokens() if row.ends > now or _lets_machines_return(row))
         return JoinTokens(tokens=tuple(_token_info(row, use_counts[row.id]) for row in rows))
 

@@ -148,7 +148,8 @@ class MachineList:
         """Bring the rows, the trust record and the ACL tokens into agreement, after a crash, a restore or a change."""
         if self.is_complete:
             return
-        rows, identity_store = self._rows, self._identity_store
+        rows = self._rows
+        identity_store = self._identity_store
         if rows.trust().format > FORMAT_VERSION:
             raise RPCError(NewerFormat("the cluster's trust record", rows.trust().format).reason)
         if unreadable_keys := rows.unreadable_keys():
@@ -182,7 +183,8 @@ class MachineList:
                     signs_nonce=True,
                 )
             )
-        trust, machines = rows.trust(), rows.machines()
+        trust = rows.trust()
+        machines = rows.machines()
         new_servers = [
             machine.fingerprint
             for machine in machines
@@ -202,7 +204,8 @@ class MachineList:
 
         The departure count is written last, so that the whole operation is repeated after a crash.
         """
-        rows, roster = self._rows, self._roster
+        rows = self._rows
+        roster = self._roster
         await self._delete(roster.revived_machines())
         lost_rows: list[Row] = [*roster.missing_machines(newest_trust), *ephemeral_tokens]
         for row in lost_rows:

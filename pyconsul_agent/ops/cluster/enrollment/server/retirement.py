@@ -148,7 +148,8 @@ class Retirement(RPCService):
 
     def _unrecorded_absences(self) -> list[Machine]:
         """Return updated rows for the absent machines whose last contact time has not been recorded yet."""
-        presence, rows = self._presence, []
+        presence = self._presence
+        rows = []
         for machine in self._rows.machines():
             last_contact = presence.last_contact(machine)
             if presence.absent_s(machine) >= RECORD_ABSENCE_AFTER_S and last_contact > machine.last_contact:
@@ -170,7 +171,8 @@ class Retirement(RPCService):
                 await self._machines.publish(stages.prune_removal_records(current))
 
     async def _rotate_exposed_gossip_key(self) -> None:
-        trust, now = self._rows.trust(), self._env.clock.monotonic()
+        trust = self._rows.trust()
+        now = self._env.clock.monotonic()
         if not trust.generation or (digest := stages.gossip_key_digest(trust)) != self._rows.departures().gossip_key:
             return
         if digest != self._exposed_gossip_key[0]:

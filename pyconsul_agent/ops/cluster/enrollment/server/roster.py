@@ -135,7 +135,8 @@ class Roster:
 
     async def store(self) -> None:
         """Write the roster to disk if it has changed. A failure is logged, and the next call tries again."""
-        current, now = self._current, self._env.clock.monotonic()
+        current = self._current
+        now = self._env.clock.monotonic()
         if current is self._last_saved or now < self._next_save_at:
             return
         self._next_save_at = now + STORE_S_PER_MACHINE * len(current.machines)

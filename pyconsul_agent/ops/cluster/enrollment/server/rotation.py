@@ -102,7 +102,8 @@ class Rotation(RPCService):
             if len(trust.authorities if is_ca else trust.gossip_keys) == 1:
                 if trust.removal:
                     raise RPCError("a removal is in progress: try again when it has finished")
-                now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
+                now = self._agreed_time.estimate_s()
+                token_bytes = self._env.token_bytes
                 await self._machines.publish(stages.begin_rotation(trust, now, token_bytes, gossip=not is_ca, ca=is_ca))
         return self._build_progress()
 
@@ -169,7 +170,8 @@ class Rotation(RPCService):
 
     async def advance(self) -> None:
         """Publish the next stage if it is due, or start replacing a CA that is about to expire."""
-        trust, now = self._rows.trust(), self._env.clock.monotonic()
+        trust = self._rows.trust()
+        now = self._env.clock.monotonic()
         if self._seen[:2] != (self._raft.term, trust.generation):
             self._seen = self._raft.term, trust.generation, now, stages.rotation_due_at(trust)
             self._ca_valid_from = certificates.valid_from(trust.authorities[0].certificate)
@@ -218,7 +220,8 @@ class Rotation(RPCService):
         self._log.warn("backdated the CA certificate, which was not valid yet according to this server's clock")
 
     async def _publish_next_stage(self, trust: Trust) -> None:
-        now, token_bytes = self._agreed_time.estimate_s(), self._env.token_bytes
+        now = self._agreed_time.estimate_s()
+        token_bytes = self._env.token_bytes
         if trust.stage:
             next_trust = stages.next_stage(trust, now, token_bytes)
         else:

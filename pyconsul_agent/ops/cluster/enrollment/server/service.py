@@ -69,7 +69,8 @@ class EnrollmentService:
         on_keys_changed: Callable[[], None],
         recover: Recover,
     ) -> None:
-        env, self._log = core.env, core.log.named("enrollment")
+        env = core.env
+        self._log = core.log.named("enrollment")
         self._core = core
         self._remote = remote
         self._identity_store = identity_store
@@ -251,7 +252,8 @@ class EnrollmentService:
 
     async def follow(self) -> None:
         """Adopt each new trust record from the state, and renew this server's certificate, until cancelled."""
-        identity_store, keys = self._identity_store, self._roster.fingerprints()
+        identity_store = self._identity_store
+        keys = self._roster.fingerprints()
         while True:
             seen_version = self._rows.version
             stored_trust = self._rows.trust()
@@ -329,7 +331,8 @@ class EnrollmentService:
             self._throttled_log.emit(self._log.warn, "this server is not among the enrolled machines", error=problem)
 
     async def _write_admin_token(self) -> None:
-        secret, env = admin_secret(self._identity_store.trust), self._core.env
+        secret = admin_secret(self._identity_store.trust)
+        env = self._core.env
         if secret == self._admin_token:
             return
         path = f"{self._core.config.data_dir}/{ADMIN_FILE}"
