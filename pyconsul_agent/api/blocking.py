@@ -68,13 +68,15 @@ class Consul(BlockingClient):
         return self
 
     def _configure(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
-        self._connection, self._limits = connection, limits
+        self._connection = connection
+        self._limits = limits
         self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
         self._transports = [HTTPTransport(agent_connection, limits) for agent_connection in self._agents.connections]
         super().__init__(BlockingCaller(self))
         self._release_retrier = ReleaseRetrier(self._caller)
-        self._caller.connection, self._caller.retry_release = connection, self._release_retrier.start
+        self._caller.connection = connection
+        self._caller.retry_release = self._release_retrier.start
         self._directory = BlockingDirectory(self._caller, connection)
 
     def __repr__(self) -> str:

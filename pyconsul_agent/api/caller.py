@@ -179,7 +179,8 @@ class BackgroundThread:
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._stopped = threading.Event()
         thread_caller = BlockingCaller(caller.transport, self._stopped)
-        thread_caller.connection, thread_caller.retry_release = caller.connection, caller.retry_release
+        thread_caller.connection = caller.connection
+        thread_caller.retry_release = caller.retry_release
 
         def run() -> None:
             with suppress(_Stopped):

@@ -181,7 +181,8 @@ def _common_options(
     if options.get("dc") and path in WITHOUT_DC:
         raise ValueError(f"Consul does not support dc on {path}")
     query = dict(options)
-    timeout, token = query.pop("timeout", None), query.pop("token", None)
+    timeout = query.pop("timeout", None)
+    token = query.pop("token", None)
     return query, None if timeout is None else to_seconds(timeout), validate_token(token)
 
 

@@ -257,7 +257,8 @@ def read_changes(options: ChangeOptions, query: Query) -> Call[Changes]:
 
 
 def _parse_changes(response: Any) -> Changes:
-    horizon, history = response["Since"], response.get("History", "")
+    horizon = response["Since"]
+    history = response.get("History", "")
     changes = tuple(_parse_change(row, history) for row in response["Changes"])
     horizon_position = horizon["Index"], datetime.fromisoformat(horizon["Time"])
     return Changes(
@@ -323,7 +324,8 @@ class Follower:
     def __init__(self, caller: Caller, index: int | None, options: ChangeOptions) -> None:
         self._caller = caller
         self._call = read_changes(options, {})
-        self._index, self._history = index, options.get("history", "")
+        self._index = index
+        self._history = options.get("history", "")
         self._pending_changes: deque[Change] = deque()
         if index is None:
             caller.preludes += (self._try_start,)
@@ -351,7 +353,8 @@ class Follower:
             newest_call = replace(self._call, query={"newest": True, "limit": 1, "dc": self._call.query.get("dc")})
             page = newest_call.result(await self._caller.send_call(newest_call, newest_call.target(), limit_s))
             if self._index is None:  # if two requests race, keep the first response, which precedes all other calls
-                self._index, self._history = page.index, page.history
+                self._index = page.index
+                self._history = page.history
         self._remove_prelude()
 
     def _remove_prelude(self) -> None:
@@ -362,8 +365,10 @@ class Follower:
 
         Raises ChangesGone, other permanent APIErrors, or RequestTimeout.
         """
-        caller, timeout_s = self._caller, self._call.timeout_s
-        end, failures = caller.now() + (math.inf if timeout_s is None else timeout_s), 0
+        caller = self._caller
+        timeout_s = self._call.timeout_s
+        end = caller.now() + (math.inf if timeout_s is None else timeout_s)
+        failures = 0
         while not self._pending_changes:
             started_at = caller.now()
             try:
@@ -390,7 +395,8 @@ class Follower:
         query = {**call.query, "index": self._index, "history": self._history, "wait": wait_text(wait_s)}
         limit_s = wait_s * JITTER + (CONNECT_TIMEOUT_S if wait_s >= WAIT_S else POLL_S)
         page = await self._caller.perform(replace(call, query=query, timeout_s=limit_s))
-        self._index, self._history = page.index, page.history
+        self._index = page.index
+        self._history = page.history
         if page.unattributed:
             LOG.warning("the change watch is skipping changes whose actor is not known, up to index %d", page.index)
         self._pending_changes += page.changes

@@ -229,7 +229,8 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
     from pyconsul_agent.env.pem import load_key_pair, read_client_cas, read_file, read_key_pair
     from pyconsul_agent.env.tls_client import client_context, system_trust_context
 
-    file, ca_directory = environ.get("CONSUL_CACERT", ""), environ.get("CONSUL_CAPATH", "")
+    file = environ.get("CONSUL_CACERT", "")
+    ca_directory = environ.get("CONSUL_CAPATH", "")
     certificate = environ.get("CONSUL_CLIENT_CERT")
     should_verify = (environ.get("CONSUL_HTTP_SSL_VERIFY") or "true").lower() not in FALSE
     if not (file or ca_directory or certificate) and should_verify:
@@ -239,7 +240,8 @@ def _tls(environ: Mapping[str, str]) -> ssl.SSLContext:
     except (OSError, ValueError) as error:
         raise BadVariable("CONSUL_CACERT or CONSUL_CAPATH", str(error)) from None
     if certificate:
-        key, paths_note = environ.get("CONSUL_CLIENT_KEY") or certificate, ""
+        key = environ.get("CONSUL_CLIENT_KEY") or certificate
+        paths_note = ""
         try:
             key_pair = read_key_pair(certificate, key, read_file)
             paths_note = f" ({certificate}, {key})"

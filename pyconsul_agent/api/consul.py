@@ -63,14 +63,16 @@ class Consul(Client):
         return self
 
     def _configure(self, connection: Connection, timeout: Duration | None, limits: Limits | None = None) -> None:
-        self._connection, self._limits = connection, limits
+        self._connection = connection
+        self._limits = limits
         self._timeout_s = None if timeout is None else to_seconds(timeout)
         self._agents = Agents(connection)
         self._transports: list[AiohttpTransport] = []
         self._is_entered = self._is_closed = False
         super().__init__(Caller(self))
         self._release_retrier = ReleaseRetrier(self._caller)
-        self._caller.connection, self._caller.retry_release = connection, self._release_retrier.start
+        self._caller.connection = connection
+        self._caller.retry_release = self._release_retrier.start
         self._directory = AsyncDirectory(self._caller, connection)
 
     def __repr__(self) -> str:
@@ -84,7 +86,8 @@ class Consul(Client):
     async def __aenter__(self) -> Self:
         if self._is_entered:
             raise ConsulError("this Consul client is already open")
-        self._is_entered, self._is_closed = True, False
+        self._is_entered = True
+        self._is_closed = False
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -92,7 +95,8 @@ class Consul(Client):
 
     async def aclose(self) -> None:
         """Close the client's connections. Calls and watches in progress in other tasks raise ConsulError."""
-        self._is_entered, self._is_closed = False, True
+        self._is_entered = False
+        self._is_closed = True
         transports, self._transports = self._transports, []
         async with AsyncExitStack() as stack:
             for transport in transports:
@@ -118,7 +122,8 @@ class Consul(Client):
             raise ConsulError(f"{CLOSED}: it cannot be used outside of `async with` or after `aclose`")
         if not self._transports:
             self._transports = [AiohttpTransport(connection, self._limits) for connection in self._agents.connections]
-        transports, token = self._transports, validate_token(token)
+        transports = self._transports
+        token = validate_token(token)
         route = Route(self._agents, method, target, request_timeout(target, timeout, self._timeout_s))
         while True:
             transport = transports[route.position]

@@ -51,7 +51,8 @@ class Directory:
     """A client's service lookup tables. This base class runs no watches, so it queries Consul for every request."""
 
     def __init__(self, caller: Caller, connection: Connection | None = None) -> None:
-        self._caller, self._connection = caller, connection
+        self._caller = caller
+        self._connection = connection
         self._tables: dict[Hashable, Table[Any]] = {}
         self._watches: dict[Table[Any], tuple[object, Stoppable]] = {}
         self._owned_by: Hashable = None
@@ -134,7 +135,9 @@ class Directory:
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
         if (owner := self._owner()) != self._owned_by:
             self._inherited_tables = self._tables or self._inherited_tables
-            self._tables, self._watches, self._owned_by = {}, {}, owner
+            self._tables = {}
+            self._watches = {}
+            self._owned_by = owner
         if (table := self._tables.get(key)) is not None:
             return table
         table = Table(read(), service, self._shared_file(key) if service else None)
@@ -174,7 +177,8 @@ class Directory:
             finally:
                 table.release(claim)
 
-        claim, watch = object(), None
+        claim = object()
+        watch = None
         if not table.claim(claim):
             return
         try:

@@ -154,7 +154,8 @@ class Destinations:
 
     def note_timeout(self, destination: Destination) -> None:
         """Record a timed-out request, and deprioritize the instance if it appears to be hung."""
-        now, count = boot_clock.now(), self._timeout_counts.get(destination, 0) + 1
+        now = boot_clock.now()
+        count = self._timeout_counts.get(destination, 0) + 1
         if count > TIMEOUTS_MAX and now < self._avoided_until.get(destination, 0):
             return  # it was sent before the instance was avoided, or as a last resort
         self._timeout_counts[destination] = count
@@ -171,7 +172,8 @@ class Destinations:
 
         The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
-        self._avoided_until, self._timeout_counts = previous._avoided_until, previous._timeout_counts
+        self._avoided_until = previous._avoided_until
+        self._timeout_counts = previous._timeout_counts
         for record in (self._avoided_until, self._timeout_counts):
             for removed_destination in record.copy().keys() - self._weights.keys():
                 record.pop(removed_destination, None)
@@ -195,7 +197,8 @@ class Attempts:
 
     def __init__(self, destinations: Destinations, method: str, *, is_replayable: bool) -> None:
         """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
-        self._destinations, self._untried_destinations = destinations, iter(destinations)
+        self._destinations = destinations
+        self._untried_destinations = iter(destinations)
         self.destination = next(self._untried_destinations)
         self._is_idempotent = method.upper() in IDEMPOTENT_METHODS
         self._sends_left = SENDS_MAX if is_replayable else 1

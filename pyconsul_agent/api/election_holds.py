@@ -68,13 +68,15 @@ class ElectionHold(LockHold):
         self._own_marks: tuple[int, ...] = (self.flags,)
         """The marks of this term and of the candidate's earlier terms. It never has to wait for those."""
         if previous is not None:
-            self._marked_entry, self._revived_entry = previous._marked_entry, previous._revived_entry
+            self._marked_entry = previous._marked_entry
+            self._revived_entry = previous._revived_entry
             self._rewound_until = previous._rewound_until
             self._own_marks += previous._own_marks[:OWN_MARKS_MAX]
 
     async def _read_keys(self, caller: Caller, wait_s: float, timeout_margin_s: float) -> list[Entry]:
         entries = await super()._read_keys(caller, wait_s, timeout_margin_s)
-        before, entry = self._marked_entry, next(iter(entries), None)
+        before = self._marked_entry
+        entry = next(iter(entries), None)
         if before is not None and (entry is None or entry.index < before.index):
             if before.flags not in self._own_marks:
                 self._rewound_until = max(self._rewound_until, caller.now() + _marked_lock_delay_s(before))

@@ -163,7 +163,8 @@ class _ElectionBase:
     async def _wait_until(self, is_leader: bool, timeout: Duration | None) -> bool:
         end = self._caller.now() + (math.inf if timeout is None else to_seconds(timeout))
         while self.is_leader != is_leader:
-            job, left_s = self._job, end - self._caller.now()
+            job = self._job
+            left_s = end - self._caller.now()
             if is_leader and (job is None or job.is_done):
                 raise ConsulError(f"the election {self.key} is not running: use it in `with`, and keep its client open")
             if left_s <= 0:

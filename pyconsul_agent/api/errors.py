@@ -217,7 +217,9 @@ _UNKNOWN_TOKEN_STATUSES = (HTTPStatus.FORBIDDEN, HTTPStatus.INTERNAL_SERVER_ERRO
 def error_for_response(method: str, target: str, status: int, body: bytes) -> APIError:
     """Return the exception that corresponds to an HTTP error response."""
     if target.partition("?")[0] in _JOURNAL_PATHS and (gone_error := _parse_changes_gone(status, body)) is not None:
-        gone_error.method, gone_error.target, gone_error.body = method, target, body
+        gone_error.method = method
+        gone_error.target = target
+        gone_error.body = body
         return gone_error
     text = _error_message(method, unquote(target.partition("?")[0]), status, body)
     kind = _ERROR_BY_STATUS.get(status) or next(
@@ -232,7 +234,9 @@ def error_for_response(method: str, target: str, status: int, body: bytes) -> AP
     elif kind is APIError and body.startswith(b"Bad request"):
         kind = BadRequest
     error = kind(text, status)
-    error.method, error.target, error.body = method, target, body
+    error.method = method
+    error.target = target
+    error.body = body
     is_outcome_unknown = status >= 500 and kind in (APIError, NoLeader) and not had_no_effect
     is_outcome_unknown &= not find_code(body_text, ErrorCode.QUOTA_EXCEEDED)
     error.outcome_unknown = is_outcome_unknown and _is_write(method) and status != HTTPStatus.NOT_IMPLEMENTED

@@ -128,13 +128,15 @@ class Route:
             self._start(elapsed_s=0)
 
     def _start(self, elapsed_s: float) -> None:
-        active_position, count = self._agents.active, len(self._agents.connections)
+        active_position = self._agents.active
+        count = len(self._agents.connections)
         self._untried_agents = [(active_position + step) % count for step in range(1, count)]
         self._select_agent(active_position, elapsed_s)
 
     def _select_agent(self, position: int, elapsed_s: float) -> None:
         left_s = max(self._timeout_s - elapsed_s, 0)
-        self.is_probe, self.position = False, position
+        self.is_probe = False
+        self.position = position
         self.method, self.target = self._method, with_remaining_wait(self._target, elapsed_s)
         self.timeout = None if left_s == math.inf else left_s
         attempt_timeout_s = (left_s - blocked_s(self.target)) / (len(self._untried_agents) + 1)
@@ -185,7 +187,8 @@ class Route:
         elif reply.status == HTTPStatus.FORBIDDEN and self.position != HOME_POSITION and _creates_session(self._target):
             # A session belongs to the node of the agent that creates it, and the token may be limited to its own node.
             # The denied request had no effect. The home agent decides, so that a lock waits for it instead of failing.
-            self._untried_agents, self._slow_agent = [], None
+            self._untried_agents = []
+            self._slow_agent = None
             self._select_agent(HOME_POSITION, elapsed_s)
             return False
         else:

@@ -133,7 +133,8 @@ class _InstanceURL(httpx.URL):
 
     def __init__(self, url: httpx.URL, destination: Destination) -> None:
         super().__init__(url)
-        self._instance_host, self._instance_port = _raw_host(destination[0]), destination[1] or url.port
+        self._instance_host = _raw_host(destination[0])
+        self._instance_port = destination[1] or url.port
 
     @property
     def raw_host(self) -> bytes:

@@ -59,7 +59,8 @@ class ServiceAdapter(HTTPAdapter):
         host = urlsplit(request.url or "").hostname or ""
         if not is_service(host):
             return super().send(request, stream, timeout, verify, cert, proxies)
-        attempts, retries = self._plan_attempts(host, request, timeout), _Retries(self.max_retries, request)
+        attempts = self._plan_attempts(host, request, timeout)
+        retries = _Retries(self.max_retries, request)
         adapter = self._single_send_adapter()
         while True:
             instance_request = _InstanceRequest(request, attempts.destination)
@@ -73,7 +74,8 @@ class ServiceAdapter(HTTPAdapter):
                     raise
             else:
                 attempts.note_response()
-                response.request, response.connection = request, self
+                response.request = request
+                response.connection = self
                 if not retries.after_answer(response, attempts):
                     return response
 
@@ -119,7 +121,9 @@ class _Retries:
     """Applies the adapter's `max_retries` to one request across instances, within the overall limit on attempts."""
 
     def __init__(self, retry: Retry, request: requests.PreparedRequest) -> None:
-        self._retry_state, self._method, self._url = retry, request.method or "", request.path_url
+        self._retry_state = retry
+        self._method = request.method or ""
+        self._url = request.path_url
 
     def after_failure(self, error: Exception, attempts: Attempts) -> bool:
         """Return whether to retry the request after a transport error."""

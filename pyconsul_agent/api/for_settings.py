@@ -198,7 +198,8 @@ class KVSettingsSource(EnvSettingsSource):
     """Reads keys as pydantic-settings reads environment variables, with `/` for nesting. See `settings_source`."""
 
     def __init__(self, settings: type[BaseSettings], folder: str, entries: Sequence[Entry]) -> None:
-        self._folder, self._entries = folder, entries
+        self._folder = folder
+        self._entries = entries
         super().__init__(settings, env_prefix="", env_nested_delimiter="/")
         self.maxsplit = -1  # `env_nested_max_split` is only needed for delimiters that also occur in names
 

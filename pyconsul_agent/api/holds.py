@@ -207,7 +207,8 @@ class Hold(ABC):
         for blocking_lock in releases.blocking_locks(self.key, entries):
             await releases.complete_release(blocking_lock, caller, self._limit_s())
             entries = await self._read_keys(caller, 0, self._limit_s())
-        token, wait_s = self._fencing_token(entries), WAIT_S
+        token = self._fencing_token(entries)
+        wait_s = WAIT_S
         delay_s = self._contention.delay_s(caller.now(), is_free=self._has_room(entries))
         if not token and 0 < delay_s < self._acquire_deadline - caller.now():
             return delay_s
@@ -239,7 +240,8 @@ class Hold(ABC):
         return False
 
     async def _open(self) -> None:
-        ttl_s, sent_at = self._settings.ttl_s, self._caller.now()
+        ttl_s = self._settings.ttl_s
+        sent_at = self._caller.now()
         body = {
             "Name": self._name,
             "TTL": duration_text(ttl_s),
@@ -251,7 +253,8 @@ class Hold(ABC):
 
         async def create() -> None:
             self._unanswered_creates += 1
-            self.session, self._index = await self._caller.perform(call), 0
+            self.session = await self._caller.perform(call)
+            self._index = 0
             self._unanswered_creates -= 1
             self._record_renewal(sent_at)
 

@@ -122,7 +122,8 @@ class LatestValueQueue(Generic[T]):
         """Replace the waiting value. Return True if the caller must start a worker that iterates over this object."""
         with self._lock:
             needs_worker = not self.has_worker
-            self._pending_values, self.has_worker = [value], True
+            self._pending_values = [value]
+            self.has_worker = True
         return needs_worker
 
     def __iter__(self) -> Iterator[T]:

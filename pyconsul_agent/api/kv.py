@@ -244,7 +244,8 @@ def _paginate(call: Call[list[T]], limit: int | None, after_key: str, name: Call
     """Add pagination to a list call. HashiCorp Consul ignores the parameters, so the result is also trimmed locally."""
     if limit is None and not after_key:
         return call
-    query, read = {**call.query, "limit": None if limit is None else _count(limit), "after": after_key}, call.read
+    query = {**call.query, "limit": None if limit is None else _count(limit), "after": after_key}
+    read = call.read
     return replace(call, query=query, read=lambda rows: [row for row in read(rows) if name(row) > after_key][:limit])
 
 

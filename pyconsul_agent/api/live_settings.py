@@ -119,7 +119,8 @@ class _LiveSettingsBase(Generic[S]):
             self._load_copy()
         if not used_keys and self._used_keys:
             raise ConfigError(f"all settings under {self._keys.folder} have disappeared from Consul")
-        value, self._used_keys = self._keys.validated(entries), used_keys
+        value = self._keys.validated(entries)
+        self._used_keys = used_keys
         if not used_keys and not self._has_warned_of_defaults:
             self._has_warned_of_defaults = True
             self._keys.warn_of_defaults()
@@ -181,7 +182,8 @@ class _LiveSettingsBase(Generic[S]):
 
     async def _watch_changes(self, caller: Caller) -> None:
         """Apply each change until the client is closed, retrying during outages."""
-        call, watch = replace(read_tree(self._keys.folder, {}), warns_if_hidden=False), None
+        call = replace(read_tree(self._keys.folder, {}), warns_if_hidden=False)
+        watch = None
         while True:
             self._watch = watch = watch or Watch(caller, call)
             try:

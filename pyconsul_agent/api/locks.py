@@ -255,7 +255,9 @@ class BlockingLock(_LockBase):
         assert isinstance(self._caller, BlockingCaller), "a blocking lock requires a blocking client"
         run_blocking(self._acquire())
         try:
-            hold, report_lock, self._block = self._hold, self._loss_reported, block
+            hold = self._hold
+            report_lock = self._loss_reported
+            self._block = block
             loss_monitor = _LockLossMonitor(hold, block, lambda: self._report_loss(hold.lost, report_lock))
             self._threads = [BackgroundThread(f"lock {self.key}", self._caller, hold.keep), loss_monitor]
             loss_monitor.start()
@@ -280,7 +282,9 @@ class BlockingLock(_LockBase):
                 return None
             threads = self._threads
             loss_reason = self._hold.lost
-            self._pid, self._threads, self._block = 0, [], None
+            self._pid = 0
+            self._threads = []
+            self._block = None
         hold = self._hold
         session = hold.session
 

@@ -190,7 +190,8 @@ class ConfigEntries(Group[M]):
 
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
-        read_options, path = cast("ReadOptions", options), f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
+        read_options = cast("ReadOptions", options)
+        path = f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
         current_entry = await self._caller.perform(
             read_call(path, _parse_config_entry, read_options, accepted_statuses=MISSING)
         )

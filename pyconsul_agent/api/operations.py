@@ -161,7 +161,8 @@ def _attach_blocking(
 
 def call_of(method: Callable[..., Any], /, *arguments: Any, **kwargs: Any) -> Call[Any]:
     """Return the call that a bound operation would perform. Raises TypeError if `method` is not a bound operation."""
-    build, group = getattr(method, "_build", None), getattr(method, "__self__", None)
+    build = getattr(method, "_build", None)
+    group = getattr(method, "__self__", None)
     if build is None or group is None:
         raise TypeError(f"pass the read method without calling it, as in watch(consul.kv.get, key): {method!r}")
     call: Call[Any] = build(group, *arguments, **kwargs)

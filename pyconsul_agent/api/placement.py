@@ -28,7 +28,8 @@ class Placement:
     """
 
     def __init__(self, caller: Caller, definition: Mapping[str, Any]) -> None:
-        self._definition, self._id = definition, str(definition["ID"])
+        self._definition = definition
+        self._id = str(definition["ID"])
         connection = caller.connection
         self._count = 1 + len(connection.fallbacks) if connection is not None and definition.get("Address") else 1
         self.agent = HOME_POSITION
@@ -63,7 +64,8 @@ class Placement:
                 self._agents_with_copy = [position, *(other for other in self._agents_with_copy if other != position)]
             await caller.perform(register_call({"timeout": timeout_s}, body))
         if position != self.agent:
-            self.agent, self.has_moved = position, True
+            self.agent = position
+            self.has_moved = True
         return True
 
     async def _is_own_instance(self, caller: Caller, timeout_s: float | None) -> bool | None:

@@ -108,7 +108,8 @@ class Queries(Group[M]):
         call = read_call(
             f"{QUERY_PATH}/{quote_name(query)}/execute", _parse_result, options, {"near": near, "limit": limit or None}
         )
-        call.is_blocking, call.essence = False, _comparison_key
+        call.is_blocking = False
+        call.essence = _comparison_key
         return call
 
     @operation

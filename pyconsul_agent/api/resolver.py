@@ -112,7 +112,8 @@ class ServiceConnector(aiohttp.TCPConnector):
         return connection
 
     async def _connect_to(self, candidates: list[_ResolvedInstance] | OSError, *arguments: Any) -> Any:
-        reset_token, started_at = _CURRENT_LOOKUP.set(candidates), boot_clock.now()
+        reset_token = _CURRENT_LOOKUP.set(candidates)
+        started_at = boot_clock.now()
         try:
             return await super().connect(*arguments)
         except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation

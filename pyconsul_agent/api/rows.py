@@ -131,7 +131,8 @@ def _reader(kind: Any) -> Reader[Any]:
 
 
 def _compile_reader(kind: Any) -> Reader[Any]:
-    origin, type_args = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    type_args = get_args(kind)
     if origin is UnionType:
         return optional_parser(next(argument for argument in type_args if argument is not NoneType))
     if origin is tuple:

@@ -67,7 +67,8 @@ class SeenChanges:
         if update is None:
             return True
         status = (update[1], re.findall(rb'(?i)"status"\s*:\s*"(\w+)"', body))
-        old_status, self._check_statuses[update[2]] = self._check_statuses.get(update[2]), status
+        old_status = self._check_statuses.get(update[2])
+        self._check_statuses[update[2]] = status
         return status != old_status
 
 

@@ -45,7 +45,8 @@ class Service:
         """Wait until the instance has one of the given statuses. None means that it is not in the catalog."""
         if not accepted or not {*accepted} <= {*STATUSES, None}:
             raise ValueError(f"a status must be {', '.join(STATUSES)} or None: {accepted}")
-        call, index = read_instances(self.name, {}, {}), 0
+        call = read_instances(self.name, {}, {})
+        index = 0
         while True:
             reply = await self._caller.send("GET", call.target(index=index, wait=BLOCKING_QUERY_WAIT))
             if self._check_status(call.result(reply)) in accepted:

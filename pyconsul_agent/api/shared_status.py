@@ -64,6 +64,7 @@ class SharedStatus:
 
     def set(self, status: Status, output: str) -> None:
         """Publish a new status and output. Raises ValueError if the status is invalid."""
-        self._last_known_status, self._is_set = (validate_status(status), output or ""), True
+        self._last_known_status = (validate_status(status), output or "")
+        self._is_set = True
         text = f"{status}\n{output or ''}".encode(errors="replace")[: RECORD_BYTES_MAX - _HEADER_STRUCT.size]
         self._record.write(_HEADER_STRUCT.pack(len(text), zlib.crc32(text)) + text)

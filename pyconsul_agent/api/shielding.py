@@ -30,7 +30,8 @@ async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: flo
 
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
-    cancellation, timer = None, None
+    cancellation = None
+    timer = None
     while not task.done():
         try:
             with nullcontext() if cancellation is None else _anyio_shield():

@@ -77,7 +77,9 @@ class Table(Generic[T]):
 
     def __init__(self, call: Call[T], service: str = "", local_copy: LocalCopy | None = None) -> None:
         """Create an empty table. `local_copy` is the file through which a web server's workers share the instances."""
-        self._call, self._service, self._local_copy = call, service, local_copy
+        self._call = call
+        self._service = service
+        self._local_copy = local_copy
         self._value: T | None = None
         self.is_filtered: bool | None = False
         self._watch_owner: dict[str, object] = {}
@@ -103,7 +105,8 @@ class Table(Generic[T]):
 
     async def value(self, caller: Caller, end: float) -> T:
         """Return the cached result, refreshing it if necessary before the deadline `end`. Raises ConsulError."""
-        now, latest_change = caller.now(), SEEN_CHANGES.latest
+        now = caller.now()
+        latest_change = SEEN_CHANGES.latest
         self._used_at = now
         if self._may_be_stale(now, latest_change):
             refresh_count = self._refresh_count
@@ -135,13 +138,15 @@ class Table(Generic[T]):
         if self._value:
             return False  # during an outage, leave it to the watch to detect recovery
         if self._empty_read_second != int(now):
-            self._empty_read_second, self._empty_read_count = int(now), 0
+            self._empty_read_second = int(now)
+            self._empty_read_count = 0
         self._empty_read_count += 1
         return self._empty_read_count <= EMPTY_READS_MAX
 
     async def _refresh(self, caller: Caller, end: float) -> None:
         """Refresh the result from the leader, which has every acknowledged write, or failing that from any server."""
-        now, latest_change = caller.now(), SEEN_CHANGES.latest
+        now = caller.now()
+        latest_change = SEEN_CHANGES.latest
         if not self._index and self._last_error is None:
             self._load_shared(now)
         if self._value is not None and now - self._confirmed_at < USABLE_IN_OUTAGE_S:
@@ -158,7 +163,8 @@ class Table(Generic[T]):
             self._record_failure(error)
         finally:
             self._reading_until = -math.inf
-        self._seen, self._refresh_count = latest_change, self._refresh_count + 1
+        self._seen = latest_change
+        self._refresh_count = self._refresh_count + 1
 
     def _error(self) -> RequestFailed:
         """Return a copy of the last error, because raising the same exception repeatedly accumulates tracebacks."""
@@ -224,7 +230,8 @@ class Table(Generic[T]):
 
     async def _read(self, caller: Caller, limit_s: float | None, *, index: int = 0, stale: bool = False) -> int:
         """Fetch and store the result, and return the response's index. Raises ConsulError."""
-        store_count, started_at = self._store_count, caller.now()
+        store_count = self._store_count
+        started_at = caller.now()
         target = self._call.target(
             stale=stale, index=index or "", wait=wait_text(longest_wait_s(caller)) if index else ""
         )
@@ -266,7 +273,8 @@ class Table(Generic[T]):
             self._value, self._confirmed_at = destinations, now - age_s
 
     def _mark_fresh(self, now: float) -> None:
-        self._confirmed_at, self._last_error = now, None
+        self._confirmed_at = now
+        self._last_error = None
 
     def _note_recovery(self) -> None:
         if self._has_warned:
@@ -276,7 +284,8 @@ class Table(Generic[T]):
     def _record_failure(self, error: RequestFailed) -> None:
         self._last_error = error
         if isinstance(error, PermissionDenied):  # not an outage: the token has been deleted
-            self._value, self._index = None, 0
+            self._value = None
+            self._index = 0
         elif self._value and not self._has_warned:
             self._has_warned = True
             LOG.warning(

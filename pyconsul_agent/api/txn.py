@@ -116,7 +116,8 @@ def transaction(operations: Iterable[Txn], options: Options) -> Call[TxnResult]:
     if not all(isinstance(step, Txn) for step in steps):
         raise TypeError("a transaction must be a list of Txn, such as [Txn.put(key, value)]")
     call = write_call("PUT", TXN, _parse_result, options, [step.operation for step in steps])
-    call.accepted, call.is_raw = (HTTPStatus.CONFLICT,), True
+    call.accepted = (HTTPStatus.CONFLICT,)
+    call.is_raw = True
     return call
 
 

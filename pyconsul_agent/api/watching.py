@@ -94,7 +94,8 @@ class Watch(Generic[T]):
                 await caller.pause(max(min(pause_s, end - caller.now()), 0))
 
     async def _read(self, index: int, left_s: float) -> tuple[T, int]:
-        call, wait_s = self._call, max(min(self._wait_s, left_s), 0)
+        call = self._call
+        wait_s = max(min(self._wait_s, left_s), 0)
         target = call.target(index=index, wait=wait_text(wait_s)) if index else call.target()
         limit_s = wait_s * JITTER + (CONNECT_TIMEOUT_S if left_s > self._wait_s else POLL_S)
         reply = await self._caller.send_call(call, target, limit_s)

@@ -75,8 +75,11 @@ class WebService(Generic[C, R]):
         limits: Limits | None = None,
     ) -> None:
         self.name = name
-        self._url, self._token, self._tls = url, token, tls
-        self._timeout, self._limits = timeout, limits
+        self._url = url
+        self._token = token
+        self._tls = tls
+        self._timeout = timeout
+        self._limits = limits
         self._definition: dict[str, Any] = {
             "port": port,
             "address": address,
@@ -138,7 +141,8 @@ class WebService(Generic[C, R]):
 
     def _blocking_client(self) -> blocking.Consul:
         """Return a blocking client that uses the running lifespan's connection settings, or else the environment's."""
-        state, fallback = self._lifespan_state, self._fallback_client
+        state = self._lifespan_state
+        fallback = self._fallback_client
         connection = self._connection_settings() if state is None else state[0]._connection
         if fallback is None or connection_key(fallback[0]) != connection_key(connection):
             with _CLIENT_SWAP_LOCK:

@@ -31,7 +31,8 @@ def make_authority(
 
     from pyconsul_agent.env import issuing
 
-    serial, key = secrets.randbits(SERIAL_BITS) | 1, issuing.make_key()
+    serial = secrets.randbits(SERIAL_BITS) | 1
+    key = issuing.make_key()
     template = issuing.CertificateTemplate(
         serial=serial,
         subject=_ca_subject(common_name or f"Consul Agent CA {serial}"),

@@ -36,7 +36,8 @@ def diff_lines(old_value: bytes, new_value: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
     if old_value == new_value:
         return
-    old_text, new_text = _text_or_none(old_value), _text_or_none(new_value)
+    old_text = _text_or_none(old_value)
+    new_text = _text_or_none(new_value)
     if old_text is None or new_text is None or max(old_text.count("\n"), new_text.count("\n")) > DIFF_LINES_MAX:
         yield f"The value differs: {len(old_value)} bytes before, {len(new_value)} after"
         return

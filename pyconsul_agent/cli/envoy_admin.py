@@ -196,7 +196,8 @@ def _service_of(cluster: str) -> str:
 
 def _listener_id(listener: Json) -> str:
     """Return a listener's ID, which precedes the address in its name. Both may contain colons."""
-    name, address = str(listener.get("name", "")), listener.get("address", {})
+    name = str(listener.get("name", ""))
+    address = listener.get("address", {})
     if "pipe" in address:
         return name.removesuffix(f":{address['pipe'].get('path')}")
     socket = address.get("socket_address", {})

@@ -91,9 +91,11 @@ def _discover_address(context: Context, api: API) -> tuple[str, bool]:
         )
         return DEFAULT_GRPC_ADDRESS, is_https
     if ports.secure and (not ports.plain or is_https or any(_ca_paths(context))):
-        url, with_tls = ports.secure[0], True
+        url = ports.secure[0]
+        with_tls = True
     elif ports.plain:
-        url, with_tls = ports.plain[0], is_https and not ports.is_separate
+        url = ports.plain[0]
+        with_tls = is_https and not ports.is_separate
     else:
         context.print_error(
             f"Assuming -grpc-addr={DEFAULT_GRPC_ADDRESS}, but the agent has no gRPC port: set ports.grpc"
@@ -145,7 +147,8 @@ def _may_need_certificate(envoy_address: dict[str, Any]) -> bool:
     probe.check_hostname, probe.verify_mode = False, ssl.CERT_NONE  # nothing is sent or trusted
     probe.set_alpn_protocols(["h2"])
     if "pipe" in envoy_address:
-        family, address = socket.AF_UNIX, envoy_address["pipe"]["path"]
+        family = socket.AF_UNIX
+        address = envoy_address["pipe"]["path"]
     else:
         address = envoy_address["socket_address"]["address"], envoy_address["socket_address"]["port_value"]
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET

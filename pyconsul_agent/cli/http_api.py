@@ -237,7 +237,8 @@ class API:
 
     @contextmanager
     def _exchange(self, call: Call[Any], file: Readable | None = None) -> Iterator[http.client.HTTPResponse]:
-        target, transport = self.target(call), HTTPTransport(self.connection, idle_max=0)
+        target = self.target(call)
+        transport = HTTPTransport(self.connection, idle_max=0)
         self.contact.reset()
         try:
             with transport.exchange(call.method, target, file or call.body or None) as response:

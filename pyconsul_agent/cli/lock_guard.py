@@ -19,7 +19,9 @@ DEADLINE_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 def main() -> None:
     """Wait for `done` on standard input. Kill the process group if a deadline passes or the input closes first."""
-    group, deadline, partial_line = 0, float("inf"), b""
+    group = 0
+    deadline = float("inf")
+    partial_line = b""
     while True:
         if select.select([0], [], [], POLL_INTERVAL_S)[0]:
             if not (chunk := os.read(0, 4096)):

@@ -17,7 +17,9 @@ from pyconsul_agent.wire.go.gotypes import quote
 Document = dict[str, Any]
 Row = Mapping[str, Any]
 
-CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
+CRITICAL = "critical"
+WARNING = "warning"
+MAINTENANCE = "maintenance"
 STATUS_ORDER = (CRITICAL, WARNING, MAINTENANCE)
 START_TIME_LOOKUPS_MAX = 50
 """The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""

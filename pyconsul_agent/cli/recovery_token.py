@@ -60,7 +60,8 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
 
     `name` is the file's name. A token that the user did not specify is never sent to another machine.
     """
-    api, flag_dir = context.api(), context.text("data-dir")
+    api = context.api()
+    flag_dir = context.text("data-dir")
     has_token_flag = bool(context.text("token") or context.text("token-file"))
     default_dirs = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
     if has_token_flag:

@@ -117,7 +117,8 @@ def parse_unit(text: str) -> Unit:
         raise Failure(
             f"Error: ExecStart in {UNIT_FILE} does not start an agent: run `pyconsul install` with your flags again"
         )
-    position, pinned_flags = argv.index("agent", 1), value(_PINNED_FLAGS_TEXT).split()
+    position = argv.index("agent", 1)
+    pinned_flags = value(_PINNED_FLAGS_TEXT).split()
     flags = argv[position + 1 :]
     if flags[len(flags) - len(pinned_flags) :] != pinned_flags:
         pinned_flags = []

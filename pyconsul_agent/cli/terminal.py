@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import IO, TextIO
 
-RED, GREEN, YELLOW = "31", "32", "33"
+RED = "31"
+GREEN = "32"
+YELLOW = "33"
 PROGRESS_STEP_BYTES = 256 * 1024
 """The number of bytes between progress updates when the total is unknown."""
 

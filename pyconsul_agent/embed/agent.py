@@ -163,7 +163,8 @@ class Agent(AgentProperties):
 
     async def slow_down(self, delay: Duration) -> None:
         """Delay every client request over the network by `delay`, until `heal` is called."""
-        delay_s, link = to_seconds(delay), self._member.machine.clients
+        delay_s = to_seconds(delay)
+        link = self._member.machine.clients
         await self._inject(f"slow down {self.name} by {delay_s:g} s", partial(setattr, link, "delay_s", delay_s / 2))
 
     async def fill_disk(self) -> None:
@@ -230,7 +231,8 @@ class Agent(AgentProperties):
         `target` is the path and query string. `timeout` is measured on the agent's clock.
         """
         target, limit_s = validate_request(target, body), None if timeout is None else to_seconds(timeout)
-        instance, secret = self._member.running(), validate_token(token) or self.token
+        instance = self._member.running()
+        secret = validate_token(token) or self.token
 
         async def ask() -> Reply:
             try:

@@ -24,7 +24,8 @@ class EmbeddedConsul(Consul):
 
     def __init__(self, agent: AgentProperties, caller: BlockingCaller) -> None:
         BlockingClient.__init__(self, caller)
-        self._agent, self._direct_transport = agent, caller.transport
+        self._agent = agent
+        self._direct_transport = caller.transport
         self._directory = Directory(caller)
         self._timeout_s = None
 

@@ -23,7 +23,8 @@ class EmbeddedConsul(Consul):
 
     def __init__(self, agent: AgentProperties, transport: Transport, caller: Caller) -> None:
         Client.__init__(self, caller)
-        self._agent, self._direct_transport = agent, transport
+        self._agent = agent
+        self._direct_transport = transport
         self._directory = Directory(caller)
         self._timeout_s = None
 

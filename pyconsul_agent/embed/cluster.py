@@ -185,7 +185,8 @@ class Cluster:
 
         `loss` is the fraction of their UDP datagrams to drop.
         """
-        names, delay_s = self._agent_names((one, other)), to_seconds(delay)
+        names = self._agent_names((one, other))
+        delay_s = to_seconds(delay)
         if one is other:
             raise ValueError(f"a link needs two different agents: both are {one.name}")
         if not 0 <= loss <= 1:
@@ -193,7 +194,8 @@ class Cluster:
 
         def slow() -> None:
             link = self._faults.network.link(*names)
-            link.delay_s, link.loss = delay_s / 2, loss
+            link.delay_s = delay_s / 2
+            link.loss = loss
 
         await self._inject(f"slow link {' to '.join(names)} by {delay_s:g} s, loss {loss:g}", slow)
 

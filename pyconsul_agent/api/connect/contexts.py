@@ -99,7 +99,9 @@ class ServiceContext(ssl.SSLContext):
         check = self._make_peer_check(inner_context.made_of[0], self._expected_peer(server_side, server_hostname))
         ssl_socket = inner_context.wrap_socket(sock, server_side, False, suppress_ragged_eofs)
         assert isinstance(ssl_socket, _CheckedSocket)
-        ssl_socket.check, ssl_socket.outer, ssl_socket.do_handshake_on_connect = check, self, do_handshake_on_connect
+        ssl_socket.check = check
+        ssl_socket.outer = self
+        ssl_socket.do_handshake_on_connect = do_handshake_on_connect
         if do_handshake_on_connect:
             handshake_if_connected(ssl_socket)
         return ssl_socket
@@ -135,12 +137,15 @@ class ServiceContext(ssl.SSLContext):
         return check
 
     def _current_context(self) -> _InnerContext:
-        roots, leaf, inner_context = self._credentials.roots.value, self._credentials.leaf.value, self._inner_context
+        roots = self._credentials.roots.value
+        leaf = self._credentials.leaf.value
+        inner_context = self._inner_context
         context_inputs = (roots, leaf, self._alpn, self.minimum_version)
         if inner_context is None or inner_context.made_of != context_inputs:
             inner_context = _InnerContext(self.protocol)
             inner_context.made_of = context_inputs
-            inner_context.check_hostname, inner_context.verify_mode = False, ssl.CERT_REQUIRED
+            inner_context.check_hostname = False
+            inner_context.verify_mode = ssl.CERT_REQUIRED
             inner_context.minimum_version = max(self.minimum_version, ssl.TLSVersion.TLSv1_2)
             inner_context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
             if self._server_side:

@@ -31,8 +31,10 @@ class PeerRefused(ssl.SSLCertVerificationError):
 
     def __init__(self, text: str) -> None:
         super().__init__(ssl.SSL_ERROR_SSL, text)
-        self.verify_code, self.verify_message = APPLICATION_VERIFICATION, text
-        self.library, self.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
+        self.verify_code = APPLICATION_VERIFICATION
+        self.verify_message = text
+        self.library = "SSL"
+        self.reason = "CERTIFICATE_VERIFY_FAILED"
 
 
 class Roots(NamedTuple):

@@ -41,7 +41,8 @@ class Listeners:
         """Listen on `address` and send its connections to `route`. Raises NetError."""
         if not isinstance(address, str) and not address[1]:
             raise NetError(f"listen tcp {format_address(address)}: a port is missing")
-        self._sockets[address], self.routes[address] = await listen(address, mode), route
+        self._sockets[address] = await listen(address, mode)
+        self.routes[address] = route
         self._resume_accepting(address)
 
     def remove(self, address: Address) -> None:
@@ -77,7 +78,8 @@ class Listeners:
             asyncio.get_running_loop().add_reader(self._sockets[address].fileno(), self._accept, address)
 
     def _accept(self, address: Address) -> None:
-        loop, listener = asyncio.get_running_loop(), self._sockets[address]
+        loop = asyncio.get_running_loop()
+        listener = self._sockets[address]
         try:
             check_room()
             client_socket, peer = listener.accept()

@@ -34,7 +34,8 @@ class _Buffers(threading.local):
     def __init__(self) -> None:
         self.received = memoryview(bytearray(READ_BYTES))
         self.plaintext = memoryview(bytearray(READ_BYTES + 2 * RECORD_BYTES))
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
 
 
 _BUFFERS = _Buffers()
@@ -230,7 +231,8 @@ class Relay:
 
     def start(self) -> None:
         """Start relaying, beginning with any data that arrived with the end of the handshake."""
-        plain_socket, session = self._plain_socket, self._tls_session
+        plain_socket = self._plain_socket
+        session = self._tls_session
         unread_data, session.unread = session.unread, b""
         _Direction(self, plain_socket, session.sock, session.encrypt)
         _Direction(self, session.sock, plain_socket, session.decrypt).forward(memoryview(unread_data), is_last=False)

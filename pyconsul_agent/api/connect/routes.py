@@ -87,7 +87,8 @@ class Outbound:
 
     async def connect(self, accepted: socket.socket) -> tuple[socket.socket, TLSSession]:
         """Dial an upstream instance and return both ends of the relay. Raises OSError or ConsulError."""
-        now, upstream = asyncio.get_running_loop().time, self._upstream
+        now = asyncio.get_running_loop().time
+        upstream = self._upstream
         started_at = now()
         async with timeout(upstream.connect_timeout_s), self._refresh_lock:
             if self._refreshed_at <= started_at - (INSTANCES_KEPT_S if self._known_instances else 0):
@@ -143,7 +144,8 @@ class Outbound:
         return session
 
     async def _instances(self) -> list[tuple[Address, Identity]]:
-        expected_identity, is_query = self._expected_identity, self._upstream.is_query
+        expected_identity = self._expected_identity
+        is_query = self._upstream.is_query
         query = {"dc": expected_identity.datacenter, "stale": "", "connect" if is_query else "passing": "true"}
         reply = await self._caller.get(self._path, query)
         if reply.status == NOT_FOUND:

@@ -28,7 +28,8 @@ class ServiceTLS:
     """
 
     def __init__(self, caller: Caller, service: str, directory: Directory | None = None) -> None:
-        self._caller, self._directory = caller, directory
+        self._caller = caller
+        self._directory = directory
         self._credentials = Credentials(caller, service)
         self._listeners = Listeners()
         self._folder: tempfile.TemporaryDirectory[str] | None = None

@@ -57,14 +57,16 @@ class WatchedValue(Generic[T]):
 
     async def follow(self) -> None:
         """Keep the value up to date until cancelled, retrying during outages."""
-        failures, logged_error = 0, ""
+        failures = 0
+        logged_error = ""
         try:
             while True:
                 try:
                     is_blocking = self._index > 0
                     await self.load()
                     if is_blocking:  # an agent without servers answers other queries from its cache
-                        failures, logged_error = 0, ""
+                        failures = 0
+                        logged_error = ""
                     await sleep(PAUSE_S)
                 except ConsulError as error:
                     if isinstance(error, APIError) and error.status >= 500:

@@ -144,7 +144,8 @@ class AiohttpTransport:
         )
         if pause_s := delivery.poll_if_crowded():
             await sleep(pause_s)
-        lane, ticket = delivery.lane, asyncio.Event()
+        lane = delivery.lane
+        ticket = asyncio.Event()
         try:
             lane.turns.append(ticket)
             if not lane.admits(ticket):

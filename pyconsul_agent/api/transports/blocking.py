@@ -46,7 +46,8 @@ class _TimedReader(io.RawIOBase):
     """A socket reader that limits each read to the remaining timeout, so a slow response cannot exceed the deadline."""
 
     def __init__(self, sock: socket.socket, limit_s: Callable[[], float | None]) -> None:
-        self._sock, self._socket_timeout_s = sock, limit_s
+        self._sock = sock
+        self._socket_timeout_s = limit_s
         self._file = sock.makefile("rb", buffering=0)
         self.has_ended = False
 
@@ -74,7 +75,8 @@ class _PooledConnection(http.client.HTTPConnection):
     def __init__(self, connection: Connection, tls: ssl.SSLContext | None) -> None:
         self.default_port = http.client.HTTP_PORT if tls is None else http.client.HTTPS_PORT
         super().__init__("localhost" if connection.unix_path else urlsplit(connection.url).netloc)
-        self._connection, self._tls = connection, tls
+        self._connection = connection
+        self._tls = tls
         self.delivery: Delivery | None = None
         """The current request, or None for a CLI request, which has no timeout."""
         self.idle_since = 0.0
@@ -196,7 +198,8 @@ class HTTPTransport:
         )
         if pause_s := delivery.poll_if_crowded():
             time.sleep(pause_s)
-        lane, ticket = delivery.lane, _ThreadTicket()
+        lane = delivery.lane
+        ticket = _ThreadTicket()
         try:
             lane.turns.append(ticket)
             while not lane.admits(ticket):
@@ -225,7 +228,8 @@ class HTTPTransport:
         self._check_open()
         lane = self._lanes.calls if delivery is None else delivery.lane
         link = self._reusable_connection(lane) or _PooledConnection(self._connection, self._connection.context())
-        link.delivery, is_reusable = delivery, False
+        link.delivery = delivery
+        is_reusable = False
         try:
             self._busy_connections.add(link)
             was_open = link.sock is not None

@@ -97,7 +97,9 @@ class Delivery:
         if left_s <= 0:
             busy_message = f"all {self.lane.size} connections for this type of request were busy"
             error = RequestTimeout(f"{self._url} did not respond: timed out before sending because {busy_message}")
-            error.method, error.target, error.outcome_unknown = self.method, self.target, False
+            error.method = self.method
+            error.target = self.target
+            error.outcome_unknown = False
             raise error
         return left_s
 
@@ -168,7 +170,8 @@ class Delivery:
         """Prepare the next attempt, and return `pause_s`."""
         resume_at = boot_clock.now() + pause_s
         self.target = with_remaining_wait(self.target, resume_at - self._waiting_since)
-        self.was_sent, self._waiting_since = False, resume_at
+        self.was_sent = False
+        self._waiting_since = resume_at
         return pause_s
 
 

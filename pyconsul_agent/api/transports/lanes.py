@@ -61,7 +61,9 @@ class Lane:
     """
 
     def __init__(self, size: int, idle_s: float, idle_max: int = 1) -> None:
-        self.size, self.idle_s, self.idle_max = size, idle_s, idle_max
+        self.size = size
+        self.idle_s = idle_s
+        self.idle_max = idle_max
         self.turns: list[QueueTicket] = []
 
     def admits(self, turn: QueueTicket) -> bool:
@@ -84,7 +86,8 @@ class Lanes:
         self.renewals, self.releases, self.checks = (Lane(RESERVED_CONNECTIONS, RESERVED_IDLE_S) for _ in range(3))
         self.warned_at: float | None = None
         """The time of the last warning that the `watches` lane is full."""
-        self._halved_at, self._halved_limit = -math.inf, limits.watches
+        self._halved_at = -math.inf
+        self._halved_limit = limits.watches
 
     def watches_max(self, now: float) -> int:
         """Return the current limit on concurrent blocking queries."""

@@ -154,7 +154,8 @@ def _json_summary(changes: Sequence[Change], plan: Plan, applied: int) -> dict[s
 
 def _apply_plan(context: Context, plan: Plan, scope: Scope, changes: Sequence[Change]) -> int:
     index_before = history.current_index(context.api()) if changes else None
-    applied_count, failure = 0, None
+    applied_count = 0
+    failure = None
     # On a terminal, the list of changes already shows the progress.
     prints_each_change = context.out.isatty() and not context.wants_json()
     with Progress(context.err, "Applying", len(changes), unit="changes", visible=not prints_each_change) as progress:

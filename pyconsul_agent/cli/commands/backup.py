@@ -20,7 +20,8 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
     check_max_arguments(arguments, 1)
     if not arguments:
         raise Failure("Missing FILE argument")
-    path, env = arguments[0], context.make_env()
+    path = arguments[0]
+    env = context.make_env()
     assert isinstance(env, Env)
     with (
         fail_on_os_error("Error reading -backup-key-file: "),

@@ -96,7 +96,8 @@ def run_services(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _fetch_service_tags(context: Context) -> dict[str, set[str]]:
-    node, error_prefix = context.text("node"), "Error listing services"
+    node = context.text("node")
+    error_prefix = "Error listing services"
     tags_by_service: dict[str, set[str]] = {}
     if node:
         response = read_listing(context, error_prefix, call(command_calls.node_with_services, node)) or {}

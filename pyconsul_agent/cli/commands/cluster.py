@@ -172,7 +172,8 @@ def _new_token(context: Context, body: Mapping[str, object]) -> Any:
 
     If the first server has just started, wait for it to open its port, elect itself and write admin.token.
     """
-    deadline, refusals = time.monotonic() + START_TIMEOUT_S, 0
+    deadline = time.monotonic() + START_TIMEOUT_S
+    refusals = 0
     while True:
         try:
             return enrollment_request(context, "POST", "tokens", body)
@@ -412,7 +413,8 @@ def _follow_stage(context: Context, progress: Any) -> Any:
 
 def _next_progress(context: Context, generation: int) -> Any:
     """Poll for a rotation's progress, ignoring outdated reports from a deposed or newly restored leader."""
-    cause, refusals = "", 0
+    cause = ""
+    refusals = 0
     for _ in range(FAILED_POLLS_MAX):
         context.out.flush()
         time.sleep(POLL_S)

@@ -26,8 +26,11 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import AUDIENCE_URI_PREFIX, CONSUL, CREDENTIALS_AUDIENCE, HTTPS
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-AUTHORITY, CERTIFICATE, KEY = "ca.pem", "cert.pem", "key.pem"
-CONFIGURATION, VARIABLES = "consul.json", "https.env"
+AUTHORITY = "ca.pem"
+CERTIFICATE = "cert.pem"
+KEY = "key.pem"
+CONFIGURATION = "consul.json"
+VARIABLES = "https.env"
 
 
 def run_credentials(context: Context, arguments: Sequence[str]) -> int:
@@ -93,7 +96,8 @@ def _certificate_request(context: Context, directory: Path) -> str:
     """Return the certificate request. The key is saved first, so that an interrupted attempt can be repeated."""
     from pyconsul_agent.env import issuing
 
-    key_path, renew_dir = directory / KEY, context.text("renew")
+    key_path = directory / KEY
+    renew_dir = context.text("renew")
     source = Path(renew_dir, KEY) if renew_dir else key_path
     with fail_on_os_error(), fail_on_error(f"Error in {source}", ValueError):
         if renew_dir or key_path.exists():

@@ -85,7 +85,8 @@ def run_retire(context: Context, arguments: Sequence[str]) -> int:
 
 def _retire(context: Context, name: str) -> Any:
     """Ask the leader to retire a machine, retrying until it knows whether the machine is down. Raises APIError."""
-    deadline, has_printed_notice = time.monotonic() + FAILURE_DETECTION_WAIT_S, False
+    deadline = time.monotonic() + FAILURE_DETECTION_WAIT_S
+    has_printed_notice = False
     while True:
         try:
             return enrollment_request(context, "POST", "retirement", {"Subject": name})

@@ -27,8 +27,10 @@ from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-SECRET_FILE, TOKEN_FILES = "init.secret", ("server.token", "client.token")
-DATACENTER, DOMAIN = patterns.pattern(r"[a-z0-9_-]+"), patterns.pattern(r"[A-Za-z0-9_.-]+")
+SECRET_FILE = "init.secret"
+TOKEN_FILES = ("server.token", "client.token")
+DATACENTER = patterns.pattern(r"[a-z0-9_-]+")
+DOMAIN = patterns.pattern(r"[A-Za-z0-9_.-]+")
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:

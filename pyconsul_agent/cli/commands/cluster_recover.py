@@ -36,7 +36,8 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Show the plan, ask for confirmation, and carry it out. Return 0 once a write has committed."""
     check_max_arguments(arguments, 0)
-    data_dir, env = _data_dir(context), context.make_env()
+    data_dir = _data_dir(context)
+    env = context.make_env()
     assert isinstance(env, Env)
 
     async def recover() -> None:

@@ -122,7 +122,8 @@ def _unwrap_value(key: str, value: Any) -> Any:
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one config entry."""
     context.wants_json()  # both formats are JSON
-    kind, name = _required_flag(context, "kind"), _required_flag(context, "name")
+    kind = _required_flag(context, "kind")
+    name = _required_flag(context, "name")
     entry = admin_client(context).read(f"Error reading config entry {kind}/{name}", call(ConfigEntries.get, kind, name))
     context.print_line(gojson.indent(gojson.dump(entry)).decode().rstrip("\n"))
     return 0
@@ -143,7 +144,8 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry. A missing entry is not an error."""
-    kind, name = _required_flag(context, "kind"), _required_flag(context, "name")
+    kind = _required_flag(context, "kind")
+    name = _required_flag(context, "name")
     admin_client(context).perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
     context.print_line(f"Config entry deleted: {kind}/{name}")
     return 0

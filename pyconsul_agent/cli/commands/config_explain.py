@@ -78,7 +78,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if len(arguments) != 1:
         return context.print_error("Must specify one key, such as retry_join, or one block, such as dns_config")
     requested_name = arguments[0].lower()
-    name, as_json = KEY_ALIASES.get(requested_name, requested_name), context.wants_json()
+    name = KEY_ALIASES.get(requested_name, requested_name)
+    as_json = context.wants_json()
     if matching_keys := [key for key in all_keys() if f"{key.name}.".startswith(f"{name}.")]:
         if as_json:
             context.print_json([_as_document(key) for key in matching_keys])

@@ -129,7 +129,8 @@ def _ready_address(context: Context) -> str:
 
     An ingress gateway has a readiness listener by default, because its health check has nothing else to connect to.
     """
-    host, port = context.text("envoy-ready-bind-address"), context.number("envoy-ready-bind-port")
+    host = context.text("envoy-ready-bind-address")
+    port = context.number("envoy-ready-bind-port")
     if host and port:
         return f"{host}:{port}"
     return gateways.local_address(context) if context.text("gateway") == "ingress" else ""

@@ -16,7 +16,8 @@ from pyconsul_agent.cli.redirection import Firewall, Redirection
 from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
 from pyconsul_agent.structs.unsupported import folded_keys
 
-PORT_MAX, USER_ID_MAX = 65535, 2**32 - 2
+PORT_MAX = 65535
+USER_ID_MAX = 2**32 - 2
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -104,7 +105,8 @@ def _parse_cidr(text: str) -> str:
 
 
 def _dns_server(context: Context) -> tuple[str, int]:
-    host, port = context.text("consul-dns-ip"), context.number("consul-dns-port")
+    host = context.text("consul-dns-ip")
+    port = context.number("consul-dns-port")
     try:
         host = host and str(ipaddress.IPv4Address(host))
     except ValueError:
@@ -114,7 +116,8 @@ def _dns_server(context: Context) -> tuple[str, int]:
 
 def _ports_of_proxy(context: Context, proxy_id: str) -> tuple[Any, Any, list[str]]:
     """Return a registered proxy's inbound port, its outbound port, and the ports that it serves without TLS."""
-    api, node = context.api(), context.text("node-name")
+    api = context.api()
+    node = context.text("node-name")
     with fail_on_error(f"Error reading the proxy {proxy_id}", APIError):
         service = _proxy_registration(api, proxy_id, node)
         proxy = service.get("Proxy") or {}
@@ -142,7 +145,8 @@ def _proxy_registration(api: API, proxy_id: str, node: str) -> Any:
 
 
 def _exposed_ports(api: API, proxy: Any, *, with_checks: bool) -> Iterator[str]:
-    config, expose = folded_keys(proxy.get("Config")), proxy.get("Expose") or {}
+    config = folded_keys(proxy.get("Config"))
+    expose = proxy.get("Expose") or {}
     for key in ("envoy_prometheus_bind_addr", "envoy_stats_bind_addr"):
         if address := config.get(key.replace("_", "")):
             yield str(_port(f"the port of {key}", str(address).rpartition(":")[2]))

@@ -113,7 +113,8 @@ class _Capture:
 
     def run(self) -> int:
         """Run the capture and return the exit code."""
-        context, archive = self._context, self._context.on("archive")
+        context = self._context
+        archive = self._context.on("archive")
         output = f"{self._directory}.tar.gz" if archive else str(self._directory)
         context.print_line("==> Starting debugger and capturing static information...")
         for name, value in (

@@ -183,7 +183,8 @@ class _Job:
 
     def _watch_results(self) -> None:
         """Read new keys under the job's prefix as they appear, in key order."""
-        seen_keys, index = {f"{self._job_prefix}job"}, 0
+        seen_keys = {f"{self._job_prefix}job"}
+        index = 0
         try:
             while not self._finished.is_set():
                 wait_query = {"wait": self._context.text("wait"), "index": str(index or "")}
@@ -227,7 +228,8 @@ class _Job:
 
     def _print_results(self) -> int:
         """Print the nodes' output until they are silent for the -wait time (doubled while some are still working)."""
-        print_line, started_at = self._context.print_line, time.monotonic()
+        print_line = self._context.print_line
+        started_at = time.monotonic()
         ack_count = exit_count = failure_count = 0
         while True:
             try:

@@ -156,7 +156,8 @@ def _unreadable_parts(api: API, scope: Scope) -> list[str]:
 
 
 def _add_keys(api: API, directory: Directory, manifest: Scope | None, export: Export) -> None:
-    scope, values = manifest or FULL_SCOPE, {}
+    scope = manifest or FULL_SCOPE
+    values = {}
     stored_keys, keys_with_expiry = read_with_expiries(api, scope.roots, scope)
     state_filter = ProgramStateFilter(api, stored_keys, directory, manifest)
     owned_files = (file.name for file in directory.files[KV] if scope.owns_key(file.name))
@@ -275,7 +276,8 @@ def _write(
     is_partial: bool,
 ) -> None:
     """Write the manifest and the files that differ, and remove the outdated files. Raises OSError."""
-    root, existing_files = directory.root, directory.paths()
+    root = directory.root
+    existing_files = directory.paths()
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:

@@ -29,7 +29,8 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
     socket_address: Any
     is_https = address.startswith("https://")
     if address.startswith("unix://"):
-        family, socket_address = socket.AF_UNIX, address.removeprefix("unix://")
+        family = socket.AF_UNIX
+        socket_address = address.removeprefix("unix://")
     else:
         host, _, port = address.removeprefix("http://").removeprefix("https://").rstrip("/").rpartition(":")
         name = host.strip("[]") or "127.0.0.1"
@@ -58,7 +59,8 @@ def _tls_version(stream: socket.socket) -> str:
     import ssl
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with context.wrap_socket(stream) as tls_socket:
         return tls_socket.version() or ""
 

@@ -338,7 +338,8 @@ def _parse_index(text: str, command: str) -> int:
 
 def roll_back(context: Context, arguments: Sequence[str], api: http_api.API) -> int:
     """Restore an earlier version of a key, or of all keys under a prefix."""
-    key, index = arguments[0].removeprefix("/"), _parse_index(arguments[1], "kv history")
+    key = arguments[0].removeprefix("/")
+    index = _parse_index(arguments[1], "kv history")
     cas = context.number("modify-index") if "modify-index" in context.given else None
     if context.on("recurse"):
         return _roll_back_tree(context, api, key, index, cas)
@@ -351,7 +352,8 @@ def roll_back(context: Context, arguments: Sequence[str], api: http_api.API) -> 
 
 def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: int, cas: int | None) -> int:
     """Restore an earlier version of one key, and warn if that removes its expiry."""
-    had_expiry, expiry_check_error = False, None
+    had_expiry = False
+    expiry_check_error = None
     try:
         had_expiry = is_url_safe_key(key) and consul.kv.expiry(key) is not None
     except RequestFailed as error:
@@ -373,7 +375,8 @@ def _roll_back_key(context: Context, consul: BlockingClient, key: str, index: in
 
 def _roll_back_tree(context: Context, api: http_api.API, prefix: str, index: int, cas: int | None) -> int:
     """Restore the keys under a prefix, or show the plan for that, and warn of what happens to their expiries."""
-    expiring, doubt = set[str](), ""
+    expiring = set[str]()
+    doubt = ""
     try:
         expiring = expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""])
     except http_api.APIError as error:

@@ -316,7 +316,8 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 
     Returns None without starting the agent if the service is stopped. Raises Failure.
     """
-    old_unit_text, old_state = systemd.installed_text(), systemd.state()
+    old_unit_text = systemd.installed_text()
+    old_state = systemd.state()
     has_restarted = False
     try:
         _write_unit(context, unit.text())
@@ -336,7 +337,8 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 
 def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previous_text: str) -> Outcome:
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
-    old_state, text = systemd.state(), unit.text()
+    old_state = systemd.state()
+    text = unit.text()
     try:
         if text != previous_text:
             _write_unit(context, text)

@@ -104,7 +104,8 @@ def _join_token(context: Context, options: Options, role: str) -> str:
 
 def _join_flags(options: Options) -> Iterator[str]:
     """Yield the flags that another machine needs to find this cluster."""
-    host, defaults = options.resolved.advertise, Ports()
+    host = options.resolved.advertise
+    defaults = Ports()
     yield (
         f"-retry-join {host if options.ports.serf_lan == defaults.serf_lan else endpoint(host, options.ports.serf_lan)}"
     )

@@ -99,7 +99,8 @@ def _from_file(path: str) -> Row:
 
 def _replace_existing(context: Context, api: API, row: Row) -> bool:
     """Replace the intention with the same source and destination. Returns False if there is none. Raises Failure."""
-    source, destination = _qualified_name(row, "Source"), _qualified_name(row, "Destination")
+    source = _qualified_name(row, "Source")
+    destination = _qualified_name(row, "Destination")
     names = f"source {quote(source)} and destination {quote(destination)}"
     with fail_on_error(f"Error looking up intention for replacement with {names}", APIError):
         existing_intention = _find_intention(api, source, destination)
@@ -257,7 +258,8 @@ def _describe_intention(row: Mapping[str, Any]) -> str:
 
 def _qualified_name(row: Mapping[str, Any], side: str) -> str:
     """Return one side's name, prefixed with its namespace unless that is the default."""
-    namespace, name = row.get(f"{side}NS") or DEFAULT_NAMESPACE, row.get(f"{side}Name", "")
+    namespace = row.get(f"{side}NS") or DEFAULT_NAMESPACE
+    name = row.get(f"{side}Name", "")
     return name if namespace == DEFAULT_NAMESPACE else f"{namespace}/{name}"
 
 

@@ -52,7 +52,8 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         read: Call[Any] = call(read_names, key, context.text("separator"), {})
     else:
         read = call(read_tree, key, {}) if is_listing else call(read_key, key, {})
-    api, as_json = context.api(), context.wants_json()
+    api = context.api()
+    as_json = context.wants_json()
     try:
         reply = api.reply(read)
         rows = _rows(reply)

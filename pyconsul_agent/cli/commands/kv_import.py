@@ -143,7 +143,8 @@ def _print_diff(context: Context, api: API, entries: Mapping[str, Entry]) -> int
         loses_expiry = key in keys_with_expiry
         if current_entry and (old_value, flags) == (value, entry.flags) and not loses_expiry:
             continue
-        added_count, changed_count = added_count + (not current_entry), changed_count + bool(current_entry)
+        added_count = added_count + (not current_entry)
+        changed_count = changed_count + bool(current_entry)
         context.print_line(f"--- {printable(key) if current_entry else '/dev/null'}\n+++ {printable(key)}")
         if flags != entry.flags:
             context.print_line(f"Flags: {flags} -> {entry.flags}")

@@ -21,7 +21,8 @@ SOURCE_LABELS = {
 
 def run_keep(context: Context, arguments: Sequence[str]) -> int:
     """Show or replace the list of prefixes whose earlier values are kept."""
-    as_json, body = context.wants_json(), _request_body(context, arguments)
+    as_json = context.wants_json()
+    body = _request_body(context, arguments)
     api = context.api()
     permission = "operator:read" if body is None else "operator:write"
     with fail_on_api_error(api, permission, "Error! Cannot read or change which values are kept"):

@@ -59,7 +59,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Timeout must be positive")
     if context.number("monitor-retry") < 0:
         return context.print_error("Number for 'monitor-retry' must be >= 0")
-    prefix, argv = arguments[0].removeprefix("/"), arguments[1:]
+    prefix = arguments[0].removeprefix("/")
+    argv = arguments[1:]
     api = context.api()
     api.perform("Error querying Consul agent", call(LocalAgent.info))
     name = context.text("name") or f"Consul lock for '{' '.join(argv)}' at '{prefix}'"

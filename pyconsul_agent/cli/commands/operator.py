@@ -30,7 +30,8 @@ def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
 
 def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:
     """Remove one server by address or id."""
-    address, identity = context.text("address"), context.text("id")
+    address = context.text("address")
+    identity = context.text("id")
     if not address and not identity:
         return context.print_error("Error removing peer: an address or id is required for the peer to remove")
     if address and identity:

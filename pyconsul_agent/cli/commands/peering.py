@@ -36,8 +36,10 @@ FILE_NAME_CHARACTERS_MAX = 255
 
 def run_generate(context: Context, arguments: Sequence[str]) -> int:
     """Generate a peering token, and print only the token to standard output."""
-    name, service_names = _peer_name(context, arguments), split_names(context.text("export"), "export")
-    api, as_json = admin_client(context), context.wants_json()
+    name = _peer_name(context, arguments)
+    service_names = split_names(context.text("export"), "export")
+    api = admin_client(context)
+    as_json = context.wants_json()
     external_addresses = split_names(context.text("server-external-addresses"), "server-external-addresses")
     body = {"PeerName": name, "Meta": context.flag_pairs("meta"), "ServerExternalAddresses": external_addresses}
     reply = api.read(f"Error generating peering token for {name}", command_calls.peering_write("token", body))
@@ -55,8 +57,10 @@ def run_generate(context: Context, arguments: Sequence[str]) -> int:
 
 def run_establish(context: Context, arguments: Sequence[str]) -> int:
     """Peer with the cluster that generated a token, and print the services that it exports."""
-    name, service_names = _peer_name(context, arguments), split_names(context.text("export"), "export")
-    api, as_json = admin_client(context), context.wants_json()
+    name = _peer_name(context, arguments)
+    service_names = split_names(context.text("export"), "export")
+    api = admin_client(context)
+    as_json = context.wants_json()
     body = {"PeerName": name, "PeeringToken": _read_peering_token(context), "Meta": context.flag_pairs("meta")}
     try:
         reply = api.json(command_calls.peering_write("establish", body))
@@ -74,7 +78,8 @@ def run_establish(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _read_peering_token(context: Context) -> str:
-    token, path = context.text("peering-token"), context.text("peering-token-file")
+    token = context.text("peering-token")
+    path = context.text("peering-token-file")
     if token and path:
         raise Failure("Specify either -peering-token or -peering-token-file")
     if path.startswith(TOKEN_PREFIX) and len(path) > FILE_NAME_CHARACTERS_MAX:  # an error would repeat the secret
@@ -156,7 +161,8 @@ def _format_age(since: str | None) -> str:
 
 def run_read(context: Context, arguments: Sequence[str]) -> int:
     """Print one peering."""
-    name, as_json = _peer_name(context, arguments), context.wants_json()
+    name = _peer_name(context, arguments)
+    as_json = context.wants_json()
     peering = _read(admin_client(context), name)
     if as_json:
         context.print_json(peering)
@@ -205,7 +211,8 @@ def _detail_lines(peering: Row) -> Iterator[str]:
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete a peering. As in Consul, a missing peering is not an error, but a note is printed."""
-    name, api = _peer_name(context, arguments), admin_client(context)
+    name = _peer_name(context, arguments)
+    api = admin_client(context)
     with fail_on_error(f"Error deleting peering for {name}", APIError):
         if api.json(command_calls.peering("GET", name), absent=404) is None:
             context.print_error(f"There is no peering with the name {quote(name)}, so nothing was deleted.")
@@ -217,7 +224,8 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
 
 def run_export(context: Context, arguments: Sequence[str]) -> int:
     """Export a service to peers."""
-    name, peers = _peer_name(context, arguments), split_names(context.text("consumer-peers"), "consumer-peers")
+    name = _peer_name(context, arguments)
+    peers = split_names(context.text("consumer-peers"), "consumer-peers")
     if context.text("consumer-partitions"):
         raise Failure("Partitions are a Consul Enterprise feature")
     if not peers:

@@ -117,7 +117,8 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         return context.print_error("Service deregistration requires arguments or -id, not both.")
     with fail_on_error("Error", ConfigError):
         services = list(_from_files(context, files)) if files else [{"ID": identity}]
-    api, node = context.api(), target_node(context)
+    api = context.api()
+    node = target_node(context)
     for service in services:
         service_id = str(service.get("ID") or service.get("Name", ""))
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.

@@ -154,7 +154,8 @@ def _has_full_access(context: Context) -> bool:
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Save archives until SIGTERM or SIGINT, or just once if the interval is 0."""
-    directory, retain_count = context.text("local-path"), context.number("retain")
+    directory = context.text("local-path")
+    retain_count = context.number("retain")
     interval_s = seconds(parse_duration(context.text("interval")))
     if arguments:
         return context.print_error("Too many arguments (expected 0)")

@@ -29,7 +29,8 @@ CLEAR_SCREEN = "\x1b[H\x1b[2J"
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print the overview. The exit code is 1 if something is critical."""
     check_max_arguments(arguments, 1)
-    service, as_json = arguments[0] if arguments else "", context.wants_json()
+    service = arguments[0] if arguments else ""
+    as_json = context.wants_json()
     api = _with_timeouts(admin_client(context))
     if context.on("watch"):
         return _watch(context, api, service, as_json=as_json)

@@ -59,7 +59,8 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
     kinds = [kind for kind in ("server", "client", "cli") if context.on(kind)]
     if len(kinds) != 1:
         return context.print_error("Please provide either -server, -client, or -cli")
-    kind, domain = kinds[0], context.text("domain")
+    kind = kinds[0]
+    domain = context.text("domain")
     if context.text("node") and kind != "server":
         return context.print_error("-node requires -server")
     certificate, key = _unused_file_names(f"{context.text('dc')}-{kind}-{domain}")

@@ -235,7 +235,8 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     agent_info = api.json(call(LocalAgent.info))
     if not isinstance(agent_info, dict) or "Config" not in agent_info:  # Nomad has the same route
         raise APIError(NOT_AN_AGENT)
-    config, debug_config = agent_info["Config"], agent_info.get("DebugConfig") or {}
+    config = agent_info["Config"]
+    debug_config = agent_info.get("DebugConfig") or {}
     name = config["NodeName"]
     member_rows = api.json(call(LocalAgent.members).with_query({"release": "1"}))
     members = {member["Name"]: member["Status"] for member in member_rows}
@@ -252,7 +253,8 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     join = []
     if is_alone:
         join = [*(debug_config.get("RetryJoinLAN") or []), *(debug_config.get("StartJoinAddrsLAN") or [])]
-    own_member, port = agent_info.get("Member") or {}, int(debug_config.get("SerfPortLAN") or 8301)
+    own_member = agent_info.get("Member") or {}
+    port = int(debug_config.get("SerfPortLAN") or 8301)
     join = [
         address for address in join if split(address, port) != (own_member.get("Addr"), str(own_member.get("Port")))
     ]

@@ -165,13 +165,16 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
     """Run the proxy checks and print the results. As in Consul, the exit code is 0 even if a check fails."""
     if arguments:
         return context.print_error("Too many arguments (expected 0)")
-    identifier, address = context.text("upstream-envoy-id"), context.text("upstream-ip")
+    identifier = context.text("upstream-envoy-id")
+    address = context.text("upstream-ip")
     if not identifier and not address:
-        identifier, address = context.environ.get("UPSTREAM_ENVOY_ID", ""), context.environ.get("UPSTREAM_IP", "")
+        identifier = context.environ.get("UPSTREAM_ENVOY_ID", "")
+        address = context.environ.get("UPSTREAM_IP", "")
     if not identifier and not address:
         context.print_error("-upstream-envoy-id OR -upstream-ip is required.")
         return context.print_error(f"Run `{context.program} troubleshoot upstreams` to list the valid values.")
-    as_json, admin = context.wants_json(), _admin_client(context)
+    as_json = context.wants_json()
+    admin = _admin_client(context)
     config = EnvoyConfig(admin.get("/config_dump"))
     if identifier:
         paths = config.paths_of(identifier) + config.gateway_paths(identifier)
@@ -201,7 +204,8 @@ def run_upstreams(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Too many arguments (expected 0)")
     as_json = context.wants_json()
     config = EnvoyConfig(_admin_client(context).get("/config_dump"))
-    identifiers, paths = config.upstream_ids(), config.transparent_paths()
+    identifiers = config.upstream_ids()
+    paths = config.transparent_paths()
     if as_json:
         upstream_ips = [
             {"IPs": path.addresses, "Virtual": _has_virtual_ips(path), "ClusterNames": path.clusters} for path in paths

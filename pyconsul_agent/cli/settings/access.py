@@ -176,7 +176,9 @@ class _Planner:
     """Plans the changes to policies and roles. `policies` and `roles` are the stored ones, keyed by lowercase name."""
 
     def __init__(self, api: API, plan: Plan, policies: list[Document], *, force: bool) -> None:
-        self._api, self._plan, self._force = api, plan, force
+        self._api = api
+        self._plan = plan
+        self._force = force
         self.policies = {policy["Name"].lower(): policy for policy in policies}
         self.roles = {role["Name"].lower(): role for role in cluster.read_roles(api)}
 
@@ -211,7 +213,8 @@ class _Planner:
             self._plan.denials.append(f"Cannot {verb} {change} without -force, because {impact_message}")
 
     def write_policy(self, file: File, desired_policy: Document) -> None:
-        plan, stored_policy = self._plan, self.policies.get(desired_policy["Name"].lower())
+        plan = self._plan
+        stored_policy = self.policies.get(desired_policy["Name"].lower())
         policy = {**policy_meta(stored_policy or {}), **desired_policy}
         if stored_policy is not None and (stored_policy["Name"], _policy_text(stored_policy)) == (
             policy["Name"],
@@ -243,7 +246,8 @@ class _Planner:
 
     def write_role(self, file: File, role: Document, policies: dict[str, str]) -> None:
         """Plan a role. `policies` maps the lowercase names of the policies that will exist to their spelling."""
-        plan, existing_role = self._plan, self.roles.get(role["Name"].lower())
+        plan = self._plan
+        existing_role = self.roles.get(role["Name"].lower())
         links = role.get("Policies", ())
         plan.errors += (file.error(f'there is no policy "{name}"') for name in links if name.lower() not in policies)
         if links:

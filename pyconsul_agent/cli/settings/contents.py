@@ -78,7 +78,8 @@ class Contents:
         return notes
 
     def _is_owned(self, path: str, scope: Scope) -> bool:
-        section, setting = path.partition("/")[0], self.setting_of(path)
+        section = path.partition("/")[0]
+        setting = self.setting_of(path)
         if section == KV:
             return scope.owns_key(setting["key"])
         if section == CONFIG:

@@ -127,7 +127,8 @@ def _display_path(entry: os.DirEntry[str]) -> str:
 
 def _walk_files(directory: Directory, section: str, path: Path, prefix: str) -> Iterator[File]:
     for entry in _list_directory(path):
-        name, display_path = prefix + entry.name, _display_path(entry)
+        name = prefix + entry.name
+        display_path = _display_path(entry)
         is_document = entry.name.lower().endswith(DOCUMENT_SUFFIXES)
         if is_tool_file(entry.name):
             continue

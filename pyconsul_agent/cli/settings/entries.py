@@ -203,7 +203,8 @@ def _write(file: File, document: Document, stored_entry: Document | None, plan: 
         plan.notes.append(
             f"Warning: writing {_entry_label(stored_entry)} removes the IDs and Meta of its individual intentions"
         )
-    old_content, new_content = _comparable(stored_entry), _comparable(document)
+    old_content = _comparable(stored_entry)
+    new_content = _comparable(document)
     change = Change(
         UPDATE, ENTRY, _entry_label(document), old_content, new_content, replaced_index=stored_entry["ModifyIndex"]
     )

@@ -42,7 +42,9 @@ class ProgramStateFilter:
     """Decides which keys to leave out as a program's state, by the evidence in the cluster and in the files."""
 
     def __init__(self, api: API, stored_keys: StoredKeys, directory: Directory, manifest: Scope | None) -> None:
-        self._api, self._stored_keys, self._manifest = api, stored_keys, manifest
+        self._api = api
+        self._stored_keys = stored_keys
+        self._manifest = manifest
         files = {file.name: file.data for file in directory.files[KV]}
         self._program_finder = ProgramFinder(self._cluster_value, files.get)
         self._prefixes = manifest.prefixes if manifest else ()
@@ -231,7 +233,8 @@ def _batches(changes: Sequence[Change]) -> Iterator[list[Change]]:
         size = len(json.dumps(change.name)) + len(change.new)
         if batch and (len(batch) == BATCH_KEYS_MAX or total + size > BATCH_BYTES_MAX):
             yield batch
-            batch, total = [], 0
+            batch = []
+            total = 0
         batch.append(change)
         total += size
     if batch:

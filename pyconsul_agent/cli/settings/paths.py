@@ -102,7 +102,8 @@ class Tree:
 
 def unwritable_paths(paths: Iterable[str]) -> dict[str, str]:
     """Return the paths that cannot be written together with the others, each with the reason."""
-    tree, problems = Tree(), {}
+    tree = Tree()
+    problems = {}
     for path in sorted(paths, key=lambda candidate: (-candidate.count("/"), candidate)):
         if problem := tree.problem(path):
             problems[path] = problem

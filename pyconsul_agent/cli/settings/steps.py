@@ -9,7 +9,9 @@ from typing import Any
 
 from pyconsul_agent.cli.diffs import printable
 
-CREATE, UPDATE, DELETE = "create", "update", "delete"
+CREATE = "create"
+UPDATE = "update"
+DELETE = "delete"
 KEY, ENTRY = "key", "config entry"
 NAMES_SHOWN_MAX = 10
 

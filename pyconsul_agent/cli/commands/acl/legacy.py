@@ -19,9 +19,11 @@ TOKEN_SECRET_FLAG = Flag("token-secret", "bool", "Identify the legacy token by i
 def rules_of_token(context: Context, name: str, error_prefix: str) -> str:
     """Return the rules of the legacy token with this accessor ID or, with -token-secret, this secret."""
     if context.on("token-secret"):
-        api, read = context.api().with_token(name.strip()), call(ACL.own_token)
+        api = context.api().with_token(name.strip())
+        read = call(ACL.own_token)
     else:
-        api, read = context.api(), call(ACL.token, TOKEN.full_id(context, name.strip()))
+        api = context.api()
+        read = call(ACL.token, TOKEN.full_id(context, name.strip()))
     token = api.read(f"{error_prefix}Error reading token", read)
     if not token.get("Rules"):
         raise Failure(f"{error_prefix}Token is not a legacy token with rules")

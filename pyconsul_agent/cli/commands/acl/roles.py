@@ -66,10 +66,12 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
 def _read(context: Context, arguments: Sequence[str]) -> None:
     if context.text("id"):
         key = ROLE.full_id(context, context.text("id"))
-        read, not_found_text = read_request("role", key), f"Role not found with ID {quote(key)}"
+        read = read_request("role", key)
+        not_found_text = f"Role not found with ID {quote(key)}"
     else:
         key = required_flag(context, "name", "Must specify either the -id or -name parameters")
-        read, not_found_text = read_request("role", key, by_name=True), f"Role not found with name {quote(key)}"
+        read = read_request("role", key, by_name=True)
+        not_found_text = f"Role not found with name {quote(key)}"
     DETAIL_LAYOUT.show(context, request_json(context, f"Error reading role {quote(key)}", read, absent=not_found_text))
 
 
@@ -81,7 +83,8 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     role_id = ROLE.full_id(
         context, required_flag(context, "id", "Cannot update a role without specifying the -id parameter")
     )
-    new_grants, not_found_text = grants.from_flags(context), f"Role not found with ID {quote(role_id)}"
+    new_grants = grants.from_flags(context)
+    not_found_text = f"Role not found with ID {quote(role_id)}"
     stored_role = request_json(
         context, "Error when retrieving current role", read_request("role", role_id), absent=not_found_text
     )

@@ -156,7 +156,8 @@ class ACLObjectKind(Record):
         """Return the ID of the object selected by -id or, failing that, -name."""
         if context.text("id"):
             return self.full_id(context, context.text("id"))
-        name, error_prefix = required_flag(context, "name", missing_message), f"Error determining {self.noun} ID"
+        name = required_flag(context, "name", missing_message)
+        error_prefix = f"Error determining {self.noun} ID"
         for row in request_json(context, error_prefix, self.listing):
             if row["Name"] == name:
                 return str(row["ID"])

@@ -16,7 +16,8 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 
 def _format_template(template: Row, meta: bool) -> str:
-    name, schema = template["TemplateName"], template["Schema"]
+    name = template["TemplateName"]
+    schema = template["Schema"]
     variables, example = ("\n\tName: String - Required", " -var name:NAME") if schema else (" None", "")
     text = format_labeled([("Name", name), ("Description", template["Description"])], 17)
     text += (
