@@ -16,7 +16,8 @@ def pattern(source: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
 
 class _LazyPattern:
     def __init__(self, source: str | bytes, flags: int) -> None:
-        self.pattern, self._flags = source, flags
+        self.pattern = source
+        self._flags = flags
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):  # introspection, for example by doctest

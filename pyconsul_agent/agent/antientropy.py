@@ -137,7 +137,8 @@ class AntiEntropy:
 
     def _record_outcome(self, write: SyncRequest, error: RPCError | None) -> None:
         """Record the outcome of a write. The checks of a refused service are not listed separately."""
-        services, checks = [("service", id_) for id_ in write.services], [("check", id_) for id_ in write.checks]
+        services = [("service", id_) for id_ in write.services]
+        checks = [("check", id_) for id_ in write.checks]
         if error is None:
             for entry in (*services, *checks):
                 self._refusals.pop(entry, None)
@@ -217,7 +218,8 @@ class AntiEntropy:
 
     async def run(self) -> None:
         """Sync until cancelled."""
-        delay_s, failures = 0.0, 0
+        delay_s = 0.0
+        failures = 0
         while True:
             if delay_s:
                 await self._run_partial_syncs(delay_s)
@@ -233,7 +235,8 @@ class AntiEntropy:
                 delay_s, failures = backoff_s(failures, RETRY_MIN_S, RETRY_S), failures + 1
                 delay_s += self._stagger(delay_s)
             else:
-                delay_s, failures = INTERVAL_S + self._stagger(INTERVAL_S), 0
+                delay_s = INTERVAL_S + self._stagger(INTERVAL_S)
+                failures = 0
 
     @contextmanager
     def _track_sync(self) -> Iterator[None]:

@@ -34,7 +34,8 @@ def read_gateway(name: str, read: ReadEntry, report: Callable[[str], None]) -> A
             report(f"{reference.kind} {reference.name}: the gateway's token needs mesh:read")
         return result.value.entry if result.value else None
 
-    gateway_reply, bound_reply = read(API_GATEWAY, name).value, read(BOUND_API_GATEWAY, name).value
+    gateway_reply = read(API_GATEWAY, name).value
+    bound_reply = read(BOUND_API_GATEWAY, name).value
     if gateway_reply is None or bound_reply is None:
         return None
     if gateway_reply.entry is None:

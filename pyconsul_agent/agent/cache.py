@@ -256,7 +256,9 @@ class Cache:
                     await slot.fetches.after(seen_version)
             except TimeoutError:
                 return _to_cache_result(slot.entry, hit=False)
-            entry, seen_version, now = slot.entry, slot.fetches.version, self._clock.monotonic()
+            entry = slot.entry
+            seen_version = slot.fetches.version
+            now = self._clock.monotonic()
             # A restore can lower the index. That ends blocking queries on the servers, so it must end them here too.
             if entry.satisfies(request, now, first=False) or entry.index < index:
                 return _to_cache_result(entry, hit=False)
@@ -338,7 +340,8 @@ class Cache:
                     return
             while (pause_s := self._table.fetch_delay_s(entry, self._clock.monotonic())) > 0:
                 await sleep(pause_s)
-            started_at, index = self._clock.monotonic(), entry.index
+            started_at = self._clock.monotonic()
+            index = entry.index
             await self._fetch(slot, kind, request)
             slot.retry_now.clear()
             if entry.error is not None and (not entry.valid or isinstance(entry.error, UnknownToken)):
@@ -354,7 +357,8 @@ class Cache:
 
     async def _stream_updates(self, slot: _FetchSlot, request: ServiceSpecificRequest) -> None:
         """Keep an entry fresh through a subscription. Return when the caller must fall back to RPCs."""
-        entry, failures = slot.entry, 0
+        entry = slot.entry
+        failures = 0
         try:
             view = HealthView(request)
         except ValueError:
@@ -394,7 +398,9 @@ class Cache:
 
         Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
         """
-        entry, loop, has_updates = slot.entry, asyncio.get_running_loop(), False
+        entry = slot.entry
+        loop = asyncio.get_running_loop()
+        has_updates = False
         async with (
             timeout(SNAPSHOT_TIMEOUT_S) as limit,
             aclosing(subscriber.subscribe(view.subscribe_request)) as messages,
@@ -432,7 +438,8 @@ class Cache:
 
     async def _fetch(self, slot: _FetchSlot, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
         """Make one RPC and store its reply or error in the entry."""
-        entry, loop = slot.entry, asyncio.get_running_loop()
+        entry = slot.entry
+        loop = asyncio.get_running_loop()
         # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
         connected_timer = loop.call_later(CONNECTED_AFTER_S, _mark_connected, entry) if blocking else None

@@ -159,7 +159,9 @@ class CacheTable:
         entry.value, entry.valid, entry.index = value, True, max(index, 1)
         entry.highest_index = max(entry.highest_index, entry.index)
         entry.rendering = LastRendering()
-        entry.error, entry.lost_contact_at, entry.fetched_at = None, None, now
+        entry.error = None
+        entry.lost_contact_at = None
+        entry.fetched_at = now
         # An index of 0 means that nothing was ever written. An immediate retry would not block, so back off.
         entry.failures = 0 if index > 0 or not entry.refreshed else entry.failures + 1
         weight = BYTES_PER_ENTRY + BYTES_PER_ENCODED_BYTE * estimate_encoded_size(value)

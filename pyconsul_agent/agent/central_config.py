@@ -127,13 +127,17 @@ class CentralConfig:
 
     def _apply_defaults(self, registration: _Registration) -> None:
         registration.is_current = True
-        service, defaults = registration.service, registration.defaults or ServiceConfigResponse()
+        service = registration.service
+        defaults = registration.defaults or ServiceConfigResponse()
         self._state.set_proxy(service.id, self._merge_proxy(service.proxy, defaults))
 
     async def _watch_defaults(self, registration: _Registration) -> None:
-        service, state = registration.service, self._state
+        service = registration.service
+        state = self._state
         request = replace(request_for(service), datacenter=state.node.datacenter)
-        index, failures, logged_error = 0, 0, ""
+        index = 0
+        failures = 0
+        logged_error = ""
         while (entry := state.services.get(service.id)) is not None:
             token = state.secret_of(entry.token, from_config=entry.from_config)
             try:
@@ -149,12 +153,15 @@ class CentralConfig:
                 if str(error) != logged_error and not is_transient:
                     logged_error = str(error)
                     self._log.warn("Cannot read central configuration", service=service.id, error=logged_error)
-                index, failures = 0, failures + 1
+                index = 0
+                failures = failures + 1
                 # A denial may persist, so the proxy must not keep waiting with outdated intentions.
                 if isinstance(error, Refused):
                     self._apply_defaults(registration)
             else:
-                index, failures, logged_error = max(defaults.index, 1), 0, ""
+                index = max(defaults.index, 1)
+                failures = 0
+                logged_error = ""
                 registration.defaults = defaults
                 self._apply_defaults(registration)
             self._release_waiters(service.id)

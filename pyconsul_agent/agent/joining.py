@@ -177,7 +177,8 @@ async def join_when_stranded(
     compat: Consul queries the cloud provider only until the first successful join. But a server may find only itself at
     that point, and all servers may later be replaced.
     """
-    first_pause_s, attempts = max(rules.interval_s, FIRST_PAUSE_S), 0
+    first_pause_s = max(rules.interval_s, FIRST_PAUSE_S)
+    attempts = 0
     while True:
         await sleep(
             backoff_s(attempts, first_pause_s, max(first_pause_s, STRANDED_PAUSE_S_MAX)) * rng.uniform(0.5, 1.0)

@@ -172,7 +172,8 @@ class LeafCertificates:
         ):
             entry.renew_at = self._now() + RENEWAL_SPREAD_S
             return entry.leaf
-        valid_after, end = leaf.valid_after.unix_seconds, leaf.valid_before.unix_seconds
+        valid_after = leaf.valid_after.unix_seconds
+        end = leaf.valid_before.unix_seconds
         entry.due_at = valid_after + (end - valid_after) * self._random.uniform(RENEW_FRACTION_MIN, RENEW_FRACTION_MAX)
         entry.signed_by = authority_key_id
         entry.fetched_at = self._clock.monotonic()
@@ -197,7 +198,8 @@ class LeafCertificates:
         It is kept if the new one is not valid yet, and the old one is usable by both the local clock and the CA's
         clock.
         """
-        now, valid_after = self._now(), new_leaf.valid_after.unix_seconds
+        now = self._now()
+        valid_after = new_leaf.valid_after.unix_seconds
         is_not_yet_valid = valid_after > now and valid_after >= old_leaf.valid_after.unix_seconds
         return is_not_yet_valid and old_leaf.valid_before.unix_seconds > valid_after + KEEP_MARGIN_S
 

@@ -151,7 +151,8 @@ class LocalState:
 
     def add_service(self, service: NodeService, token: str = "", *, from_config: bool = False) -> None:
         """Add or replace a service."""
-        old_entry, tags = self.services.get(service.id), tuple(service.tags or ())
+        old_entry = self.services.get(service.id)
+        tags = tuple(service.tags or ())
         # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
         has_new_tags = self._has_compared_catalog and (
             old_entry is None or old_entry.deleted or old_entry.defined_tags != tags
@@ -170,7 +171,8 @@ class LocalState:
         if entry is None or entry.deleted:
             return
         if entry.service.proxy != proxy:
-            entry.service, entry.in_sync = replace(entry.service, proxy=proxy), False
+            entry.service = replace(entry.service, proxy=proxy)
+            entry.in_sync = False
         self._notify(identity)
 
     def remove_service(self, identity: str) -> bool:
@@ -181,7 +183,8 @@ class LocalState:
         for check_id, check in self.checks.items():
             if check.check.service_id == identity and not check.deleted:
                 self._mark_check_deleted(check_id)
-        entry.deleted, entry.in_sync = True, False
+        entry.deleted = True
+        entry.in_sync = False
         self._notify(identity)
         return True
 
@@ -200,7 +203,8 @@ class LocalState:
             check = replace(check, output="")
         entry = CheckEntry(check, token, from_config=from_config)
         entry.critical_since = now if check.status == "critical" else None
-        old_entry, self.checks[check.check_id] = self.checks.get(check.check_id), entry
+        old_entry = self.checks.get(check.check_id)
+        self.checks[check.check_id] = entry
         entry.has_result = old_entry is not None and not old_entry.deleted and old_entry.has_result
         entry.in_sync = (
             old_entry is not None
@@ -221,7 +225,9 @@ class LocalState:
 
     def _mark_check_deleted(self, identity: str) -> None:
         entry = self.checks[identity]
-        entry.deleted, entry.in_sync, entry.deferred = True, False, False
+        entry.deleted = True
+        entry.in_sync = False
+        entry.deferred = False
 
     def note_result(self, identity: str, status: str) -> bool:
         """Return whether a result changes a check's status, or is the first to confirm that a new check is failing."""
@@ -473,7 +479,8 @@ class LocalState:
         for identity in write.services:
             entry = self.services.get(identity)
             if entry is not None and entry.service is request.service:
-                entry.in_sync, entry.has_new_tags = True, False
+                entry.in_sync = True
+                entry.has_new_tags = False
         sent_checks = {check.check_id: check for check in (request.checks or ())}
         if request.check is not None:
             sent_checks[request.check.check_id] = request.check

@@ -73,7 +73,8 @@ class MeshGatewayWatch:
         """
         if (base.service.meta or {}).get(WAN_FEDERATION_KEY) == "1":
             self._report_problem(Unsupported.WAN_FEDERATION.refusal())
-        services, peer_trusts = self._read_routed_services(), self._remote_reads.trusts()
+        services = self._read_routed_services()
+        peer_trusts = self._remote_reads.trusts()
         usable_trusts, refusals = peer_trusts or ({}, {})
         routes = MeshRoutes(
             services=services or (),
@@ -120,7 +121,8 @@ class MeshGatewayWatch:
         request = ConfigEntryQuery(
             datacenter=self._base_request.datacenter, token=self._base_request.token, kind=SERVICE_RESOLVER
         )
-        names, entries = self._service_names(), self._reads.cached("service resolvers", ENTRY_LIST, request).value
+        names = self._service_names()
+        entries = self._reads.cached("service resolvers", ENTRY_LIST, request).value
         if names is None or entries is None:
             return None
         resolvers = {
@@ -200,7 +202,8 @@ class MeshGatewayWatch:
         """Return this cluster's servers and those of the peers that it dials, keyed by TLS server name."""
         if base.mesh.peering is None or not base.mesh.peering.peer_through_mesh_gateways:
             return {}
-        servers_by_name, result = {}, self._remote_reads.peerings()
+        servers_by_name = {}
+        result = self._remote_reads.peerings()
         if result.is_denied:
             self._report_problem(
                 'this cluster cannot dial its peers through the gateway: its token needs peering = "read"'

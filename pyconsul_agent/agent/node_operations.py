@@ -88,7 +88,8 @@ class NodeOperationWorker:
 
         Raises NodeOperationRefused.
         """
-        registry, node = self._registry, self._registry.state.node.name
+        registry = self._registry
+        node = self._registry.state.node.name
         if order.action not in (ENABLE_MAINTENANCE, DISABLE_MAINTENANCE, DEREGISTER):
             raise NodeOperationRefused(
                 f"The agent on {node} does not recognize the operation {quote(order.action)}. Upgrade the agent."

@@ -186,7 +186,8 @@ class Persistence:
 
     async def _write_batch(self) -> None:
         """Write all pending changes as one batch."""
-        batch, last_sequence = dict(self._pending_writes), self.queued_count
+        batch = dict(self._pending_writes)
+        last_sequence = self.queued_count
         errors_by_path = await self._worker(lambda: _write_files(self._files, batch))
         for path, change in batch.items():
             if self._pending_writes.get(path) is change:
@@ -260,7 +261,8 @@ class Persistence:
         """
         if not self._data_dir:
             return
-        path, data = f"{self._data_dir}/{STATUSES_FILE}", gojson.dump({"Written": now_ns, "Statuses": statuses})
+        path = f"{self._data_dir}/{STATUSES_FILE}"
+        data = gojson.dump({"Written": now_ns, "Statuses": statuses})
         try:
             await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:

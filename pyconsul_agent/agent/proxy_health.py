@@ -37,8 +37,10 @@ def with_new_health(resources: Resources, old_snapshot: ProxySnapshot, new_snaps
         old_snapshot
     ) != _without_checks(new_snapshot):
         return None
-    old_resources, new_resources = ProxyResources(old_snapshot), ProxyResources(new_snapshot)
-    old_endpoints, new_endpoints = old_resources.resources.pop(ENDPOINTS), new_resources.resources.pop(ENDPOINTS)
+    old_resources = ProxyResources(old_snapshot)
+    new_resources = ProxyResources(new_snapshot)
+    old_endpoints = old_resources.resources.pop(ENDPOINTS)
+    new_endpoints = new_resources.resources.pop(ENDPOINTS)
     if (old_resources.resources, old_resources.problems) != (new_resources.resources, new_resources.problems):
         return None
     if not old_endpoints.items() <= resources[ENDPOINTS].items():  # another upstream has a cluster of the same name

@@ -37,7 +37,8 @@ QUERY_POLL_S = 10.0
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 10.0
 SMALL_ROUND_READS = 50
 """The maximum number of reads in a small round. After a larger round, changes are batched before being reported."""
-DEBOUNCE_PER_READ_S, DEBOUNCE_MAX_S = 0.0015, 2.0
+DEBOUNCE_PER_READ_S = 0.0015
+DEBOUNCE_MAX_S = 2.0
 PENDING_FAILURES_MAX = 3
 """How many times the first read may fail before the snapshot is built without it."""
 OUTAGE_ERRORS = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError)
@@ -117,7 +118,8 @@ class ProxyReads:
         self._previous_memoized = {
             name: part for name, part in self._memoized_results.items() if self._updated_requests.isdisjoint(part.asked)
         }
-        self._memoized_results, self._updated_requests = {}, set()
+        self._memoized_results = {}
+        self._updated_requests = set()
         yield
         for key in [key for key in self._watches if key not in self._round_requests]:
             self._watches.pop(key)[1].cancel()
@@ -260,6 +262,8 @@ class ProxyReads:
                 if value is not result.value or result.failures:
                     self._updated_requests.add(key)
                     self._on_change()
-                result.value, result.failures, result.is_denied = value, 0, False
+                result.value = value
+                result.failures = 0
+                result.is_denied = False
                 logged_cause = ""
             await sleep(backoff_s(result.failures, PAUSE_MIN_S, PAUSE_MAX_S))

@@ -173,7 +173,8 @@ class ProxyWatch:
 
     def _ingress_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
-        reply, links = self._config_entry(kinds.INGRESS_GATEWAY, name).value, self._linked_services(base.service)
+        reply = self._config_entry(kinds.INGRESS_GATEWAY, name).value
+        links = self._linked_services(base.service)
         if reply is None or links is None:
             return None
         entry = reply.entry if isinstance(reply.entry, IngressGatewayConfigEntry) else IngressGatewayConfigEntry()
@@ -197,7 +198,8 @@ class ProxyWatch:
 
     def _api_gateway_snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         name = base.service.service
-        leaf, gateway = self._leaf(name).value, read_gateway(name, self._config_entry, self._report_problem)
+        leaf = self._leaf(name).value
+        gateway = read_gateway(name, self._config_entry, self._report_problem)
         if gateway is None:
             return None
         upstreams = self._resolve_upstreams(base, api_gateway.route_upstreams(gateway))
@@ -408,7 +410,8 @@ class ProxyWatch:
         )
 
     def _resolve_prepared_query(self, upstream: Upstream, trust_domain: str) -> ResolvedUpstream | None:
-        sources, name = self._sources, upstream.destination_name
+        sources = self._sources
+        name = upstream.destination_name
         request = PreparedQueryExecuteRequest(
             datacenter=upstream.datacenter or sources.datacenter,
             token=self._token,

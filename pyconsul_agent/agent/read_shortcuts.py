@@ -132,7 +132,8 @@ class PlainRead(Generic[ResultT]):
             handler.close()
             raise NeedsGeneralPath
         self._suspended_handler: Generator[Any, Any, ResultT] | None = handler
-        self.method, self.request = call.method, call.request
+        self.method = call.method
+        self.request = call.request
         self._body = b""
 
     def encoded(self) -> bytes:

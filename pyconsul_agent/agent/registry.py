@@ -163,7 +163,9 @@ class Registry:
         On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `apply_change`
         raises, or OSError. After an OSError, the services and checks that it registered are rolled back.
         """
-        start_count, journal, has_save_failed = self._persistence.queued_count, UndoLog(), False
+        start_count = self._persistence.queued_count
+        journal = UndoLog()
+        has_save_failed = False
         try:
             result = self._rollbacks.record(journal, apply_change)
         finally:
@@ -275,7 +277,8 @@ class Registry:
         if service_id and self.state.service(service_id) is None:
             raise ValueError(f'ServiceID "{service_id}" does not exist')
         row = definitions.catalog_row(check, self.state.node.name, service_id=service_id, from_config=from_config)
-        old_check, old_definition = self.state.check(row.check_id), self._definitions.get(row.check_id)
+        old_check = self.state.check(row.check_id)
+        old_definition = self._definitions.get(row.check_id)
         is_same = (
             old_check is not None
             and old_definition is not None
@@ -372,7 +375,8 @@ class Registry:
         self._rollbacks.record_undo(("service", identity), restore_entry)
 
     def _save_check_undo(self, identity: str) -> None:
-        entry, definition = self.state.checks.get(identity), self._definitions.get(identity)
+        entry = self.state.checks.get(identity)
+        definition = self._definitions.get(identity)
         old_entry = None if entry is None or entry.deleted else replace(entry)
 
         def restore_entry() -> None:
@@ -545,7 +549,8 @@ class Registry:
                 change_event.set()
 
     def _stop_runner(self, identity: str, *, may_return: bool = False) -> None:
-        check, row = self._definitions.pop(identity, None), self.state.check(identity)
+        check = self._definitions.pop(identity, None)
+        row = self.state.check(identity)
         if (
             may_return
             and check
@@ -564,7 +569,8 @@ class Registry:
 
     def _report_result(self, identity: str, status: str, output: str) -> None:
         should_defer = self._settings.update_interval_s > 0 and not self.saved_statuses.is_unconfirmed(identity)
-        check, row = self._definitions.get(identity), self.state.check(identity)
+        check = self._definitions.get(identity)
+        row = self.state.check(identity)
         is_urgent = row is not None and is_first_failure_output(status, row.output, output)
         if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
             should_defer = False

@@ -85,7 +85,8 @@ def load(registry: Registry, definitions: Definitions) -> None:
 
 def validate_definitions(registry: Registry, definitions: Definitions) -> Definitions:
     """Raise ConfigError if `load` would, without changing anything. Return the definitions for `reload_definitions`."""
-    runtime_ids, live_services = registry.state.runtime_service_ids(), registry.state.live_services()
+    runtime_ids = registry.state.runtime_service_ids()
+    live_services = registry.state.live_services()
     definitions = _with_sidecar_ports(registry, definitions, (live_services[identity] for identity in runtime_ids))
     for number, service in enumerate(definitions.services):
         with _name_in_errors(f"services[{number}]"):

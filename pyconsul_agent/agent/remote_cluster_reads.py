@@ -63,7 +63,8 @@ class RemoteClusterReads:
         `own_name` is a service that the token may write, which Consul servers require in requests. `trust_domain` is
         this cluster's trust domain.
         """
-        self._own_name, self._own_domain = own_name, trust_domain
+        self._own_name = own_name
+        self._own_domain = trust_domain
 
     def gateways(self, datacenter: str, *, is_needed: bool = True) -> Instances | None:
         """Return the mesh gateways of a datacenter."""
@@ -184,7 +185,8 @@ class RemoteClusterReads:
         refusals: dict[str, str],
     ) -> DiscoveryTarget:
         """Set the Envoy cluster name of a target in a peer cluster, and report any reason that it is unreachable."""
-        subject, trust = f"service {target.service} at peer {target.peer}", usable_peers.get(target.peer.lower())
+        subject = f"service {target.service} at peer {target.peer}"
+        trust = usable_peers.get(target.peer.lower())
         if trust is None:
             self._report_problem(f"{subject}: {refusals.get(target.peer.lower(), peers.NO_BUNDLE_MESSAGE)}")
             return target

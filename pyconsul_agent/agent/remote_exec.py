@@ -61,7 +61,8 @@ class _SessionEnded(Exception):
 def read_target(payload: bytes | None) -> tuple[str, str]:
     """Return the prefix and the session that an event names. Raises DecodeError."""
     value = _parse_json_object(payload or b"")
-    prefix, session = value.get("Prefix"), value.get("Session")
+    prefix = value.get("Prefix")
+    session = value.get("Session")
     for part in (prefix, session):
         if not isinstance(part, str) or not part or len(part) > NAME_CHARACTERS_MAX:
             raise DecodeError("no prefix or session in a remote exec event")

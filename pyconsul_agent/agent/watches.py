@@ -179,7 +179,8 @@ class Watches:
 
     async def _call_http_handler(self, handler: HTTP, update: WatchUpdate) -> None:
         status, body = await self._poster.post(handler, handlers.headers(handler, update), update.compact())
-        output, url = body.decode("utf-8", "replace"), redacted_url(handler.url)
+        output = body.decode("utf-8", "replace")
+        url = redacted_url(handler.url)
         if 200 <= status <= 299:
             self._log.debug("http watch handler output", http_handler=url, output=output)
         else:

@@ -186,7 +186,9 @@ class Agent:
 
     def _make_agent_side(self) -> None:
         """Create this node's services, checks and events, which reach the cluster through one delegate."""
-        options, env, log = self.options, self._env, self._log
+        options = self.options
+        env = self._env
+        log = self._log
         node = self.delegate
         tokens = self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
@@ -209,7 +211,9 @@ class Agent:
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""
-        options, env, log = self.options, self._env, self._log
+        options = self.options
+        env = self._env
+        log = self._log
         node = self.delegate
         tokens = self._own_tokens
         self._self_endpoints = AgentEndpoints(

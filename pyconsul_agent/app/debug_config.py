@@ -81,7 +81,8 @@ def _declared_fields(section: Any) -> Iterator[tuple[str, Any]]:
     """Yield the options that declare their own debug key. The functions below add computed and constant values."""
     formatters: dict[str, Any] = {"duration": _duration_text, "texts": list, "text_map": dict}
     for option in fields(section):
-        kind, value = option.metadata["kind"], getattr(section, option.name)
+        kind = option.metadata["kind"]
+        value = getattr(section, option.name)
         if kind == "section":
             yield from _declared_fields(value)
         elif name := option.metadata.get("debug"):

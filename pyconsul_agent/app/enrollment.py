@@ -158,7 +158,9 @@ class Enrollment:
         on_fatal_error: Callable[[BaseException], None],
     ) -> None:
         """Start the background tasks. The node's gossip pool must already be running."""
-        options, env, log = self._options, self._env, self._log
+        options = self._options
+        env = self._env
+        log = self._log
         identity_store = self._identity_store
         self._lan = lan = node.lan
         self._fatal = on_fatal_error = with_stop_recording(env.files, options.data_dir, log, on_fatal_error)
@@ -263,7 +265,8 @@ async def keep_ca_copy(path: str, identity_store: IdentityStore, env: Env, log: 
 
     The file is written at startup and whenever the CAs change, until cancelled. During a rotation it has both CAs.
     """
-    throttled_log, written_pem = ThrottledLog(env.clock.monotonic), b""
+    throttled_log = ThrottledLog(env.clock.monotonic)
+    written_pem = b""
     while True:
         # Take the version before reading the CAs, so that a rotation during the write causes another write.
         seen_version = identity_store.changed.version

@@ -143,7 +143,8 @@ def _disk(path: str) -> Mapping[str, Any]:
         disk = os.statvfs(path)
     except OSError:
         return Ordered(path=path)
-    total, free_bytes = disk.f_blocks * disk.f_frsize, disk.f_bavail * disk.f_frsize
+    total = disk.f_blocks * disk.f_frsize
+    free_bytes = disk.f_bavail * disk.f_frsize
     used_bytes = (disk.f_blocks - disk.f_bfree) * disk.f_frsize
     inodes_used = disk.f_files - disk.f_ffree
     return Ordered(

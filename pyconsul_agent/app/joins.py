@@ -56,7 +56,9 @@ class Joins:
 
         Retries continue in `tasks`. `on_give_up` is called with the reason when they are exhausted.
         """
-        options, delegate, log = self._options, self._node, self._log
+        options = self._options
+        delegate = self._node
+        log = self._log
         if options.retry_join:
             tasks.start(self._retry_join(self.retry_lan, on_give_up), "retry join lan")
         if options.server and options.retry_join_wan:

@@ -52,7 +52,8 @@ def _rows(rows: list[tuple[str, str]], width: int) -> str:
 
 
 def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> str:
-    ports, tls = options.ports, options.tls.internal_rpc
+    ports = options.ports
+    tls = options.tls.internal_rpc
     segment = "<all>" if options.server else ""
     auto_encrypt = options.auto_encrypt.tls or options.auto_encrypt.allow_tls
     rows = [
@@ -78,7 +79,8 @@ def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> st
 
 
 def _classic_banner(options: Options, gossip_encrypted: bool) -> str:
-    ports, tls = options.ports, options.tls.internal_rpc
+    ports = options.ports
+    tls = options.tls.internal_rpc
     rows = [
         ("Node name", f"'{options.node_name}'"),
         ("Datacenter", f"'{options.datacenter}'"),

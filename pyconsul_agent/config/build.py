@@ -160,7 +160,8 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     warnings: list[str] = []
     _move_deprecated_keys(source, warnings)
     decode_result = DecodeResult()
-    unknown_keys, errors = decode_result.unused, decode_result.errors
+    unknown_keys = decode_result.unused
+    errors = decode_result.errors
     definition_values = _extract_definitions(source, decode_result, warnings)
     valid_values = _check_section(source, _schema(Options), "", unknown_keys, errors, warnings) | definition_values
     if unknown_keys:

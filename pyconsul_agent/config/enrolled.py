@@ -176,7 +176,8 @@ def _unused_token(files: Files, environ: Mapping[str, str], token: str | None, p
 def _token_text(files: Files, environ: Mapping[str, str], token: str | None, path: str | None) -> str | None:
     """Return the join token from the flags or, failing that, from environment variables."""
     if token is None and path is None:
-        token, path = environ.get(JOIN_TOKEN_VARIABLE) or None, environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE") or None
+        token = environ.get(JOIN_TOKEN_VARIABLE) or None
+        path = environ.get(f"{JOIN_TOKEN_VARIABLE}_FILE") or None
     if path is None:
         return token
     if token is not None:
@@ -196,7 +197,8 @@ def refuse_conflicts(options: Options, role: str) -> None:
     if not CERTIFICATE_TTL_MIN_S <= options.enrollment.certificate_ttl <= CERTIFICATE_TTL_MAX_S:
         raise ConfigError("enrollment.certificate_ttl must be between 30s and 8760h")
     check_https_names(options.enrollment.https_names, options.datacenter, options.domain)
-    retain, interval_s = options.backup.retain, options.backup.interval
+    retain = options.backup.retain
+    interval_s = options.backup.interval
     if (retain is not None and retain < 1) or not (interval_s == 0 or interval_s >= BACKUP_INTERVAL_S_MIN):
         raise ConfigError("backup.retain must be at least 1, and backup.interval at least 10s, or 0 for no backups")
     if options.backup.path and posixpath.normpath(options.backup.path) == posixpath.normpath(options.data_dir):

@@ -69,7 +69,8 @@ def keys_needing_restart(running_options: Options, reloaded_options: Options) ->
 def _walk_keys(section: Any, prefix: str = "", *, reloads: bool = False) -> Iterator[tuple[str, str, Any, bool]]:
     """Yield each key's name, kind and value, and whether it is reloadable."""
     for option in fields(section):
-        kind, value = option.metadata["kind"], getattr(section, option.name)
+        kind = option.metadata["kind"]
+        value = getattr(section, option.name)
         name = prefix + (option.metadata["key"] or option.name)
         is_reloadable = reloads or option.metadata.get("reloads", False) or name.startswith(LEGACY_TLS_PREFIXES)
         if kind == "section":

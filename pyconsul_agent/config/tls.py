@@ -86,7 +86,8 @@ def _grpc(options: Options, defaults: PortTLS, https_tls: PortTLS) -> GRPCTLS:
 
     Only the `tls` block, not top-level `verify_incoming`, can require proxy certificates.
     """
-    tls_options, follows_https = options.tls, grpc_follows_https(options)
+    tls_options = options.tls
+    follows_https = grpc_follows_https(options)
     fallback_tls = replace(
         https_tls if follows_https else defaults, verify_incoming=tls_options.defaults.verify_incoming
     )
@@ -150,7 +151,8 @@ def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:
 
 def _security_warnings(tls: TLS, options: Options) -> list[str]:
     """Return a warning for the most serious setting that protects less than it appears to, if any."""
-    rpc_tls, https_tls = tls.internal_rpc, tls.https
+    rpc_tls = tls.internal_rpc
+    https_tls = tls.https
     for set_key, missing_key in (("cert_file", "key_file"), ("key_file", "cert_file")):
         if any(getattr(port, set_key) and not getattr(port, missing_key) for port in (rpc_tls, https_tls)):
             return [f"{set_key} is set without {missing_key}: there is no certificate to present"]

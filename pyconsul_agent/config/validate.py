@@ -243,7 +243,8 @@ def _choose_default_address(
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _AddressExpander(interfaces)
-    single_address, listeners = expander.single_address, expander.listeners
+    single_address = expander.single_address
+    listeners = expander.listeners
     bind_address = expander.bind(options.bind_addr)
     family = "ipv6" if ":" in bind_address else "ipv4"
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
@@ -301,7 +302,8 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
 def _validate_unique_addresses(options: Options) -> None:
     """Raise ConfigError if two listeners share a TCP address."""
     name_by_address: dict[str, str] = {}
-    addresses, ports = options.resolved, options.ports
+    addresses = options.resolved
+    ports = options.ports
 
     def take(name: str, ips: Sequence[str], port: int) -> None:
         if port <= 0:

@@ -82,7 +82,8 @@ def _public_listener(service: Mapping[str, Any], proxy: Mapping[str, Any]) -> Li
 
 def _upstream_listener(row: Mapping[str, Any], datacenter: str) -> Listener | None:
     """Return an upstream's listener, or None if it has no address, as when central configuration adds it."""
-    name, is_query = row["DestinationName"], row.get("DestinationType") == "prepared_query"
+    name = row["DestinationName"]
+    is_query = row.get("DestinationType") == "prepared_query"
     if row.get("DestinationPeer"):
         raise ConfigError(f'upstream "{name}": the built-in proxy cannot connect to peered clusters')
     timeout_s = _parse_timeout_s(row.get("Config") or {}, "connect_timeout_ms", 10_000)

@@ -40,7 +40,8 @@ class Options(Record):
 def run(connection: Connection, options: Options, log: Log) -> None:
     """Run the proxy until SIGINT or SIGTERM. Raises ConsulError if it cannot start."""
     raise_limit()
-    handler, level = _LogForwarder(log), LOG.level
+    handler = _LogForwarder(log)
+    level = LOG.level
     LOG.addHandler(handler)
     LOG.setLevel(logging.DEBUG)
     try:

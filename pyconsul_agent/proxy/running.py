@@ -113,7 +113,8 @@ class Proxy:
                 await old_credentials.stop()
             new_credentials = Credentials(self._caller, service)
             await new_credentials.start()
-            self.credentials, self._service = new_credentials, service
+            self.credentials = new_credentials
+            self._service = service
             self._log.info("Parsed TLS identity", uri=new_credentials.leaf.value.identity.uri)
         return self.credentials
 

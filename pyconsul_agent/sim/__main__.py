@@ -74,7 +74,10 @@ def _print_summary(count: int, failure_count: int, simulated_s: float, cpu_start
 
 def _run_raft_only(first_seed: int, seed_count: int, hours: float) -> int:
     """Simulate Raft cores without agents, printing only failures and the summary."""
-    started_at, simulated_s, failures, count = cpu_time_s(), 0.0, 0, 0
+    started_at = cpu_time_s()
+    simulated_s = 0.0
+    failures = 0
+    count = 0
     while count < seed_count or simulated_s < hours * 3600:
         try:
             simulated_s += raft_harness.run_seed(first_seed + count).elapsed_s

@@ -75,7 +75,8 @@ class Node:
         self.exit_codes: list[int] = []
         self.started = False
         """Whether the agent has started successfully in the current run."""
-        self._stop, self._leave = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._leave = asyncio.Event()
         self.host: SimHost = host or cluster.world.network.add_host(ip, name=name)
         self.environ: dict[str, str] = {}
         """The agent's environment variables. Changes take effect at the next start."""
@@ -97,7 +98,8 @@ class Node:
             await env.blocking.close()
 
     async def _run_agent(self, env: Env) -> None:
-        stop_event, leave = self._stop, self._leave
+        stop_event = self._stop
+        leave = self._leave
 
         def read() -> Options:
             sources = self._config_sources()
@@ -171,7 +173,8 @@ class Node:
     def _attach_probes(self, agent: Agent) -> None:
         if not isinstance(agent.delegate, ServerNode):
             return
-        probes, machine = self.cluster.probes, agent.delegate.machine
+        probes = self.cluster.probes
+        machine = agent.delegate.machine
         apply = machine.apply
 
         def watched(entry: LogEntry) -> object:
@@ -236,7 +239,8 @@ class Node:
         self.cluster.world.power_on(self.host)
         self.left = self.started = False
         self.agent = None
-        self._stop, self._leave = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._leave = asyncio.Event()
         self.process.start()
 
     def kill(self, *, power_loss: bool = False) -> None:
@@ -305,7 +309,8 @@ class Cluster:
         """Add the example cluster's servers and one client. By default, they all join through server1."""
         join_settings = {"retry_join": [join], "retry_interval": "3s"}
         for number in range(1, servers + 1):
-            name, ip = f"server{number}", f"10.0.0.{10 + number}"
+            name = f"server{number}"
+            ip = f"10.0.0.{10 + number}"
             self.add(name, ip, server=True, bootstrap_expect=servers, **({} if number == 1 else join_settings), **flags)
         self.add("client1", "10.0.0.21", **join_settings, **flags)
 

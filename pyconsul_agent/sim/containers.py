@@ -11,7 +11,8 @@ from pyconsul_agent.sim.world import World
 
 FIRST_HOST_NUMBER = 11
 """The host number of the first address, 10.0.0.11, which matches the example cluster."""
-REUSED_IP_PREFIX, FRESH_IP_PREFIX = "10.0", "10.1"
+REUSED_IP_PREFIX = "10.0"
+FRESH_IP_PREFIX = "10.1"
 
 IMAGE_SETTINGS: Mapping[str, Any] = {"rejoin_after_leave": True, "search_network": True, "leave_on_terminate": True}
 """The Docker image's settings that affect the simulation."""

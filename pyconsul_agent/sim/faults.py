@@ -93,13 +93,15 @@ class FaultOptions(Record, kw_only=True):
 
 def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> list[Fault]:
     """Generate a list of faults, sorted by start time."""
-    kinds, weights = [name for name, _ in options.kinds], [weight for _, weight in options.kinds]
+    kinds = [name for name, _ in options.kinds]
+    weights = [weight for _, weight in options.kinds]
     servers = [node.name for node in cluster.servers]
     all_nodes = list(cluster.nodes)
     faults = []
     for _ in range(options.count):
         kind = rng.choices(kinds, weights)[0]
-        start_s, duration_s = rng.uniform(0, options.span_s), rng.uniform(0.05, options.longest_s)
+        start_s = rng.uniform(0, options.span_s)
+        duration_s = rng.uniform(0.05, options.longest_s)
         magnitude = 0.0
         if kind in ("halves", "one_way"):
             nodes = rng.sample(all_nodes, 2)
@@ -107,13 +109,17 @@ def schedule(options: FaultOptions, cluster: Cluster, rng: random.Random) -> lis
             nodes = []
             magnitude = round(rng.uniform(0.05, 0.4), 2) if kind == "loss" else round(rng.uniform(0.01, 0.1), 2)
         elif kind == "bad_disk":
-            nodes, magnitude = [rng.choice(servers)], rng.randrange(20)
+            nodes = [rng.choice(servers)]
+            magnitude = rng.randrange(20)
         elif kind == "wall":
-            nodes, magnitude = [rng.choice(all_nodes)], rng.choice(WALL_JUMPS_S)
+            nodes = [rng.choice(all_nodes)]
+            magnitude = rng.choice(WALL_JUMPS_S)
         elif kind.startswith("all_"):
-            nodes, magnitude = [], rng.randrange(1000)
+            nodes = []
+            magnitude = rng.randrange(1000)
         elif kind == "replace":
-            nodes, magnitude = [rng.choice([name for name in all_nodes if name not in servers])], rng.randrange(1000)
+            nodes = [rng.choice([name for name in all_nodes if name not in servers])]
+            magnitude = rng.randrange(1000)
         elif kind == "leave" and cluster.containers is None:
             nodes = [rng.choice([name for name in all_nodes if name != "server1"])]
         else:

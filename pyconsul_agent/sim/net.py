@@ -153,7 +153,8 @@ class SimNetwork:
 
         With `include_established`, existing connections are also reset.
         """
-        source, target = self.find(a), self.find(b)
+        source = self.find(a)
+        target = self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
         if include_established:
             for transport in list(self._transports):
@@ -263,7 +264,8 @@ class SimNetwork:
                     delay = self.latency(socket.host, member.host)
                     self.call_later(delay, self._deliver_to_group, member, data, socket.local, destination)
             return
-        source, target = socket.host, self._target_host(socket.host, destination[0])
+        source = socket.host
+        target = self._target_host(socket.host, destination[0])
         ip = socket.local[0] if socket.local[0] not in WILDCARD_IPS else source.source_ip(destination[0])
         if target is None or not self.reaches(source, target) or len(data) > DATAGRAM_BYTES_MAX:
             return
@@ -313,7 +315,8 @@ class SimNetwork:
             self.call_later(wait, self.dial, client, outcome, attempt + 1)
 
     def _on_syn(self, client: SimTransport, target: SimHost, outcome: asyncio.Future[None]) -> None:
-        source, (ip, port) = client.host, client.peer
+        source = client.host
+        (ip, port) = client.peer
         if outcome.done() or client.joined or is_dead(client.owner):
             return
         if not (self.reaches(source, target) and self.reaches(target, source)):

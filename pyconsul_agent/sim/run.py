@@ -170,7 +170,8 @@ def run_seed(
     so the digest differs between runs.
     """
     plan = choose_plan(seed, profile)
-    plan.only, plan.tls = only, tls
+    plan.only = only
+    plan.tls = tls
     started_at = time.perf_counter()
     with World(seed, link=plan.link, steps_max=STEPS_MAX, time_max_s=TIME_MAX_S) as world:
         run = SeedRun(world, plan, print_line)
@@ -324,8 +325,10 @@ class SeedRun:
             await self._check_catalog_sync()
 
     async def _write_one(self, number: int) -> None:
-        loop, nodes = self.world.loop, self.load.nodes
-        deadline, attempt = loop.time() + WRITE_TIMEOUT_S, 0
+        loop = self.world.loop
+        nodes = self.load.nodes
+        deadline = loop.time() + WRITE_TIMEOUT_S
+        attempt = 0
         while loop.time() < deadline:
             node, attempt = nodes[(number + attempt) % len(nodes)], attempt + 1
             value = f"live.{number}.{attempt}"

@@ -17,14 +17,17 @@ def minimal_failing_subset(count: int, fails: Callable[[tuple[int, ...]], bool])
     `fails` runs the seed with only the given faults, and must be true for the full set. After ATTEMPTS_MAX runs, the
     smallest subset found so far is returned.
     """
-    subset, parts, attempts = tuple(range(count)), 2, 0
+    subset = tuple(range(count))
+    parts = 2
+    attempts = 0
     if fails(()):
         return ()
     while len(subset) >= 2 and attempts < ATTEMPTS_MAX:
         for complement in _slice_complements(subset, parts):
             attempts += 1
             if fails(complement):
-                subset, parts = complement, max(parts - 1, 2)
+                subset = complement
+                parts = max(parts - 1, 2)
                 break
         else:
             if parts >= len(subset):

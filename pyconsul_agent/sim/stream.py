@@ -126,7 +126,8 @@ class SimTransport(asyncio.Transport):
         self._protocol: asyncio.BaseProtocol | None = None
         self._send_buffer: deque[bytes] = deque()
         self._send_buffer_bytes = 0
-        self._high, self._low = WRITE_HIGH_WATER_BYTES, WRITE_HIGH_WATER_BYTES // 4
+        self._high = WRITE_HIGH_WATER_BYTES
+        self._low = WRITE_HIGH_WATER_BYTES // 4
         self._writing_paused = False
         self._wake_scheduled = False
         self._inbox: deque[bytes | object] = deque()

@@ -281,7 +281,8 @@ class _Worker:
 
     def _record_conditional_result(self, operation: Operation, response: HTTPResponse | None) -> None:
         if response is not None and response.body != b"true":
-            operation.outcome, operation.detail = "fail", "refused"
+            operation.outcome = "fail"
+            operation.detail = "refused"
 
     # --- locks ------------------------------------------------------------------------------------------------------
 
@@ -310,7 +311,8 @@ class _Worker:
             operation, await self._workload.ask(operation, node, "PUT", path, operation.value.encode())
         )
         if find_code(operation.detail, ErrorCode.INVALID_SESSION):
-            operation.outcome, self._session = "fail", ""
+            operation.outcome = "fail"
+            self._session = ""
 
     async def _create_session(self, node: Node) -> None:
         operation = self._new_operation(node, "session")
@@ -336,7 +338,9 @@ class _Worker:
         operation.session = self._session
         response = await self._workload.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
         if response is not None and response.status == 404:
-            operation.outcome, operation.detail, self._session = "fail", "unknown", ""
+            operation.outcome = "fail"
+            operation.detail = "unknown"
+            self._session = ""
 
     # --- services ---------------------------------------------------------------------------------------------------
 

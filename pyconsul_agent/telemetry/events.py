@@ -121,7 +121,8 @@ def _list(value: object) -> str:
 
 
 def _join_start(role: Role, fields: Fields) -> EventTexts:
-    pool, addresses = _pool(fields), _list(fields["addresses"])
+    pool = _pool(fields)
+    addresses = _list(fields["addresses"])
     return EventTexts(
         modern=(
             Line(INFO, "agent", "Joining cluster"),
@@ -133,7 +134,8 @@ def _join_start(role: Role, fields: Fields) -> EventTexts:
 
 
 def _join_done(role: Role, fields: Fields) -> EventTexts:
-    pool, count = _pool(fields), fields["count"]
+    pool = _pool(fields)
+    count = fields["count"]
     return EventTexts(
         modern=(
             Line(INFO, "agent", f"({pool.upper()}) joined", (("number_of_nodes", count),)),
@@ -145,7 +147,8 @@ def _join_done(role: Role, fields: Fields) -> EventTexts:
 
 
 def _join_failed(role: Role, fields: Fields) -> EventTexts:
-    pool, error = _pool(fields).upper(), fields["error"]
+    pool = _pool(fields).upper()
+    error = fields["error"]
     return EventTexts(
         modern=(Line(WARN, "agent", f"({pool}) couldn't join", (("number_of_nodes", 0), ("error", error))),),
         classic=(Line(INFO, "agent", f"({pool}) joined: 0 Err: {error}"),),
@@ -179,7 +182,9 @@ def _rejoin_template(words: str) -> Template:
 
 def _server_change_template(is_added: bool) -> Template:
     def texts(role: Role, fields: Fields) -> EventTexts:
-        name, address, datacenter = fields["name"], fields["address"], fields["datacenter"]
+        name = fields["name"]
+        address = fields["address"]
+        datacenter = fields["datacenter"]
         verb = "adding" if is_added else "removing"
         classic_line = Line(INFO, "consul", f"{verb} server {name} (Addr: {address}) (DC: {datacenter})")
         if _pool(fields) == "wan":
@@ -220,7 +225,8 @@ def _raft_election_start(role: Role, fields: Fields) -> EventTexts:
 
     compat: Consul also logs a warning for the first election after startup.
     """
-    level, text = WARN if fields["last_leader"] else INFO, "heartbeat timeout reached, starting election"
+    level = WARN if fields["last_leader"] else INFO
+    text = "heartbeat timeout reached, starting election"
     return _simple_template(level, text.capitalize(), _RAFT_LOGGER, text, pairs={"last-leader": "last_leader"})(
         role, fields
     )

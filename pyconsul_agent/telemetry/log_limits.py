@@ -27,7 +27,8 @@ class ThrottledLog:
         Return whether it was logged.
         """
         if self._now() - self._window_start >= WINDOW_S:
-            self._window_start, self._count = self._now(), 0
+            self._window_start = self._now()
+            self._count = 0
         self._count += 1
         if self._count <= UNTHROTTLED_LINES_MAX:
             write(message, **pairs)
@@ -50,7 +51,8 @@ class OnceLog:
 
     def emit(self, subject: tuple[str, ...], **pairs: object) -> None:
         """Log the message if the subject is new. A subject whose line was throttled still counts as new."""
-        last_seen_at, now = self._seen_at.pop(subject, None), self._now()
+        last_seen_at = self._seen_at.pop(subject, None)
+        now = self._now()
         is_known = last_seen_at is not None and now - last_seen_at < FORGET_AFTER_S
         if is_known or self._throttled_log.emit(self._write, self._message, **pairs):
             self._seen_at.put(subject, now)

@@ -243,7 +243,9 @@ class LogStream:
 
     def _build_record(self, logger: object, method: str, fields: MutableMapping[str, Any]) -> tuple[Any, Any]:
         """Build the record, in the argument form that structlog expects. The key `from_` is shown as `from`."""
-        wall_ns, module, message = fields.pop(TIMESTAMP), fields.pop(MODULE), fields.pop(MESSAGE)
+        wall_ns = fields.pop(TIMESTAMP)
+        module = fields.pop(MODULE)
+        message = fields.pop(MESSAGE)
         if method == "event":
             if self.on_event is not None:
                 self.on_event(message, fields)

@@ -46,7 +46,8 @@ class Aggregate(MutableRecord):
         """Add a non-empty sequence of values."""
         lowest, highest = min(values), max(values)
         if self.count:
-            lowest, highest = min(lowest, self.lowest), max(highest, self.highest)
+            lowest = min(lowest, self.lowest)
+            highest = max(highest, self.highest)
         self.lowest, self.highest = lowest, highest
         self.count += len(values)
         self.total = sum(values, self.total)
@@ -292,7 +293,8 @@ class Registry:
         for kind, rows in self._series.items():
             for series in rows.values():
                 aggregate = series.current
-                total, count = series.lifetime_total + aggregate.total, series.lifetime_count + aggregate.count
+                total = series.lifetime_total + aggregate.total
+                count = series.lifetime_count + aggregate.count
                 # A counter is shown at 0 as soon as it exists, or `increase()` would miss its first rise.
                 if not count and kind != "c":
                     continue

@@ -60,7 +60,8 @@ class FSMMeter:
     def _make_series(self, kind: int, op: str, qualifier: str) -> Series:
         is_full = len(self._rows) >= COMMANDS_MAX
         if is_full:
-            op, qualifier = op and "other", qualifier and "other"
+            op = op and "other"
+            qualifier = qualifier and "other"
         name = ".".join(part for part in ("fsm", COMMAND_NAMES.get(kind, "other"), qualifier) if part)
         row = self._registry.samples(name, **({"op": op} if op else {}))
         if not is_full:

@@ -94,7 +94,8 @@ class FileSink:
         if old_descriptor >= 0:
             os.close(old_descriptor)
         file_stat = os.fstat(descriptor)
-        self._file, self._size = (file_stat.st_dev, file_stat.st_ino), file_stat.st_size
+        self._file = (file_stat.st_dev, file_stat.st_ino)
+        self._size = file_stat.st_size
         self._opened_ns = self._wall_ns()
 
     def _is_moved(self) -> bool:
@@ -120,7 +121,8 @@ class FileSink:
         """Delete the oldest rotated files. Their names sort chronologically."""
         if self._files_max == 0:
             return
-        directory, prefix = os.path.dirname(stem) or ".", f"{os.path.basename(stem)}-"
+        directory = os.path.dirname(stem) or "."
+        prefix = f"{os.path.basename(stem)}-"
         rotated_names = sorted(
             name
             for name in os.listdir(directory)

@@ -43,7 +43,8 @@ def dogstatsd_renderer(tags: Sequence[str], hostname: str) -> Render:
     """
 
     def render(kind: str, key: Key, value: float) -> bytes:
-        name, all_tags = key[0], list(tags)
+        name = key[0]
+        all_tags = list(tags)
         if hostname and f".{hostname}." in name:
             name = name.replace(f".{hostname}.", ".", 1)
             all_tags.append(f"host:{hostname}")
@@ -81,7 +82,8 @@ class StatsdSink:
         self.dropped = 0
         self._logged_drops = 0
         host, _, port = address.rpartition(":")
-        self._host, self._port = host.strip("[]"), int(port)
+        self._host = host.strip("[]")
+        self._port = int(port)
         self._render = render
         self._net = net
         self._resolver = resolver
@@ -172,7 +174,8 @@ class StatsdSink:
             line = self._render(*self._queue.popleft())
             if lines and size + len(line) > DATAGRAM_BYTES_MAX:
                 packets.append(b"".join(lines))
-                lines, size = [], 0
+                lines = []
+                size = 0
             lines.append(line)
             size += len(line)
         if lines:

@@ -58,7 +58,9 @@ def headers(handler: HTTP, update: WatchUpdate) -> list[tuple[str, str]]:
 def parse(definition: Mapping[str, Any], environ: Mapping[str, str]) -> Script | HTTP:
     """Parse the handler of a watch definition. Raises InvalidWatchError with Consul's error message."""
     fields = {str(key).lower(): value for key, value in definition.items()}
-    kind, text, arguments = fields.get("handler_type", "script"), fields.get("handler", ""), fields.get("args", [])
+    kind = fields.get("handler_type", "script")
+    text = fields.get("handler", "")
+    arguments = fields.get("args", [])
     if kind == "http":
         if "http_handler_config" not in fields:
             raise InvalidWatchError("Handler type 'http' requires 'http_handler_config' to be set")
@@ -86,7 +88,8 @@ def _http(config: Any) -> HTTP:
     if not isinstance(config, Mapping):
         raise InvalidWatchError("Failed to parse 'http_handler_config': expected a map")
     fields = {str(key).lower(): value for key, value in config.items()}
-    path, timeout = fields.get("path", ""), fields.get("timeout", "")
+    path = fields.get("path", "")
+    timeout = fields.get("timeout", "")
     if not isinstance(path, str) or not path:
         raise InvalidWatchError("Failed to parse 'http_handler_config': Requires 'path' to be set")
     try:

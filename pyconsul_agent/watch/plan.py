@@ -175,7 +175,9 @@ def parse(definition: Mapping[str, Any], *, exempt: Sequence[str] = ()) -> Plan:
     Raises InvalidWatchError.
     """
     params = _ParameterReader({key: value for key, value in definition.items() if key.lower() not in exempt})
-    datacenter, token, kind = params.text("datacenter"), params.text("token"), params.text("type")
+    datacenter = params.text("datacenter")
+    token = params.text("token")
+    kind = params.text("type")
     params.left.pop("handler_type", None)
     if not kind:
         raise InvalidWatchError("Watch type must be specified")
@@ -234,7 +236,8 @@ def _service_path(params: _ParameterReader, query: Query) -> str:
 
 
 def _checks_path(params: _ParameterReader, query: Query) -> str:
-    service, state = params.text("service"), params.text("state")
+    service = params.text("service")
+    state = params.text("state")
     if service and state:
         raise InvalidWatchError("Cannot specify service and state")
     _add_filter(params, query)

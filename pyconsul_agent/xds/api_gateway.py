@@ -110,7 +110,8 @@ def listeners_and_secrets(
     _require_known_fields(snapshot, port)
     forward: Document | None
     if port.protocol == "http":
-        name, forward = "http", _http_filter(snapshot, port)
+        name = "http"
+        forward = _http_filter(snapshot, port)
     else:
         name, forward = _tcp_filter(snapshot, port)
     certificates = _certificates(snapshot, port)
@@ -192,7 +193,8 @@ def _secret(certificate: Certificate, file_reload_count: int) -> Document:
     also ignores a secret that equals the last one, even if it rejected that one. The path therefore alternates between
     two equivalent forms.
     """
-    source, chain = "inline_string", certificate.certificate
+    source = "inline_string"
+    chain = certificate.certificate
     if isinstance(certificate, FileSystemCertificateConfigEntry):
         source = "filename"
         if file_reload_count % 2:

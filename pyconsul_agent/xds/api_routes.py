@@ -197,10 +197,12 @@ def _as_weighted_clusters(weighted_routes: Sequence[tuple[int, list[Document]]])
     if any(len(rows) != 1 or "route" not in rows[0] for _, rows in weighted_routes):
         return None
     total = sum(weight for weight, _ in weighted_routes)
-    clusters, base_routes = [], []
+    clusters = []
+    base_routes = []
     for weight, (row,) in weighted_routes:
         action = dict(row["route"])
-        name, split = action.pop("cluster", None), action.pop("weighted_clusters", None)
+        name = action.pop("cluster", None)
+        split = action.pop("weighted_clusters", None)
         base_routes.append({"match": row["match"], "route": action})
         targets = split["clusters"] if split else [{"name": name, "weight": 1}]
         inner_total = sum(target["weight"] for target in targets)

@@ -14,7 +14,9 @@ from pyconsul_agent.xds import elements
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.stat_tags import name_tags
 
-AGENT, ADMIN_CLUSTER, PROMETHEUS_CLUSTER = "local_agent", "self_admin", "prometheus_backend"
+AGENT = "local_agent"
+ADMIN_CLUSTER = "self_admin"
+PROMETHEUS_CLUSTER = "prometheus_backend"
 STATS_SINKS = (
     ("envoy_statsd_url", "envoy.stat_sinks.statsd", "envoy.config.metrics.v3.StatsdSink"),
     ("envoy_dogstatsd_url", "envoy.stat_sinks.dog_statsd", "envoy.config.metrics.v3.DogStatsdSink"),
@@ -161,7 +163,8 @@ def _agent_cluster(inputs: BootstrapInputs) -> Document:
 def _expose_admin_paths(inputs: BootstrapInputs, settings: Settings) -> tuple[list[Document], list[Document]]:
     """Return the clusters and listeners that expose individual paths of the admin interface."""
     metrics_cluster = PROMETHEUS_CLUSTER if inputs.backend_port else ADMIN_CLUSTER
-    clusters, listeners = {}, []
+    clusters = {}
+    listeners = []
     for key, name, match, cluster, path in (
         (
             "envoy_prometheus_bind_addr",

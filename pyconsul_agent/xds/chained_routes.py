@@ -69,7 +69,8 @@ def header_fields(first: Document, second: Document) -> Document:
     """Merge the header changes of two routes or clusters, as if the second were applied after the first."""
     fields: Document = {}
     for direction in ("request", "response"):
-        add_key, remove_key = f"{direction}_headers_to_add", f"{direction}_headers_to_remove"
+        add_key = f"{direction}_headers_to_add"
+        remove_key = f"{direction}_headers_to_remove"
         removed_names = {name.lower() for name in second.get(remove_key, ())}
         removed_names |= {
             header["header"]["key"].lower()
@@ -94,7 +95,8 @@ def _header_conditions(conditions: Sequence[Document], changes: HTTPHeaderModifi
     route by sending a header that the gateway removes.
     """
     changes = changes or HTTPHeaderModifiers()
-    added_headers, removed_names = changes.add or {}, changes.remove or ()
+    added_headers = changes.add or {}
+    removed_names = changes.remove or ()
     fixed_values: dict[str, str | None] = {name: added_headers.get(name) for name in removed_names}
     fixed_values |= changes.set or {}
     remaining_conditions = []

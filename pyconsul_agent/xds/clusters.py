@@ -221,7 +221,8 @@ def _target_endpoints(
     upstream: ResolvedUpstream, target: DiscoveryTarget, local_datacenter: str, report: ReportProblem
 ) -> list[Document]:
     """Return the endpoints of a target. A gateway counts as healthy only while an instance behind it is healthy."""
-    instances, gateway_dc = upstream.instances.get(target.id, ()), gateway_datacenter(target, local_datacenter)
+    instances = upstream.instances.get(target.id, ())
+    gateway_dc = gateway_datacenter(target, local_datacenter)
     if target.peer and peers.imported_meta(instances, upstream.trusts.get(target.peer.lower())) is None:
         return []
     instance_rows = lb_endpoints(
@@ -252,7 +253,8 @@ def lb_endpoints(
 ) -> Iterator[Document]:
     """Yield each instance's address, health and weight. Instances with a host name are omitted unless `by_name`."""
     for instance in instances:
-        node, service = instance.node, instance.service
+        node = instance.node
+        service = instance.service
         if node is None or service is None:
             continue
         host, port = best_address(instance, wan=is_remote)

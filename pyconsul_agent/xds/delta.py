@@ -65,7 +65,8 @@ class Delta:
 
     def set_resources(self, resources: Resources, *, is_complete: bool) -> None:
         """Set the resources that Envoy should have. Nothing is removed while some are still being looked up."""
-        self._wanted_resources, self._is_complete = resources, is_complete
+        self._wanted_resources = resources
+        self._is_complete = is_complete
         for kind, subscription in self._subscriptions.items():
             if subscription.errors:
                 versions = {resource.version for resource in resources.get(kind, {}).values()}

@@ -15,9 +15,11 @@ from pyconsul_agent.xds import elements, jwt, listeners, peer_rbac, rbac, tls
 from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Destination, ProxySnapshot
 
-LOCAL_APP_CLUSTER, PUBLIC = "local_app", "public_listener"
+LOCAL_APP_CLUSTER = "local_app"
+PUBLIC = "public_listener"
 PUBLIC_ROUTES = "inbound/public_listener"
-HTTP_RBAC, TCP_RBAC = "envoy.filters.http.rbac", "envoy.filters.network.rbac"
+HTTP_RBAC = "envoy.filters.http.rbac"
+TCP_RBAC = "envoy.filters.network.rbac"
 INTENTION_FILTER_NAMES = (HTTP_RBAC, TCP_RBAC, jwt.FILTER_NAME)
 FORWARD_CLIENT_CERT = {
     "forward_client_cert_details": "APPEND_FORWARD",
@@ -148,7 +150,8 @@ def local_cluster(proxy: ConnectProxyConfig) -> Document:
 
 def public_listener(snapshot: ProxySnapshot, destination: Destination, cluster: str) -> Document:
     """Build the public listener, to which other services connect."""
-    service, settings = snapshot.service, Settings(snapshot.service.proxy.config)
+    service = snapshot.service
+    settings = Settings(snapshot.service.proxy.config)
     if (custom_listener := settings.resource("envoy_public_listener_json", LISTENERS)) is not None:
         for custom_chain in (*custom_listener.get("filter_chains", ()), custom_listener.get("default_filter_chain")):
             if custom_chain is not None:
@@ -207,7 +210,8 @@ def exposed_path_resources(snapshot: ProxySnapshot, path: ExposePath) -> tuple[D
     """Build the cluster and listener that expose a path without TLS. A check's path admits only the agent's host."""
     if not (path.listener_port and path.local_path_port):
         raise ValueError("listener_port and local_path_port must be set")
-    service, protocol = snapshot.service, path.protocol.lower() or "http"
+    service = snapshot.service
+    protocol = path.protocol.lower() or "http"
     cluster = f"exposed_cluster_{path.local_path_port}" + ("" if protocol == "http" else f"_{protocol}")
     address = elements.address(service.proxy.local_service_address or LOOPBACK, path.local_path_port)
     sanitized_path = re.sub(r"[^a-zA-Z0-9]", "", path.path)

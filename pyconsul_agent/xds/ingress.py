@@ -75,9 +75,11 @@ def listener_and_routes(
 ) -> tuple[list[Document], list[Document]]:
     """Build one of the entry's listeners on each of the gateway's addresses, and its route tables."""
     if listener_config.protocol in HTTP_PROTOCOLS:
-        name, (chains, tables) = listener_config.protocol, _http(snapshot, listener_config, upstreams)
+        name = listener_config.protocol
+        (chains, tables) = _http(snapshot, listener_config, upstreams)
     else:
-        name, tables = outbound.upstream_id(upstreams[0].upstream), []
+        name = outbound.upstream_id(upstreams[0].upstream)
+        tables = []
         forward = outbound.tcp_filter(snapshot, upstreams[0].upstream, upstreams[0].chain)
         chains = [{"filters": [forward], "transport_socket": _listener_tls(snapshot, listener_config)}]
     hosts = dict.fromkeys(host for _, host, _ in listeners.gateway_addresses(snapshot.service))
@@ -91,7 +93,9 @@ def _http(
     snapshot: ProxySnapshot, listener_config: IngressListener, upstreams: Sequence[ResolvedUpstream]
 ) -> tuple[list[Document], list[Document]]:
     """Build the HTTP filter chains and routes. Services share them, except those with their own certificate."""
-    chains, tables, shared_hosts = [], [], []
+    chains = []
+    tables = []
+    shared_hosts = []
     domains = _service_domains(upstreams)
     server_names: set[str] = set()
     for resolved_upstream in upstreams:

@@ -54,7 +54,8 @@ def verifiers(
     names = sorted(required_providers(intentions))
     if names and not is_http:
         return {}, [Unsupported.JWT_WITHOUT_HTTP.refusal()]
-    by_name, problems = {}, []
+    by_name = {}
+    problems = []
     for name in names:
         try:
             if name not in entries:
@@ -265,7 +266,8 @@ def _remote_jwks(remote: RemoteJWKS, cluster: str) -> Document:
 
 def _jwks_cluster(name: str, remote: RemoteJWKS) -> Document:
     """Return the cluster for the key server in the JWKS URI."""
-    url, options = urlsplit(remote.uri), remote.jwks_cluster or JWKSCluster()
+    url = urlsplit(remote.uri)
+    options = remote.jwks_cluster or JWKSCluster()
     if url.scheme not in DEFAULT_PORTS or not url.hostname:
         raise ValueError("URI must begin with http:// or https:// and a host")
     discovery_type = options.discovery_type or "STRICT_DNS"

@@ -82,7 +82,8 @@ def gateway_addresses(service: NodeService) -> list[tuple[str, str, int]]:
     """Return the name, host and port of each address that a gateway listens on. Older key names are also accepted."""
     config = service.proxy.config or {}
     legacy_config = {key.replace("envoy_mesh_gateway_", "envoy_gateway_"): item for key, item in config.items()}
-    settings, addresses = Settings({**legacy_config, **config}), []
+    settings = Settings({**legacy_config, **config})
+    addresses = []
     if not settings.flag("envoy_gateway_no_default_bind"):
         addresses.append(("default", service.address or ANY_ADDRESS, service.port))
     if settings.flag("envoy_gateway_bind_tagged_addresses"):

@@ -107,9 +107,11 @@ class MeshGateway:
                 {"endpoint": {"address": elements.address(*address, by_name=True)}} for address in servers.addresses
             )
             yield from self._cluster(name, list(rows), is_remote=servers.is_remote)
-            kind, suffix = "mesh_gateway_local_peering_server", f".{self._snapshot.datacenter}"
+            kind = "mesh_gateway_local_peering_server"
+            suffix = f".{self._snapshot.datacenter}"
             if servers.is_remote:
-                kind, suffix = "mesh_gateway_remote_peering_servers", ""
+                kind = "mesh_gateway_remote_peering_servers"
+                suffix = ""
             self._passthroughs[name] = _Passthrough(name, f"{kind}.{name}", kind, suffix)
 
     def _local_services(self) -> Iterator[TypedResource]:
@@ -160,8 +162,10 @@ class MeshGateway:
 
     def export(self, exported_service: ExportedService) -> list[TypedResource]:
         """Return the clusters, endpoints and routes of an exported service, and open it to its peers."""
-        snapshot, chain = self._snapshot, exported_service.resolved.chain
-        is_http, parts = chain.protocol in HTTP_PROTOCOLS, []
+        snapshot = self._snapshot
+        chain = exported_service.resolved.chain
+        is_http = chain.protocol in HTTP_PROTOCOLS
+        parts = []
         for node in (chain.nodes or {}).values():
             if node.resolver is not None:
                 parts += clusters.resolver_resources(

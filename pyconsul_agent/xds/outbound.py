@@ -104,11 +104,13 @@ def routes(upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
 
 def chain_routes(chain: CompiledDiscoveryChain) -> list[Document]:
     """Return a chain's routes, for use in a virtual host."""
-    nodes, rows = chain.nodes or {}, []
+    nodes = chain.nodes or {}
+    rows = []
     for route in nodes[chain.start_node].routes or (DiscoveryRoute(next_node=chain.start_node),):
         if route_problem(route):
             continue
-        rule, node = route.definition or ServiceRoute(), nodes[route.next_node]
+        rule = route.definition or ServiceRoute()
+        node = nodes[route.next_node]
         match = (rule.match.http if rule.match else None) or ServiceRouteHTTPMatch()
         destination = rule.destination or ServiceRouteDestination()
         if node.resolver is not None and not destination.request_timeout:
@@ -155,7 +157,8 @@ def _forwarding_action(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) 
 def _hash_source(policy: HashPolicy) -> Document | None:
     if policy.source_ip:
         return {"connection_properties": {"source_ip": True}}
-    name, cookie = policy.field_value, policy.cookie_config or CookieConfig()
+    name = policy.field_value
+    cookie = policy.cookie_config or CookieConfig()
     sources: Document = {
         "header": {"header_name": name},
         "query_parameter": {"name": name},

@@ -48,7 +48,8 @@ def rules(destination: Destination, *, is_http: bool, verifiers: jwt.Verifiers) 
         )
         return dict(rbac_rules["policies"])
 
-    all_policies, callers = policies(destination.intentions), destination.peers
+    all_policies = policies(destination.intentions)
+    callers = destination.peers
     if is_http:
         # This applies even without peers: a gateway's connection outlives the listener that accepted it, and gets the
         # new routes.

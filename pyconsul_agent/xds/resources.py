@@ -100,7 +100,8 @@ class ProxyResources:
         self._add(FILTERS, jwt.http_filter(name, verifiers), _build_resource(FILTERS, jwt.http_filter(name, {})))
 
     def _add_sidecar(self) -> None:
-        snapshot, proxy = self._snapshot, self._snapshot.service.proxy
+        snapshot = self._snapshot
+        proxy = self._snapshot.service.proxy
         (destination,) = snapshot.destinations
         with self._collect_problems("public listener"):
             local = inbound.local_cluster(proxy)
@@ -135,7 +136,8 @@ class ProxyResources:
             self._add(LISTENERS, permissive_listener, self.resources[LISTENERS][strict_listener["name"]].fallback)
 
     def _add_transparent(self, targets: TransparentTargets) -> None:
-        snapshot, forwards = self._snapshot, []
+        snapshot = self._snapshot
+        forwards = []
         for upstream in targets.upstreams:
             with self._collect_problems(f"upstream {outbound.upstream_id(upstream.resolved.upstream)}"):
                 if (forward := self._add_upstream(upstream.resolved)) is not None:
@@ -156,7 +158,8 @@ class ProxyResources:
 
         For an upstream without a listener, return its filter for the outbound listener.
         """
-        upstream, settings = resolved_upstream.upstream, Settings(resolved_upstream.upstream.config)
+        upstream = resolved_upstream.upstream
+        settings = Settings(resolved_upstream.upstream.config)
         cluster = settings.resource("envoy_cluster_json", CLUSTERS)
         listener = settings.resource("envoy_listener_json", LISTENERS)
         if (cluster or listener) and not clusters.is_default_chain(resolved_upstream.chain):
@@ -245,7 +248,9 @@ class ProxyResources:
                     self._add(LISTENERS, listener)
 
     def _add_terminating(self) -> None:
-        snapshot, chains, deny_chains = self._snapshot, [], []
+        snapshot = self._snapshot
+        chains = []
+        deny_chains = []
         for destination in snapshot.destinations:
             assert destination.external is not None
             if not destination.external.instances[""] and not destination.external.configured.addresses:

@@ -64,7 +64,8 @@ def listener(snapshot: ProxySnapshot, bind_address: tuple[str, str, int], chains
 def routes(snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget) -> Document:
     """Build the routes of an HTTP service. For an instance with a host name, `Host` is rewritten to that name."""
     assert destination.external is not None
-    name, resolver = target.name, destination.external.resolver
+    name = target.name
+    resolver = destination.external.resolver
     action = {
         "cluster": name,
         "auto_host_rewrite": not (target.address or destination.external.link.disable_auto_host_rewrite),
@@ -78,9 +79,11 @@ def cluster_and_endpoints(
     snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget, report: Callable[[str], None]
 ) -> tuple[Document, Document | None]:
     """Build a cluster and its endpoints. Host names go inline, since Envoy resolves them only there."""
-    external_service, settings = destination.external, Settings(snapshot.service.proxy.config)
+    external_service = destination.external
+    settings = Settings(snapshot.service.proxy.config)
     assert external_service is not None
-    name, resolver = target.name, external_service.resolver
+    name = target.name
+    resolver = external_service.resolver
     if external_service.link.sni and not external_service.link.ca_file:
         report(f"service {destination.name}: SNI has no effect without CAFile, so connections to it are not encrypted")
     cluster = {

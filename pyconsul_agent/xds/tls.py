@@ -84,7 +84,8 @@ def inbound_socket(snapshot: ProxySnapshot, destination: Destination) -> Documen
     Over TCP, a peer's services present their own certificates. Over HTTP, they connect through the local mesh gateway,
     which presents its certificate.
     """
-    local_trust, callers = _local_trust(snapshot), destination.peers
+    local_trust = _local_trust(snapshot)
+    callers = destination.peers
     services = [{"prefix": local_trust.service_prefix}]
     if callers is None:
         validation = _validation_context(snapshot, OWN_ROOTS, services)

@@ -22,7 +22,8 @@ from pyconsul_agent.xds import egress, elements, listeners, outbound, stat_names
 from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot
 
-OUTBOUND, PASS_THROUGH = "outbound_listener", "original-destination"
+OUTBOUND = "outbound_listener"
+PASS_THROUGH = "original-destination"
 PERMISSIVE_LISTENER_NAME = "permissive_public_listener"
 PLATFORM_TAG = "virtual"
 """The tagged address in which a platform such as Kubernetes registers its own IP for a service."""
@@ -156,7 +157,8 @@ class OutboundListener:
         return owner == name
 
     def _direct_cluster(self, target: DiscoveryTarget) -> Document:
-        domain, datacenter = self._snapshot.roots.trust_domain, self._snapshot.datacenter
+        domain = self._snapshot.roots.trust_domain
+        datacenter = self._snapshot.datacenter
         sni = f"{target.service}.default.{datacenter}.internal.{domain}"
         cluster = _original_dst_cluster(f"passthrough~{sni}", target.connect_timeout or elements.CONNECT_TIMEOUT_NS)
         identity = Identity(domain, datacenter, target.service)

@@ -59,7 +59,8 @@ class GoogleCredentials:
 
     def _login_call_from_file(self, configured_path: str) -> Call | None:
         """Return the request for a token, or None if there is no credentials file. Raises NetError."""
-        files, environ = self._env.files, self._env.environ
+        files = self._env.files
+        environ = self._env.environ
         path = configured_path or environ.get("GOOGLE_APPLICATION_CREDENTIALS", "")
         if not path:
             path = f"{environ.get('HOME', '')}/{GCLOUD_FILE}"
@@ -92,7 +93,8 @@ def _string_field(document: Document, key: str, default: str = "") -> str:
 
 def _login_call(document: Document, now: int) -> Call:
     """Return the OAuth request for the credentials in a file. Raises ValueError."""
-    kind, url = _string_field(document, "type"), _string_field(document, "token_uri", TOKEN_URL)
+    kind = _string_field(document, "type")
+    url = _string_field(document, "token_uri", TOKEN_URL)
     if kind == "service_account":
         assertion = _jwt_assertion(document, url, now)
         return Call(url=url, form={"grant_type": JWT_GRANT, "assertion": assertion}, secrets=(assertion,))

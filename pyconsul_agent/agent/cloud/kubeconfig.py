@@ -80,7 +80,8 @@ class Credentials:
     def _load_context(self, kubeconfig_path: str) -> ContextEntry:
         environ = self._environ
         default_paths = environ.get("KUBECONFIG") or f"{environ.get('HOME', '')}/.kube/config"
-        host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
+        host = environ.get("KUBERNETES_SERVICE_HOST")
+        port = environ.get("KUBERNETES_SERVICE_PORT")
         if kubeconfig_path:
             paths = [kubeconfig_path]
         else:

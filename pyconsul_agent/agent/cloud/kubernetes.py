@@ -42,9 +42,11 @@ class KubernetesProvider:
     async def __call__(self, settings: Settings) -> list[str]:
         kubeconfig_path = settings.get("kubeconfig", "")
         use_host_network = parse_bool(settings.get("host_network") or "false")
-        access, is_fresh = await self._load_credentials(kubeconfig_path), True
+        access = await self._load_credentials(kubeconfig_path)
+        is_fresh = True
         all_addresses: list[str] = []
-        continue_token, retries = "", 0
+        continue_token = ""
+        retries = 0
         while True:
             response, body = await self._fetch_page(access, settings, continue_token)
             if response.status == 200:
@@ -54,12 +56,15 @@ class KubernetesProvider:
                     return all_addresses
                 is_fresh = False
                 continue
-            may_retry, retry_after = retries < RETRIES_MAX, response.headers.get("retry-after", "")
+            may_retry = retries < RETRIES_MAX
+            retry_after = response.headers.get("retry-after", "")
             if may_retry and response.status == 401 and not is_fresh:  # the token has expired between two pages
-                access, is_fresh = await self._load_credentials(kubeconfig_path), True
+                access = await self._load_credentials(kubeconfig_path)
+                is_fresh = True
             elif may_retry and response.status == 410 and continue_token:
                 # The snapshot being paged through has expired.
-                all_addresses, continue_token = [], ""
+                all_addresses = []
+                continue_token = ""
             elif may_retry and (response.status == 429 or (response.status >= 500 and retry_after)):
                 await sleep(
                     min(float(retry_after) if retry_after.isdecimal() else backoff_s(retries, 1.0), RETRY_DELAY_S_MAX)
@@ -85,7 +90,8 @@ class KubernetesProvider:
             keeps_tls=True,
             skip_verify=access.skip_verify,
         )
-        body, tls = HeadBuffer(PAGE_BYTES_MAX), AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
+        body = HeadBuffer(PAGE_BYTES_MAX)
+        tls = AgentTLS(Contexts(checks=CheckTLS(access.material, access.server_name)))
         response = await self._make_client(tls).ask(request, body, timeout_s=RESPONSE_TIMEOUT_S)
         if body.total > PAGE_BYTES_MAX:
             raise NetError(f"error listing pods: a page is larger than {PAGE_BYTES_MAX} bytes")

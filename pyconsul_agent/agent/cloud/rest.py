@@ -20,7 +20,8 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.record import Record, field
 
-RESPONSE_TIMEOUT_S, METADATA_TIMEOUT_S = 20.0, 10.0
+RESPONSE_TIMEOUT_S = 20.0
+METADATA_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 16 * 1024 * 1024
 PAGES_MAX = 1000
 RETRIES_MAX = 5
@@ -85,7 +86,8 @@ class RESTClient:
 
     async def fetch(self, service: Service, call: Call) -> bytes:
         """Return the body of a successful response. Raises NetError."""
-        loop, retries = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        retries = 0
         while True:
             wait_s = self._not_before.get(service.name, 0.0) - loop.time()
             if wait_s > RETRY_WAIT_S_MAX:

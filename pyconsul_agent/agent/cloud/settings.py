@@ -23,7 +23,8 @@ def parse(text: str) -> dict[str, str]:
 
     Raises ValueError, which identifies a pair by number because a stray word may be part of a secret.
     """
-    tokens, settings = tokenize(text), {}
+    tokens = tokenize(text)
+    settings = {}
     for number, offset in enumerate(range(0, len(tokens), 3), 1):
         key, equals, value = [*tokens[offset : offset + 3], "", ""][:3]
         if key == "=" and not tokens[offset - 1].startswith('"') and len(tokens[offset - 1].split()) > 1:
@@ -96,7 +97,8 @@ def _settings_of_command(command: str) -> Settings:
 
 
 def _validate_azure(settings: Settings) -> None:
-    tag_keys, scale_set_keys = {"tag_name", "tag_value"}, {"resource_group", "vm_scale_set"}
+    tag_keys = {"tag_name", "tag_value"}
+    scale_set_keys = {"resource_group", "vm_scale_set"}
     set_keys = {key for key in tag_keys | scale_set_keys if settings.get(key)}
     if set_keys not in (tag_keys, scale_set_keys):
         raise ValueError("provider=azure needs either tag_name and tag_value, or resource_group and vm_scale_set")

@@ -31,7 +31,8 @@ SOURCE_META = {"external-source": "docker"}
 LABEL_PREFIX = "SERVICE_"
 PORT_KEY_PATTERN = patterns.pattern(r"(\d+)_(.+)")
 NAME_KEY_PATTERN = patterns.pattern(r"(?:\d+_)?NAME")
-DEFAULT_INTERVAL, CHECKS = "10s", ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
+DEFAULT_INTERVAL = "10s"
+CHECKS = ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
 CHECK_OPTION_KEYS = frozenset(
     {
         "CHECK_INTERVAL",
@@ -100,7 +101,8 @@ def failing_state(container: Mapping[str, Any]) -> str | None:
 
 def container_ports(container: Mapping[str, Any], address_mode: AddressMode, address: str) -> list[Port]:
     """Return a container's published or exposed ports. `address` is the node's address."""
-    host, network = container["HostConfig"], container["NetworkSettings"]
+    host = container["HostConfig"]
+    network = container["NetworkSettings"]
     if host.get("NetworkMode") == "host":  # nothing is mapped: every port is the host's
         declared_ports = {**(container["Config"].get("ExposedPorts") or {}), **(host.get("PortBindings") or {})}
         return [
@@ -174,7 +176,8 @@ def _is_public_variable(variable: str, text: str) -> bool:
 
 def _port_settings(settings: Mapping[str, str], port: Port, *, several: bool) -> dict[str, str]:
     """Return the settings for one port. A name that is shared by several ports gets the port number appended."""
-    shared_settings, port_settings = {}, {}
+    shared_settings = {}
+    port_settings = {}
     for name, text in settings.items():
         match = PORT_KEY_PATTERN.fullmatch(name)
         if match is None:
@@ -245,7 +248,8 @@ def _build_check(settings: Mapping[str, str], kind: str, address: str, port: int
         raise ValueError("SERVICE_CHECK_EXPECT needs SERVICE_CHECK_HTTP or SERVICE_CHECK_HTTPS")
     if not kind:
         return None
-    text, host_port = settings[kind], endpoint(address, port)
+    text = settings[kind]
+    host_port = endpoint(address, port)
     status = settings.get("CHECK_INITIAL_STATUS", "")
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")

@@ -128,8 +128,12 @@ class ContainerRegistrar:
         """
         self._token = token
         self._tokens_used: dict[str, str] = {}
-        self._engine, self._registry, self._log = engine, registry, log
-        self._address_mode, self._node, self._address = address_mode, node, address
+        self._engine = engine
+        self._registry = registry
+        self._log = log
+        self._address_mode = address_mode
+        self._node = node
+        self._address = address
         self._known_services: dict[str, ContainerService] = {}
         self._container_details: dict[str, Any] = {}
         """The engine's last response for each running container."""
@@ -140,7 +144,8 @@ class ContainerRegistrar:
 
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
-        failures, was_connected = 0, False
+        failures = 0
+        was_connected = False
         while True:
             try:
                 async with self._engine.stream(EVENTS_PATH) as events:
@@ -148,7 +153,8 @@ class ContainerRegistrar:
                     self._log.info(
                         "registering containers", which=self._address_mode, services=len(self._known_services)
                     )
-                    failures, was_connected = 0, True
+                    failures = 0
+                    was_connected = True
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
@@ -167,7 +173,8 @@ class ContainerRegistrar:
 
     async def _watch_events(self, events: AsyncIterator[Any]) -> None:
         """Scan after each burst of events, and periodically without one. Return when the event stream ends."""
-        loop, changes = asyncio.get_running_loop(), _ChangedContainers()
+        loop = asyncio.get_running_loop()
+        changes = _ChangedContainers()
         reader_task = asyncio.ensure_future(changes.read(events))
         try:
             full_sync_at = loop.time() + RESYNC_INTERVAL_S
@@ -245,7 +252,8 @@ class ContainerRegistrar:
             name: service for name, service in self._known_services.items() if name in registered_services
         }
         refusals: dict[str, str] = {}
-        lacks_permission, removed_count = False, 0
+        lacks_permission = False
+        removed_count = 0
         for name in [*sorted(registered_services.keys() - desired_services.keys()), *desired_services]:
             desired_service = desired_services.get(name)
             try:
@@ -262,7 +270,8 @@ class ContainerRegistrar:
                     self._registry.add_service(
                         desired_service.service, desired_service.checks, token=token, replace_checks=True
                     )
-                    known_services[name], self._tokens_used[name] = desired_service, token
+                    known_services[name] = desired_service
+                    self._tokens_used[name] = token
                     if desired_service.ignored:
                         self._log.warn(
                             "ignoring container labels that have no effect",

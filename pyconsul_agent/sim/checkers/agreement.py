@@ -21,6 +21,7 @@ def check_catalog(
     node: str, local: Iterable[tuple[str, tuple[str, ...]]], catalog: Iterable[tuple[str, tuple[str, ...]]]
 ) -> None:
     """Raise Violation if an agent's (service ID, tags) pairs differ from those in the catalog."""
-    local_state, catalog_state = dict(local), dict(catalog)
+    local_state = dict(local)
+    catalog_state = dict(catalog)
     if local_state != catalog_state:
         raise Violation(f"I14 anti-entropy: {node} has {local_state}, but the catalog has {catalog_state}")

@@ -31,7 +31,8 @@ class ElectionDeadlineChecker:
         quorum = self._connected_quorum()
         leader = self._cluster.leader
         if quorum != self._quorum_members or not quorum or (leader is not None and leader.server._leader.ready):
-            self._quorum_members, self._waiting_since = quorum, now
+            self._quorum_members = quorum
+            self._waiting_since = now
         elif now - self._waiting_since > self._election_limit_s:
             raise Violation(
                 f"no leader for {now - self._waiting_since:.1f} s while {', '.join(quorum)} are running, a quorum of "
@@ -52,7 +53,8 @@ class ElectionDeadlineChecker:
         for state in (*previous_states, *self._raft_states):
             index, configuration = committed_configuration(state)
             if index > self._index:
-                self._index, self._configuration = index, configuration
+                self._index = index
+                self._configuration = configuration
 
     def _connected_quorum(self) -> list[str]:
         """Return the running voters that can reach each other, or an empty list if they cannot elect a leader.

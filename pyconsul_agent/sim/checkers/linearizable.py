@@ -33,7 +33,8 @@ def key_versions(applied_log: AppliedLog) -> dict[str, list[KeyVersion]]:
     for index, entry, request in applied_log.key_writes():
         key = request.dir_ent.key.decode("utf-8", "replace")
         history = versions.setdefault(key, [KeyVersion(0, None)])
-        now, cas_index = history[-1], request.dir_ent.modify_index
+        now = history[-1]
+        cas_index = request.dir_ent.modify_index
         if request.op not in REGISTER_OPERATIONS:
             locked_keys.add(key)
             continue

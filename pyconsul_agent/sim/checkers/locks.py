@@ -42,7 +42,8 @@ def _check_holders(applied_log: AppliedLog) -> None:
                 deregister_indexes | register_indexes,
                 lock_indexes.get(key, 0),
             )
-            lock.holder, lock_indexes[key] = request.dir_ent.session, index
+            lock.holder = request.dir_ent.session
+            lock_indexes[key] = index
         elif request.op == "unlock" and applied_entry.result is True:
             if lock.holder != request.dir_ent.session:
                 raise Violation(f"I12 released by another session: {key} at {index}, held by {lock.holder or 'nobody'}")

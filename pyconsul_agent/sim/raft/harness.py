@@ -134,7 +134,8 @@ class Simulation:
         deadline = None if raft is None else raft.deadline
         if raft is None or deadline is None or node.timer_at <= deadline:
             return
-        boot_number, node.timer_at = node.life, deadline
+        boot_number = node.life
+        node.timer_at = deadline
 
         def fire() -> None:
             if node.life != boot_number:
@@ -189,7 +190,8 @@ class Simulation:
 
     def synced(self, node: Node) -> None:
         """Complete a node's pending storage transaction, and send the messages that were waiting for it."""
-        ready, raft = node.storing, node.raft
+        ready = node.storing
+        raft = node.raft
         assert ready is not None and raft is not None
         node.storing = None
         completed_work = CompletedWork(stable_index=ready.entries[-1].index if ready.entries else 0)
@@ -199,7 +201,8 @@ class Simulation:
         if ready.settle and previous_state[0] is not None:
             self.checker.check_restore(node, previous_state[0], previous_state[1])
         if ready.revert:
-            node.machine, node.seen = node.disk.state.copy(), (0, 0)
+            node.machine = node.disk.state.copy()
+            node.seen = (0, 0)
             completed_work = CompletedWork(reverted=node.disk.initial())
         self.checker.check_stored(ready.entries)
         if received_state is not None:
@@ -247,7 +250,8 @@ class Simulation:
             return
         target = self.by_id[effect.to.id]
         stream = node.disk.state.copy() if effect.snapshot_id else None
-        boot_number, sequence = node.life, effect.sequence
+        boot_number = node.life
+        sequence = effect.sequence
         if not self._schedule_delivery(
             node, target, effect.heartbeat, self._delivery_callback(node, boot_number, target, effect, stream)
         ):
@@ -312,7 +316,8 @@ class Simulation:
             received_state = node.streams.get(ready.install.token) if ready.install else None
             node.disk.store(ready, received_state)
             self.checker.check_stored(ready.entries)
-        node.raft, node.storing = None, None
+        node.raft = None
+        node.storing = None
         node.life += 1
         for other in self.nodes:
             self.at(self.rng.random() * 0.05, self._suspicion_callback(other, node.id))
@@ -333,7 +338,8 @@ class Simulation:
 
     def chaos(self, seconds: float) -> None:
         """Run for the given time while injecting faults and requests at the configured rates."""
-        end, step = self.now + seconds, 0.02
+        end = self.now + seconds
+        step = 0.02
         while self.now < end:
             self.run(step)
             for inject, rate in (
@@ -422,7 +428,8 @@ class Simulation:
             return
         self.counter += 1
         index = base_meta.index + self.rng.choice([0, 0, 0, 7])
-        meta, state = replace(base_meta, index=index, id=f"s{index}"), HashStateMachine(index, self.counter)
+        meta = replace(base_meta, index=index, id=f"s{index}")
+        state = HashStateMachine(index, self.counter)
         step = self.rng.randrange(8)
         if step == 0:
             self.crash(node)
@@ -444,7 +451,8 @@ class Simulation:
             )
 
     def _inject_suspicion(self) -> None:
-        node, suspect = self.rng.choice(self.nodes), self.rng.choice(self.nodes)
+        node = self.rng.choice(self.nodes)
+        suspect = self.rng.choice(self.nodes)
         self._suspicion_callback(node, suspect.id)()
 
     def _inject_read(self) -> None:

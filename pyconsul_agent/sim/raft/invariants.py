@@ -82,8 +82,11 @@ class Disk(MutableRecord):
         self.kept = Disk(
             log=log, first=min(log, default=0), last=max(log, default=0), snapshot=self.snapshot, state=self.state
         )
-        self.log, self.first, self.last = {}, 0, 0
-        self.snapshot, self.state = meta, state
+        self.log = {}
+        self.first = 0
+        self.last = 0
+        self.snapshot = meta
+        self.state = state
 
     def _revert_to_kept_state(self) -> None:
         saved_state = self.kept
@@ -136,7 +139,8 @@ class Disk(MutableRecord):
             if ready.install.unproven:
                 self.restored(meta, received_state.copy())
             else:
-                self.log, self.kept = {}, None
+                self.log = {}
+                self.kept = None
                 self.snapshot, self.state = meta, received_state.copy()
         if not self.log:
             self.first = self.last = 0
@@ -232,7 +236,8 @@ class InvariantChecker:
         raft = node.raft
         if raft is None:
             return
-        commit_index, applied_index = raft.commit_index, node.machine.index
+        commit_index = raft.commit_index
+        applied_index = node.machine.index
         require(
             applied_index <= commit_index <= raft.last_index,
             "I5 order",
@@ -273,7 +278,8 @@ class InvariantChecker:
 
     def check_sent(self, node: Node, effect: Outgoing) -> None:
         """Check that any term, vote or data confirmed by an outgoing message is already on the sender's disk (I7)."""
-        message, hard_state = effect.message, node.disk.hard
+        message = effect.message
+        hard_state = node.disk.hard
         term = getattr(message, "term", 0)
         if isinstance(message, RequestPreVoteRequest):
             term -= 1  # a pre-vote carries the sender's next term
