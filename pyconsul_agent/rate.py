@@ -65,7 +65,9 @@ class TokenBucket:
         else:
             self._refill(now)
             self._tokens = min(self._tokens, float(max(burst, 0)))
-        self._rate, self._burst, self._refilled_at = rate, max(burst, 0), now
+        self._rate = rate
+        self._burst = max(burst, 0)
+        self._refilled_at = now
 
     def _refill(self, now: float) -> None:
         elapsed_s = max(0.0, now - self._refilled_at)

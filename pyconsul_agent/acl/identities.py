@@ -43,7 +43,8 @@ def service_identities(
     """
     datacenters_by_name: dict[str, set[str] | None] = {}
     for identity in identities or ():
-        name, datacenters = identity.service_name, identity.datacenters or ()
+        name = identity.service_name
+        datacenters = identity.datacenters or ()
         if not name:
             raise RPCError(f"Service identity is missing the service name field on this {owner}")
         if local and datacenters:

@@ -156,7 +156,9 @@ class CacheTable:
 
     def store_value(self, entry: CacheEntry, value: object, index: int, now: float) -> list[CacheEntry]:
         """Store a fetched value. Return the evicted entries, which may include this one."""
-        entry.value, entry.valid, entry.index = value, True, max(index, 1)
+        entry.value = value
+        entry.valid = True
+        entry.index = max(index, 1)
         entry.highest_index = max(entry.highest_index, entry.index)
         entry.rendering = LastRendering()
         entry.error = None

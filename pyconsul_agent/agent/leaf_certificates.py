@@ -136,7 +136,8 @@ class LeafCertificates:
         old_leaf = entry.leaf
         if old_leaf is not None and self._now() < entry.renew_at and (request.min_query_index or not entry.outdated):
             return old_leaf
-        entry.outdated, entry.root_id = False, active_root.id
+        entry.outdated = False
+        entry.root_id = active_root.id
         try:
             identity = Identity(roots.trust_domain, request.datacenter, service, role="" if service else MESH_GATEWAY)
             return await self._renew(entry, identity, request.token)

@@ -106,7 +106,8 @@ class Destinations:
     def __init__(self, weights: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
         """Store the instances. If `is_ordered` is set, they are tried in the given order and weights are ignored."""
         self._weights = {destination: max(weight, 1) for destination, weight in weights}
-        self._all, self._cumulative_weights = list(self._weights), list(itertools.accumulate(self._weights.values()))
+        self._all = list(self._weights)
+        self._cumulative_weights = list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
         self._avoided_until: dict[Destination, float] = {}
         """The time until which each failed instance is tried last.

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
 else:
     from typing import TypeVar
 
-    C, R = TypeVar("C"), TypeVar("R")
+    C = TypeVar("C")
+    R = TypeVar("R")
 
 T = TypeVar("T")
 ASGI = Callable[[Any, Any, Any], Awaitable[None]]

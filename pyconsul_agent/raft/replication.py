@@ -45,7 +45,8 @@ def become_leader(s: State, now: float) -> None:
     s.quick_tries = 0
     s.pre_vote = None
     s.leader_address, s.leader_id = s.me.address, s.me.id
-    s.term_start, s.released = s.log.last + 1, s.log.last
+    s.term_start = s.log.last + 1
+    s.released = s.log.last
     s.elected_at = now
     identity.note_election(s, now)
     s.peers.clear()

@@ -145,7 +145,8 @@ class Workload:
                 keep_alive=operation.number % GENERAL_PATH_EVERY != 0,
             )
         except NoAnswer as error:
-            operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
+            operation.outcome = "info" if error.sent else "fail"
+            operation.detail = str(error)
             response = None
         operation.end = self._env.clock.monotonic()
         operation.applied_after = self._applied_log.highest
@@ -172,7 +173,8 @@ class Workload:
         """Read a key. With `index`, block for up to `wait_s` until the key changes."""
         operation = Operation(number=0, worker=worker, node=node.name, f="get", key=key, mode=mode)
         if index:
-            operation.guard, operation.detail = index, f"wait {wait_s}"
+            operation.guard = index
+            operation.detail = f"wait {wait_s}"
         parts = [mode] if mode != "default" else []
         parts += [f"index={index}&wait={wait_s}s"] if index else []
         query = "?" + "&".join(parts) if parts else ""

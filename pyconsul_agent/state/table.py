@@ -107,7 +107,8 @@ class Table(Generic[RowT]):
         """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
         reader, self._frozen_view = None if self._frozen_view is None else self._frozen_view(), None
         if reader is not None:
-            reader.rows, reader._key_order = self.rows.copy(), self._key_order.copy()
+            reader.rows = self.rows.copy()
+            reader._key_order = self._key_order.copy()
             reader._indexes = {
                 index: {index_key: keys if type(keys) is tuple else tuple(keys) for index_key, keys in entries.items()}
                 for index, entries in self._indexes.items()

@@ -390,7 +390,9 @@ class ArchiveReader:
         size = _parse_octal(block[124:136])
         if size > limits[name]:
             raise DecodeError(f'{READ_ERROR_PREFIX}file "{name}" in snapshot is larger than {limits[name]} bytes')
-        self._member, self._bytes_left, self._bytes_to_skip = name, size, -size % TAR_BLOCK_BYTES
+        self._member = name
+        self._bytes_left = size
+        self._bytes_to_skip = -size % TAR_BLOCK_BYTES
         self._member_sizes[name] = size
 
     def _store_member_bytes(self, chunk: bytes) -> None:

@@ -25,7 +25,8 @@ class Pings:
 
     def ping(self, now: float) -> bytes:
         """Return the next ping frame and start its timeout."""
-        self.outstanding, self.due = self._ping_id, now + PING_TIMEOUT_S
+        self.outstanding = self._ping_id
+        self.due = now + PING_TIMEOUT_S
         self._ping_id = (self._ping_id + 1) & 0xFFFFFFFF
         return encode_header(FrameType.PING, SYN, 0, self.outstanding)
 
@@ -34,4 +35,5 @@ class Pings:
         if flags & SYN:
             self.answers.append(encode_header(FrameType.PING, ACK, 0, value))
         elif value == self.outstanding:
-            self.outstanding, self.due = None, now + self._keepalive_s
+            self.outstanding = None
+            self.due = now + self._keepalive_s

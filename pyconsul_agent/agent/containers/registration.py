@@ -191,7 +191,8 @@ class ContainerRegistrar:
                     return reader_task.result()
                 changed_ids = changes.take()
                 if loop.time() >= full_sync_at:
-                    changed_ids, full_sync_at = None, loop.time() + RESYNC_INTERVAL_S
+                    changed_ids = None
+                    full_sync_at = loop.time() + RESYNC_INTERVAL_S
                 await self.sync_services(changed_ids)
         finally:
             reader_task.cancel()

@@ -75,7 +75,8 @@ class WatchedValue(Generic[T]):
                         self.failure = str(error)
                     if str(error) != logged_error:
                         LOG.warning("the watch of %s is waiting for Consul: %s", self._path, error)
-                    failures, logged_error = failures + 1, str(error)
+                    failures = failures + 1
+                    logged_error = str(error)
                     await sleep(backoff_s(failures, PAUSE_S, PAUSE_S_MAX))
         finally:
             self.failure = "stopped"

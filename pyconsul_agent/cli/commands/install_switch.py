@@ -113,7 +113,8 @@ def _prepare_server(context: Context, options: Options) -> None:
             servers = json.loads(_autopilot_health(api))["Servers"]
             obstacle = quorum_obstacle(servers, options.node_name)
         except APIError as error:
-            servers, obstacle = [], f"the health of the servers is unknown: {error}"
+            servers = []
+            obstacle = f"the health of the servers is unknown: {error}"
             if error.status == HTTPStatus.FORBIDDEN:
                 obstacle += "; set CONSUL_HTTP_TOKEN_FILE to a token with operator:write"
                 deadline = 0.0

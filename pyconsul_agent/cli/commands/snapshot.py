@@ -71,7 +71,8 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
     unverified_path = f"{path}.unverified"
     try:
         with context.api().download(call(Snapshots.save)) as (header, chunks):
-            index, size = header("X-Consul-Index") or "", header("Content-Length") or ""
+            index = header("X-Consul-Index") or ""
+            size = header("Content-Length") or ""
             try:
                 with Progress(context.err, "Saving", int(size) if size.isdecimal() else 0) as progress:
                     _write(unverified_path, chunks, progress)

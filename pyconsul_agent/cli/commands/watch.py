@@ -80,7 +80,8 @@ def _unsupported_filter_error(api: API) -> str | None:
     try:
         version_info = api.json(call(LocalAgent.version), absent=404) or {}
     except APIError as error:
-        version_info, hint = {}, f"{hint} Error querying Consul agent: {error}"
+        version_info = {}
+        hint = f"{hint} Error querying Consul agent: {error}"
     version = version_info.get("HumanVersion")
     if version_info.get("PyconsulAdditions") or (
         version and (version not in PRESENTABLE_VERSIONS or PRESENTABLE_VERSIONS[version].watch_filter)

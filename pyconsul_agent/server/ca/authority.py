@@ -114,7 +114,8 @@ class Authority:
                     config = stored_config
                 await self._replace_signing_key(config)
             except (RPCError, ValueError) as error:
-                self._failure, self._retry_at = str(error), self._env.clock.monotonic() + FAILURE_CACHE_S
+                self._failure = str(error)
+                self._retry_at = self._env.clock.monotonic() + FAILURE_CACHE_S
                 raise
             kind = "secondary" if self._primary else "primary"
             self._log.info(f"initialized {kind} datacenter CA with provider", provider=config.provider)

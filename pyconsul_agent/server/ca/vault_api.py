@@ -117,7 +117,8 @@ class VaultAPI:
             except ValueError as error:
                 raise RPCError(f"Vault: {method.type} login failed: {error}") from None
             token = await self._send_login(method.type, path, body)
-            self._token, self._logged_in_at = token, self._env.clock.monotonic()
+            self._token = token
+            self._logged_in_at = self._env.clock.monotonic()
 
     async def _send_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
@@ -144,7 +145,8 @@ class VaultAPI:
                 refusals.add(body, str(error), now())
             else:
                 self._retry_at = now() + backoff_s(self._failures, FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S)
-                self._failures, self._failure = self._failures + 1, str(error)
+                self._failures = self._failures + 1
+                self._failure = str(error)
             raise
         refusals.accept(body)
         self._failures = 0

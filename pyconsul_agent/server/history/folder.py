@@ -464,7 +464,8 @@ class JournalFiles:
         if not index.last_indexes or index.last_indexes[-1] < segment.last_block:
             # The segment is damaged. Its recorded size stays wrong, so that nothing is appended after the damage.
             return erased_bytes
-        self._indexes[segment], segment.size = index, len(data)
+        self._indexes[segment] = index
+        segment.size = len(data)
         if not is_growing:
             self._index_segment(segment)
         return erased_bytes

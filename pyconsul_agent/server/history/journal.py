@@ -387,7 +387,9 @@ class Journal:
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
         self._gap_index = 0
         self._unwritten_gaps = []
-        self.truncation_reason, self._since_ns, self._unwritten_bytes = reason, self._wall_ns(), 0
+        self.truncation_reason = reason
+        self._since_ns = self._wall_ns()
+        self._unwritten_bytes = 0
         self._reset_count += 1
         self.write_now(sync=True)
 
@@ -395,7 +397,9 @@ class Journal:
         """Drop the oldest `count` segments."""
         oldest_segments, self.segments.live = self.segments.live[:count], self.segments.live[count:]
         self.segments.dropped += oldest_segments
-        self.since, self.truncation_reason, self._since_ns = oldest_segments[-1].through, reason, self._wall_ns()
+        self.since = oldest_segments[-1].through
+        self.truncation_reason = reason
+        self._since_ns = self._wall_ns()
         if self.segments.open in oldest_segments:
             self.segments.open = None
         self._trim_tail()
@@ -517,7 +521,8 @@ class Journal:
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*metadata)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
-                terms.is_saved, values.is_saved = terms.all is metadata[0], values.floors is metadata[1]
+                terms.is_saved = terms.all is metadata[0]
+                values.is_saved = values.floors is metadata[1]
             if (erased_through := await self.segments.erase_forgotten(values)) in self._unwritten_gaps:
                 self._gap_log.emit((str(erased_through),), index=erased_through)
 

@@ -51,7 +51,9 @@ class LinkStatus:
         if is_response:
             self._last_receive = self._now()
         if not self.is_up:
-            self.is_up, self.cause, self._state_since = True, "", self._now()
+            self.is_up = True
+            self.cause = ""
+            self._state_since = self._now()
             self._log.info("connected to a cluster peer", peer=self._name)
             self.changed.notify()
 

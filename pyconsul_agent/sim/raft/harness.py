@@ -413,7 +413,8 @@ class Simulation:
             configuration=configuration,
             configuration_index=index,
         )
-        node.disk.snapshot, node.disk.state = meta, node.machine.copy()
+        node.disk.snapshot = meta
+        node.disk.state = node.machine.copy()
         raft.snapshot_taken(meta, self.now)
         self.pump(node)
 

@@ -91,8 +91,12 @@ class Disk(MutableRecord):
     def _revert_to_kept_state(self) -> None:
         saved_state = self.kept
         assert saved_state is not None
-        self.log, self.first, self.last = saved_state.log, saved_state.first, saved_state.last
-        self.snapshot, self.state, self.kept = saved_state.snapshot, saved_state.state, None
+        self.log = saved_state.log
+        self.first = saved_state.first
+        self.last = saved_state.last
+        self.snapshot = saved_state.snapshot
+        self.state = saved_state.state
+        self.kept = None
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is not in the log."""
@@ -141,7 +145,8 @@ class Disk(MutableRecord):
             else:
                 self.log = {}
                 self.kept = None
-                self.snapshot, self.state = meta, received_state.copy()
+                self.snapshot = meta
+                self.state = received_state.copy()
         if not self.log:
             self.first = self.last = 0
 

@@ -99,7 +99,8 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
             raise Failure(f"Malformed -var argument: {quote(invalid_vars[0])}, expected the form name:web")
         rows.append(_build_templated_policy(name, dict(text.split(":", 1) for text in context.flag_values("var"))))
     if path := context.text(file_flag):
-        text, warnings = file_text(path), list[str]()
+        text = file_text(path)
+        warnings = list[str]()
         with fail_on_error(path, DecodeError):
             blocks = [
                 block

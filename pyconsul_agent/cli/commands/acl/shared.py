@@ -143,7 +143,8 @@ class ACLObjectKind(Record):
         """Return the only ID that starts with `start`."""
         if start in self.builtin or len(start) == UUID_CHARACTERS:
             return self.builtin.get(start, start)
-        error_prefix, noun = error_prefix or f"Error determining {self.noun} ID", self.noun.split()[-1]
+        error_prefix = error_prefix or f"Error determining {self.noun} ID"
+        noun = self.noun.split()[-1]
         ids = (row[self.id_field] for row in request_json(context, error_prefix, self.listing))
         matches: list[str] = [candidate for candidate in ids if candidate.startswith(start)]
         if len(matches) > 1:

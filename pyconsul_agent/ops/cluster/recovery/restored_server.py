@@ -175,7 +175,8 @@ class RestoreRejoin:
     def note_removed_rival(self, name: str) -> None:
         """Handle a removed server's report that it still has a leader. Such a server must never stop this one."""
         if self._rival_addresses:  # a removed machine's word alone is not evidence
-            self._removed_rival, self._removed_rival_until = name, self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
+            self._removed_rival = name
+            self._removed_rival_until = self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
 
     async def watch_for_rivals(self) -> None:
         """Prompt removed servers that have returned with a leader to contact this server, until cancelled.
@@ -293,7 +294,8 @@ class RestoreRejoin:
         """
         cause = f"the cluster from before the restore still has a leader, or has had one since the restore ({source})"
         if self.has_followers or self._returned_members():
-            self._contested_by, self._contested_until = source, self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
+            self._contested_by = source
+            self._contested_until = self._env.clock.monotonic() + RIVAL_FINDING_TTL_S
             advice = (
                 "to keep this cluster, stop the earlier servers, run `cluster takeover`, and start them one at a time"
             )
@@ -348,7 +350,8 @@ class RestoreRejoin:
                 trusted_fingerprints = ca_fingerprints(store.trust.succession)
                 count = await self._prober.probe_servers(trusted_fingerprints, store.identity.servers, with_seeds=True)
                 rivals = (server for server, handshake in count.greetings.items() if self._is_rival(handshake))
-                self._rival, self._probe_cached_until = next(rivals, ""), now() + PROBE_CACHE_S
+                self._rival = next(rivals, "")
+                self._probe_cached_until = now() + PROBE_CACHE_S
             return self._rival
 
     def _is_rival(self, server: ServerGreeting) -> bool:

@@ -203,7 +203,8 @@ class SurvivingNode:
         self._awaited_server = ""
         if verdict is Verdict.WAIT:
             if offer.greeting.has_leader and not offer.greeting.takeover.confirmed:
-                self._awaited_server, self._awaited_until = server, self._env.clock.monotonic() + WAITING_REPORT_TTL_S
+                self._awaited_server = server
+                self._awaited_until = self._env.clock.monotonic() + WAITING_REPORT_TTL_S
             message = (
                 "not joining a restored cluster while the current cluster may have a quorum; if it does not, run "
                 "`cluster recover` on the restored server"
