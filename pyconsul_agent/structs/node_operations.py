@@ -9,6 +9,7 @@ from pyconsul_agent.structs.requests import WriteRequest
 ENABLE_MAINTENANCE = "enable-maintenance"
 DISABLE_MAINTENANCE = "disable-maintenance"
 DEREGISTER = "deregister"
+
 BY_AGENT, BY_CATALOG = "agent", "catalog"
 
 NODE_MAINTENANCE_CHECK_ID = "_node_maintenance"

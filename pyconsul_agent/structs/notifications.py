@@ -12,16 +12,20 @@ from pyconsul_agent.structs.requests import WriteRequest
 
 RECEIVERS_MAX = 16
 FORMATS = ("json", "slack", "ntfy")
+
 SERVICE = "service"
 NODE = "node"
 FINDING = "finding"
 CLUSTER = "cluster"
+
 FIRING = "firing"
 RESOLVED = "resolved"
 TEST = "test"
+
 LOST_WHILE_FAILING = "failing"
 LOST_WITH_MACHINE = "machine"
 CRASH_LOOP = "crash-loop"
+
 SERVICES_LISTED_MAX = 100
 
 

@@ -23,7 +23,7 @@ from pyconsul_agent.xds.settings import HTTP_PROTOCOLS, Settings
 from pyconsul_agent.xds.snapshot import Egress, InferredUpstream, ProxySnapshot
 
 OUTBOUND = "outbound_listener"
-PASS_THROUGH = "original-destination"
+PASS_THROUGH = "original-destination"  # noqa: S105 -- a cluster name
 PERMISSIVE_LISTENER_NAME = "permissive_public_listener"
 PLATFORM_TAG = "virtual"
 """The tagged address in which a platform such as Kubernetes registers its own IP for a service."""

@@ -27,7 +27,7 @@ from pyconsul_agent.structs.enrollment import JOIN_TOKEN_TTL_S_MAX
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
-SECRET_FILE = "init.secret"
+SECRET_FILE = "init.secret"  # noqa: S105 -- a file name
 TOKEN_FILES = ("server.token", "client.token")
 DATACENTER = patterns.pattern(r"[a-z0-9_-]+")
 DOMAIN = patterns.pattern(r"[A-Za-z0-9_.-]+")

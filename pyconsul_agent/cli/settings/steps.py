@@ -12,6 +12,7 @@ from pyconsul_agent.cli.diffs import printable
 CREATE = "create"
 UPDATE = "update"
 DELETE = "delete"
+
 KEY, ENTRY = "key", "config entry"
 NAMES_SHOWN_MAX = 10
 

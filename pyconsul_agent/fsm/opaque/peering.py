@@ -13,7 +13,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
 
-# Fields of a peering, and three of its states.
+# Fields of a peering.
 ID = 1
 NAME = 2
 DELETED_AT = 4
@@ -25,15 +25,22 @@ MODIFY_INDEX = 12
 STREAM_STATUS = 13
 REMOTE = 17
 MANUAL_ADDRESSES = 18
+
+# Three of a peering's states.
 PENDING = 1
 DELETING = 5
 TERMINATED = 6
+
 # Fields of a trust bundle, in addition to NAME.
 ROOT_PEMS = 4
 BUNDLE_CREATE_INDEX = 6
 BUNDLE_MODIFY_INDEX = 7
-# Fields of a peering's secrets, and of a request to change them, in addition to ID.
-ESTABLISHMENT, STREAM = 2, 3
+
+# Fields of a peering's secrets, in addition to ID.
+ESTABLISHMENT = 2
+STREAM = 3
+
+# Fields of a request to change the secrets, in addition to ID.
 GENERATE = 2
 EXCHANGE = 3
 PROMOTE = 4

@@ -10,13 +10,20 @@ from pyconsul_agent.state.table import join
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.raw_message import RawMessage
 
-# Fields of a command, and its operations.
+# Fields of a command.
 OPERATION = 1
 WRITE_REQUEST = 2
 DELETE_REQUEST = 3
-WRITE, DELETE = 1, 2
-# Fields of a resource, and of its ID.
-ID, VERSION = 1, 3
+
+# Operations.
+WRITE = 1
+DELETE = 2
+
+# Fields of a resource.
+ID = 1
+VERSION = 3
+
+# Fields of a resource's ID.
 UID = 1
 NAME = 2
 TYPE = 3

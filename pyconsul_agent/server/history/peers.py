@@ -115,8 +115,8 @@ def _with_skipped_commits(
                 commits[index] = page, list(rows)
     if all(page is best_page for page, _ in commits.values()):
         return best_page
-    # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
     indexes = sorted(commits)
+    # A journal may have more rows beyond the end of its truncated page, so the result must not go past that end.
     truncated_pages = [page.changes for page in pages if page.more and page.changes]
     for truncated_changes in truncated_pages:
         indexes = [

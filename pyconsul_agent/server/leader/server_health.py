@@ -34,9 +34,11 @@ LEADER = "leader"
 VOTER = "voter"
 NON_VOTER = "non-voter"
 STAGING = "staging"
+
 ALIVE = "alive"
 FAILED = "failed"
 LEFT = "left"
+
 
 NEVER_CONTACTED = Duration(-1)
 """The last-contact value of a server that has never heard from a leader."""

@@ -247,9 +247,9 @@ class Backups:
                 await sleep(CATCH_UP_POLL_S)
 
     async def _save(self) -> None:
+        started_at = self._now()
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
-        started_at = self._now()
         generation = self._rows.trust().generation
         index = self._core.raft.applied_index
         self._newest_path = await self._writer.save(self._public_key())
