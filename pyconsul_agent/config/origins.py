@@ -49,10 +49,6 @@ _TOKEN_PATTERN = patterns.pattern(
 )
 
 
-class UnparsableSource(ConfigError):
-    """A configuration source cannot be parsed. The message already names it, so no locations are added."""
-
-
 class Origins(Record):
     """The configuration files as (name, text) pairs, in the order in which they were merged."""
 
@@ -74,8 +70,6 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
     """Add locations to any ConfigError raised inside the `with` block."""
     try:
         yield
-    except UnparsableSource as error:
-        raise error from None
     except ConfigError as error:
         raise ConfigError(origins.add_locations(str(error))) from None
 

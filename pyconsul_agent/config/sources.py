@@ -13,7 +13,7 @@ from typing import Any
 from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, BackupOptions, Options
-from pyconsul_agent.config.origins import Origins, UnparsableSource, add_error_locations
+from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
@@ -184,7 +184,7 @@ def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[
             raise type_mismatch_error(raw, "", "map[string]interface {}")
         values, warnings = check(raw or {})
     except (ConfigError, DecodeError, ValueError) as error:
-        raise UnparsableSource(f"failed to parse {name}: {error}") from error
+        raise ConfigError(f"failed to parse {name}: {error}") from error
     return values, [f"{name}: {warning}" for warning in parse_warnings] + warnings
 
 
@@ -240,6 +240,6 @@ def _read(name: str, files: Files, warnings: list[str]) -> str:
     except OSError as error:
         raise ConfigError(f"config: Open failed on {name}. open {name}: {(error.strerror or '').lower()}") from None
     except DecodeError as error:
-        raise UnparsableSource(f"failed to parse {name}: {error}") from None
+        raise ConfigError(f"failed to parse {name}: {error}") from None
     warnings += [f"{name}: {warning}" for warning in decode_warnings]
     return text
