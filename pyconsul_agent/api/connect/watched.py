@@ -35,8 +35,8 @@ class WatchedValue(Generic[T]):
         self._query = query
         self._read = read
         self._index = 0
-        self.failure = "not started"
-        """The reason `value` must not be used, or empty if it is usable.
+        self.failure: str | None = "not started"
+        """The reason `value` must not be used, or None if it is usable.
 
         The value remains usable if the agent responds but cannot reach the servers.
         """
@@ -53,7 +53,7 @@ class WatchedValue(Generic[T]):
         except PARSE_ERRORS as error:
             raise APIError(f"GET {self._path}: unusable response: {error}", reply.status) from None
         self._index = reply.index if reply.index >= last_index else 0
-        self.failure, self.answered_at = "", time.monotonic()
+        self.failure, self.answered_at = None, time.monotonic()
 
     async def follow(self) -> None:
         """Keep the value up to date until cancelled, retrying during outages."""
