@@ -14,6 +14,7 @@ from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.parts import AccessControl
 from pyconsul_agent.server.config import ServerConfig
+from pyconsul_agent.server.connect_switch import ConnectSwitch
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.endpoints.kept_values import establish_setting
 from pyconsul_agent.server.leader.autopilot import Autopilot, autopilot_config
@@ -89,16 +90,7 @@ def make_leader_loop(
         servers=servers,
     )
     features = FeatureEnabler(store, raft, config, log, servers=servers, configuration=lambda: raft.configuration()[0])
-
-    establish: list[Callable[[], Awaitable[None]]] = [
-        features.establish,
-        *access.establish,
-        partial(establish_setting, store, raft, core.history.journal, enrolling),
-    ]
-    if enrolling is not None:
-        establish.append(enrolling.establish)
-    establish.extend(InitialWrites(store, raft, config, log, servers, connect.is_on).steps())
-    establish.append(connect.establish)
+    establish = _establish_steps(core, features, access, connect, enrolling)
 
     def reimport() -> Awaitable[None]:
         return loop.restart("peering")
@@ -135,6 +127,27 @@ def make_leader_loop(
         measure=core.meters.duties,
     )
     return loop
+
+
+def _establish_steps(
+    core: Core,
+    features: FeatureEnabler,
+    access: AccessControl,
+    connect: ConnectSwitch,
+    enrolling: ServerEnrollment | None,
+) -> list[Callable[[], Awaitable[None]]]:
+    """Return the steps that a new leader takes to establish its leadership, in order."""
+    servers = partial(core.datacenters.servers_in, core.config.datacenter)
+    steps: list[Callable[[], Awaitable[None]]] = [
+        features.establish,
+        *access.establish,
+        partial(establish_setting, core.store, core.raft, core.history.journal, enrolling),
+    ]
+    if enrolling is not None:
+        steps.append(enrolling.establish)
+    steps.extend(InitialWrites(core.store, core.raft, core.config, core.log, servers, connect.is_on).steps())
+    steps.append(connect.establish)
+    return steps
 
 
 def _make_reconciler(core: Core, autopilot: Autopilot, enrolling: ServerEnrollment | None) -> Reconciler:
