@@ -43,7 +43,8 @@ def service_identities(
     """
     datacenters_by_name: dict[str, set[str] | None] = {}
     for identity in identities or ():
-        name, datacenters = identity.service_name, identity.datacenters or ()
+        name = identity.service_name
+        datacenters = identity.datacenters or ()
         if not name:
             raise RPCError(f"Service identity is missing the service name field on this {owner}")
         if local and datacenters:
@@ -56,13 +57,12 @@ def service_identities(
         prior_datacenters = datacenters_by_name.setdefault(name, set())
         if prior_datacenters is not None:
             datacenters_by_name[name] = {*prior_datacenters, *datacenters} if datacenters or narrowed else None
-    return (
-        tuple(
-            ACLServiceIdentity(service_name=name, datacenters=tuple(sorted(datacenters)) if datacenters else None)
-            for name, datacenters in (datacenters_by_name.items() if narrowed else sorted(datacenters_by_name.items()))
-        )
-        or None
+    entries = datacenters_by_name.items() if narrowed else sorted(datacenters_by_name.items())
+    merged_identities = tuple(
+        ACLServiceIdentity(service_name=name, datacenters=tuple(sorted(datacenters)) if datacenters else None)
+        for name, datacenters in entries
     )
+    return merged_identities or None
 
 
 def node_identities(

@@ -113,7 +113,7 @@ class Caller:
     async def ask(self, method: str, path: str, query: Query | None = None, body: bytes = b"") -> Reply:
         """Send a request and return the response. Raises APIError unless the status is 2xx or 404.
 
-        Names in `path` must already be quoted with `escaped`.
+        Names in `path` must already be quoted with `quote_name`.
         """
         target = request_target(path, query)
         reply = await self.send(method, target, body)
@@ -179,7 +179,8 @@ class BackgroundThread:
     def __init__(self, name: str, caller: BlockingCaller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
         self._stopped = threading.Event()
         thread_caller = BlockingCaller(caller.transport, self._stopped)
-        thread_caller.connection, thread_caller.retry_release = caller.connection, caller.retry_release
+        thread_caller.connection = caller.connection
+        thread_caller.retry_release = caller.retry_release
 
         def run() -> None:
             with suppress(_Stopped):

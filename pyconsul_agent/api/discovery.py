@@ -106,7 +106,8 @@ class Destinations:
     def __init__(self, weights: Iterable[tuple[Destination, int]], *, is_ordered: bool = False) -> None:
         """Store the instances. If `is_ordered` is set, they are tried in the given order and weights are ignored."""
         self._weights = {destination: max(weight, 1) for destination, weight in weights}
-        self._all, self._cumulative_weights = list(self._weights), list(itertools.accumulate(self._weights.values()))
+        self._all = list(self._weights)
+        self._cumulative_weights = list(itertools.accumulate(self._weights.values()))
         self._is_ordered = is_ordered
         self._avoided_until: dict[Destination, float] = {}
         """The time until which each failed instance is tried last.
@@ -120,7 +121,8 @@ class Destinations:
 
     def __iter__(self) -> Iterator[Destination]:
         avoided_destinations = []
-        for destination in self._all if self._is_ordered else self._weighted_order():
+        destinations = self._all if self._is_ordered else self._weighted_order()
+        for destination in destinations:
             if destination in self._avoided_until and boot_clock.now() < self._avoided_until[destination]:
                 avoided_destinations.append(destination)
             else:
@@ -153,7 +155,8 @@ class Destinations:
 
     def note_timeout(self, destination: Destination) -> None:
         """Record a timed-out request, and deprioritize the instance if it appears to be hung."""
-        now, count = boot_clock.now(), self._timeout_counts.get(destination, 0) + 1
+        now = boot_clock.now()
+        count = self._timeout_counts.get(destination, 0) + 1
         if count > TIMEOUTS_MAX and now < self._avoided_until.get(destination, 0):
             return  # it was sent before the instance was avoided, or as a last resort
         self._timeout_counts[destination] = count
@@ -170,7 +173,8 @@ class Destinations:
 
         The records are shared rather than copied, because in-flight requests still report to the earlier object.
         """
-        self._avoided_until, self._timeout_counts = previous._avoided_until, previous._timeout_counts
+        self._avoided_until = previous._avoided_until
+        self._timeout_counts = previous._timeout_counts
         for record in (self._avoided_until, self._timeout_counts):
             for removed_destination in record.copy().keys() - self._weights.keys():
                 record.pop(removed_destination, None)
@@ -194,7 +198,8 @@ class Attempts:
 
     def __init__(self, destinations: Destinations, method: str, *, is_replayable: bool) -> None:
         """Choose the first instance. `is_replayable` indicates whether the request body can be sent again."""
-        self._destinations, self._untried_destinations = destinations, iter(destinations)
+        self._destinations = destinations
+        self._untried_destinations = iter(destinations)
         self.destination = next(self._untried_destinations)
         self._is_idempotent = method.upper() in IDEMPOTENT_METHODS
         self._sends_left = SENDS_MAX if is_replayable else 1

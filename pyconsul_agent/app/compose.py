@@ -176,7 +176,7 @@ class Agent:
             failing_receivers=lambda: self._notifications.failing_receivers() if self._notifications else {},
             notification_settings=lambda: notifications_digest(self.options),
             proxy_faults=self._proxies.faults,
-            join_error=lambda: self._joins.lan.error,
+            join_error=lambda: self._joins.lan.error or "",
             reload_error=lambda: self._reloader.error or "",
             config_error=self._config_error,
             enrollment=self._enrollment,
@@ -186,7 +186,9 @@ class Agent:
 
     def _make_agent_side(self) -> None:
         """Create this node's services, checks and events, which reach the cluster through one delegate."""
-        options, env, log = self.options, self._env, self._log
+        options = self.options
+        env = self._env
+        log = self._log
         node = self.delegate
         tokens = self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
@@ -209,7 +211,9 @@ class Agent:
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""
-        options, env, log = self.options, self._env, self._log
+        options = self.options
+        env = self._env
+        log = self._log
         node = self.delegate
         tokens = self._own_tokens
         self._self_endpoints = AgentEndpoints(
@@ -548,7 +552,7 @@ class Agent:
             self.state,
             sections,
             version=self.options.presented.version,
-            join_error=self._joins.lan.error,
+            join_error=self._joins.lan.error or "",
             name_taken_by=self.delegate.name_taken_by,
         )
 

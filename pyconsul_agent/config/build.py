@@ -160,7 +160,8 @@ def check(raw: Raw) -> tuple[dict[str, Any], list[str]]:
     warnings: list[str] = []
     _move_deprecated_keys(source, warnings)
     decode_result = DecodeResult()
-    unknown_keys, errors = decode_result.unused, decode_result.errors
+    unknown_keys = decode_result.unused
+    errors = decode_result.errors
     definition_values = _extract_definitions(source, decode_result, warnings)
     valid_values = _check_section(source, _schema(Options), "", unknown_keys, errors, warnings) | definition_values
     if unknown_keys:
@@ -299,7 +300,8 @@ def _check_element(
 def _reject_unsupported(path: str, value: Any) -> None:
     """Raise ConfigError if this key, or a key in its block, is listed in `REJECTED_KEYS` and set."""
     settings = [(path, value)]
-    for block in value if isinstance(value, list) else [value]:
+    blocks = value if isinstance(value, list) else [value]
+    for block in blocks:
         if isinstance(block, Mapping):
             settings += [(f"{path}.{key.lower()}", nested_value) for key, nested_value in block.items()]
     for key, nested_value in settings:

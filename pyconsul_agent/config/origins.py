@@ -59,7 +59,7 @@ class Origins(Record):
 
     def add_locations(self, text: str) -> str:
         """Return the error message with the locations of the keys it mentions added to each line."""
-        if not self.files or text.startswith("failed to parse "):
+        if not self.files:
             return text
         key_lines_by_file = [(name, _key_lines(content)) for name, content in self.files]
         return "\n".join(_with_location(line, key_lines_by_file) for line in text.split("\n"))

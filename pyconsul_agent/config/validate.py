@@ -22,7 +22,7 @@ from pyconsul_agent.config.tls import resolve_tls_options
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.diagnosis import SEVERITIES
 from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
 from pyconsul_agent.structs.service_rules import meta_problem
@@ -44,8 +44,6 @@ DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
-CANNOT_START_SUFFIX = "an agent cannot start without it"
-"""The suffix of a warning about a file or directory that is missing on this machine."""
 ALLOWED_VALUES_BY_KEY = {
     "present_version": ("", *PRESENTABLE_VERSIONS),
     "default_intention_policy": ("", "allow", "deny"),
@@ -59,6 +57,14 @@ TIMEOUTS_S_MIN = {
     "http_config.idle_timeout": 10,
 }
 """The minimum value of each timeout. Zero or less disables the timeout."""
+
+
+class ConfigWarning(Record):
+    """A warning about a valid configuration."""
+
+    text: str
+    prevents_start: bool = False
+    """Whether it is about a file or directory that the agent needs and this machine lacks."""
 
 
 def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname: str) -> Options:
@@ -102,12 +108,11 @@ def _validate_identity(options: Options, hostname: str) -> Options:
     if not options.data_dir and not options.dev_mode:
         raise ConfigError("data_dir cannot be empty")
     datacenter = options.datacenter.lower()
+    if not datacenter:
+        raise ConfigError("datacenter cannot be empty")
     if not re.fullmatch(r"[a-z0-9_-]+", datacenter):
-        quoted_name = f'"{datacenter}"'
         raise ConfigError(
-            f"datacenter can only contain lowercase alphanumeric, - or _ characters. received: {quoted_name}"
-            if datacenter
-            else "datacenter cannot be empty"
+            f'datacenter can only contain lowercase alphanumeric, - or _ characters. received: "{datacenter}"'
         )
     name = options.node_name.strip() or hostname.strip()
     if not name:
@@ -238,7 +243,8 @@ def _choose_default_address(
 
 def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress]) -> Options:
     expander = _AddressExpander(interfaces)
-    single_address, listeners = expander.single_address, expander.listeners
+    single_address = expander.single_address
+    listeners = expander.listeners
     bind_address = expander.bind(options.bind_addr)
     family = "ipv6" if ":" in bind_address else "ipv4"
     own_lan = options.advertise_addr_ipv6 if family == "ipv6" else options.advertise_addr_ipv4
@@ -296,7 +302,8 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
 def _validate_unique_addresses(options: Options) -> None:
     """Raise ConfigError if two listeners share a TCP address."""
     name_by_address: dict[str, str] = {}
-    addresses, ports = options.resolved, options.ports
+    addresses = options.resolved
+    ports = options.ports
 
     def take(name: str, ips: Sequence[str], port: int) -> None:
         if port <= 0:

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from urllib.parse import quote
 
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import AppliedLog, History, Operation
@@ -144,7 +145,8 @@ class Workload:
                 keep_alive=operation.number % GENERAL_PATH_EVERY != 0,
             )
         except NoAnswer as error:
-            operation.outcome, operation.detail = "info" if error.sent else "fail", str(error)
+            operation.outcome = "info" if error.sent else "fail"
+            operation.detail = str(error)
             response = None
         operation.end = self._env.clock.monotonic()
         operation.applied_after = self._applied_log.highest
@@ -171,7 +173,8 @@ class Workload:
         """Read a key. With `index`, block for up to `wait_s` until the key changes."""
         operation = Operation(number=0, worker=worker, node=node.name, f="get", key=key, mode=mode)
         if index:
-            operation.guard, operation.detail = index, f"wait {wait_s}"
+            operation.guard = index
+            operation.detail = f"wait {wait_s}"
         parts = [mode] if mode != "default" else []
         parts += [f"index={index}&wait={wait_s}s"] if index else []
         query = "?" + "&".join(parts) if parts else ""
@@ -280,7 +283,8 @@ class _Worker:
 
     def _record_conditional_result(self, operation: Operation, response: HTTPResponse | None) -> None:
         if response is not None and response.body != b"true":
-            operation.outcome, operation.detail = "fail", "refused"
+            operation.outcome = "fail"
+            operation.detail = "refused"
 
     # --- locks ------------------------------------------------------------------------------------------------------
 
@@ -308,8 +312,9 @@ class _Worker:
         self._record_conditional_result(
             operation, await self._workload.ask(operation, node, "PUT", path, operation.value.encode())
         )
-        if "invalid session" in operation.detail:
-            operation.outcome, self._session = "fail", ""
+        if find_code(operation.detail, ErrorCode.INVALID_SESSION):
+            operation.outcome = "fail"
+            self._session = ""
 
     async def _create_session(self, node: Node) -> None:
         operation = self._new_operation(node, "session")
@@ -335,7 +340,9 @@ class _Worker:
         operation.session = self._session
         response = await self._workload.ask(operation, node, "PUT", f"/v1/session/renew/{self._session}")
         if response is not None and response.status == 404:
-            operation.outcome, operation.detail, self._session = "fail", "unknown", ""
+            operation.outcome = "fail"
+            operation.detail = "unknown"
+            self._session = ""
 
     # --- services ---------------------------------------------------------------------------------------------------
 

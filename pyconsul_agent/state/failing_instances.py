@@ -11,7 +11,9 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 
-CRITICAL, WARNING, MAINTENANCE = "critical", "warning", "maintenance"
+CRITICAL = "critical"
+WARNING = "warning"
+MAINTENANCE = "maintenance"
 OUTPUT_CHARACTERS_MAX = 300
 
 
@@ -54,7 +56,8 @@ def failing_instances(store: Store) -> list[FailingInstance]:
     instances: dict[tuple[str, str], FailingInstance] = {}
     for check in failing_checks(store):
         key = service_key(check.node, check.service_id)
-        for row in filter(None, [services.get(key)]) if check.service_id else services.scan(key):
+        affected_rows = filter(None, [services.get(key)]) if check.service_id else services.scan(key)
+        for row in affected_rows:
             instance = FailingInstance(check.node, row.service.id, row.service.service, [])
             instances.setdefault((check.node.lower(), row.service.id), instance).checks.append(check)
     return list(instances.values())

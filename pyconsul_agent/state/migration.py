@@ -115,7 +115,8 @@ def _unsupported_in_rows(tables: Tables) -> Iterator[tuple[Unsupported, str]]:
         features = chain(_unsupported_in_entry(entry), _unsupported_in_jwts(tables, entry))
         yield from ((row, _entry_label(entry)) for row in features)
     for instance in instances:
-        service, node = instance.service, tables.nodes.get(fold(instance.node))
+        service = instance.service
+        node = tables.nodes.get(fold(instance.node))
         address = service.address or (node.address if node else "")
         yield from ((row, service.service) for row in _unsupported_in_instance(service.kind, service.proxy, address))
         if (service.meta or {}).get(unsupported.WAN_FEDERATION_KEY) == "1":
@@ -183,7 +184,8 @@ def _unsupported_in_ca(config: CAConfiguration) -> Iterator[tuple[Unsupported, s
         yield from ((Unsupported.VAULT_KEY, key) for key in unsupported.UNSUPPORTED_VAULT_KEYS if key in keys)
         auth_method = keys.get("authmethod")
         # HCL wraps each block in a list.
-        for block in auth_method if isinstance(auth_method, list | tuple) else [auth_method]:
+        blocks = auth_method if isinstance(auth_method, list | tuple) else [auth_method]
+        for block in blocks:
             kind = folded_keys(block).get("type") if isinstance(block, Mapping) else None
             if kind and kind not in unsupported.SUPPORTED_VAULT_LOGINS:
                 yield Unsupported.VAULT_LOGIN, str(kind)

@@ -107,7 +107,8 @@ class Table(Generic[RowT]):
         """Give the frozen view, if any, its own copy of the data. Must be called before each write."""
         reader, self._frozen_view = None if self._frozen_view is None else self._frozen_view(), None
         if reader is not None:
-            reader.rows, reader._key_order = self.rows.copy(), self._key_order.copy()
+            reader.rows = self.rows.copy()
+            reader._key_order = self._key_order.copy()
             reader._indexes = {
                 index: {index_key: keys if type(keys) is tuple else tuple(keys) for index_key, keys in entries.items()}
                 for index, entries in self._indexes.items()
@@ -208,7 +209,8 @@ class Table(Generic[RowT]):
             if old_row is not None:
                 self.size_bytes -= size_of(old_row)
         for index, function in self._index_functions.items():
-            old_index_keys, new_index_keys = () if old_row is None else function(old_row), function(row)
+            old_index_keys = () if old_row is None else function(old_row)
+            new_index_keys = function(row)
             if old_index_keys == new_index_keys:
                 continue
             entries = self._indexes[index]

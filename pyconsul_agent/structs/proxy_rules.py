@@ -36,7 +36,8 @@ def connect_native_problem(service: NodeService) -> str | None:
 
 
 def _proxy_problems(service: NodeService, newer_wording: bool) -> Iterable[str]:
-    proxy, lacks_port = service.proxy, not service.port and not service.socket_path
+    proxy = service.proxy
+    lacks_port = not service.port and not service.socket_path
     if lacks_port and newer_wording:
         yield "Port or SocketPath must be set for a connect-proxy"
     if not proxy.destination_service_name:
@@ -67,7 +68,7 @@ def _upstream_list_problems(upstreams: Iterable[Upstream]) -> Iterable[str]:
         seen_addresses.add(bind_address)
 
 
-def _upstream_problem(upstream: Upstream) -> str:
+def _upstream_problem(upstream: Upstream) -> str | None:
     if upstream.destination_type not in DESTINATION_TYPES:
         return f'unknown upstream destination type: "{upstream.destination_type}"'
     if not upstream.destination_name:
@@ -78,11 +79,12 @@ def _upstream_problem(upstream: Upstream) -> str:
         return "upstream cannot specify both destination peer and datacenter"
     if not upstream.local_bind_port and not upstream.local_bind_socket_path and not upstream.centrally_configured:
         return "upstream local bind port or local socket path must be defined and nonzero"
-    return ""
+    return None
 
 
 def _gateway_problems(service: NodeService) -> Iterable[str]:
-    proxy, kind = service.proxy, service.kind
+    proxy = service.proxy
+    kind = service.kind
     if kind in ("mesh-gateway", "terminating-gateway") and not service.port:
         yield f"Port must be non-zero for a {kind}"
     if service.connect.sidecar_service is not None:

@@ -30,10 +30,11 @@ def parse_object(text: str) -> Document:
         raise ValueError("not a JSON object")
     level: list[Any] = [document]
     for _ in range(DEPTH_MAX):
-        child_items = (
-            item for container in level for item in (container.values() if isinstance(container, dict) else container)
-        )
-        level = [item for item in child_items if isinstance(item, dict | list)]
+        next_level = []
+        for container in level:
+            children = container.values() if isinstance(container, dict) else container
+            next_level += [child for child in children if isinstance(child, dict | list)]
+        level = next_level
     if level:
         raise ValueError(f"JSON is nested more than {DEPTH_MAX} levels deep")
     return document
@@ -41,14 +42,16 @@ def parse_object(text: str) -> Document:
 
 def parse(message: str, text: str) -> Document:
     """Parse one message, with or without its `@type`. Raises ValueError that names the invalid field."""
-    message, document = message.removeprefix(TYPE_PREFIX), parse_object(text)
+    message = message.removeprefix(TYPE_PREFIX)
+    document = parse_object(text)
     if document.pop("@type", TYPE_PREFIX + message) != TYPE_PREFIX + message:
         raise ValueError(f"@type must be {TYPE_PREFIX}{message}")
     return _parse_message(message, document, "")
 
 
 def _parse_message(message: str, source: Document, path: str) -> Document:
-    fields, document = message_fields(message), {}
+    fields = message_fields(message)
+    document = {}
     names_by_spelling = {re.sub(r"_(.)", lambda match: match[1].upper(), name): name for name in fields}
     for key, value in source.items():
         name = names_by_spelling.get(key, key)
@@ -61,7 +64,8 @@ def _parse_message(message: str, source: Document, path: str) -> Document:
 
 def _parse_value(kind: str, value: Any, path: str) -> Any:
     if kind[0] == "*":  # as Envoy does in its own files, one object counts as a list of one
-        return [_parse_value(kind[1:], item, path) for item in (value if isinstance(value, list) else [value])]
+        items = value if isinstance(value, list) else [value]
+        return [_parse_value(kind[1:], item, path) for item in items]
     if kind[0] != "%" and kind not in ("any", "struct") and not is_known_message(kind):
         if (scalar := _parse_scalar(kind.removeprefix("?"), value)) is None:
             raise ValueError(f"invalid value for {path}")
@@ -76,7 +80,8 @@ def _parse_value(kind: str, value: Any, path: str) -> Any:
 
 
 def _parse_any(value: Document, path: str) -> Document:
-    url, other_fields = value.get("@type"), {key: item for key, item in value.items() if key != "@type"}
+    url = value.get("@type")
+    other_fields = {key: item for key, item in value.items() if key != "@type"}
     if not isinstance(url, str):
         raise ValueError(f"{path} needs @type")
     message = url.rpartition("/")[2]

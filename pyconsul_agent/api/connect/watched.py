@@ -35,8 +35,8 @@ class WatchedValue(Generic[T]):
         self._query = query
         self._read = read
         self._index = 0
-        self.failure = "not started"
-        """The reason `value` must not be used, or empty if it is usable.
+        self.failure: str | None = "not started"
+        """The reason `value` must not be used, or None if it is usable.
 
         The value remains usable if the agent responds but cannot reach the servers.
         """
@@ -53,18 +53,20 @@ class WatchedValue(Generic[T]):
         except PARSE_ERRORS as error:
             raise APIError(f"GET {self._path}: unusable response: {error}", reply.status) from None
         self._index = reply.index if reply.index >= last_index else 0
-        self.failure, self.answered_at = "", time.monotonic()
+        self.failure, self.answered_at = None, time.monotonic()
 
     async def follow(self) -> None:
         """Keep the value up to date until cancelled, retrying during outages."""
-        failures, logged_error = 0, ""
+        failures = 0
+        logged_error = ""
         try:
             while True:
                 try:
                     is_blocking = self._index > 0
                     await self.load()
                     if is_blocking:  # an agent without servers answers other queries from its cache
-                        failures, logged_error = 0, ""
+                        failures = 0
+                        logged_error = ""
                     await sleep(PAUSE_S)
                 except ConsulError as error:
                     if isinstance(error, APIError) and error.status >= 500:
@@ -73,7 +75,8 @@ class WatchedValue(Generic[T]):
                         self.failure = str(error)
                     if str(error) != logged_error:
                         LOG.warning("the watch of %s is waiting for Consul: %s", self._path, error)
-                    failures, logged_error = failures + 1, str(error)
+                    failures = failures + 1
+                    logged_error = str(error)
                     await sleep(backoff_s(failures, PAUSE_S, PAUSE_S_MAX))
         finally:
             self.failure = "stopped"

@@ -43,11 +43,10 @@ class BuiltinProvider:
 
     async def root(self, trust_domain: str) -> KeyPair:
         settings = self.settings
-        key = await (
-            self._worker_thread(lambda: issuing.load_key(settings.private_key))
-            if settings.private_key
-            else self._new_key()
-        )
+        if settings.private_key:
+            key = await self._worker_thread(lambda: issuing.load_key(settings.private_key))
+        else:
+            key = await self._new_key()
         if settings.root_cert:
             return KeyPair(
                 issuing.certificate_pem(_matching_certificate(key, settings.root_cert, "root")), issuing.key_pem(key)
@@ -63,7 +62,8 @@ class BuiltinProvider:
         return KeyPair(issuing.issue(template, key), issuing.key_pem(key))
 
     async def new_intermediate(self, trust_domain: str, sign: SignCSR) -> KeyPair:
-        key, name = await self._new_key(), ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
+        key = await self._new_key()
+        name = ca_name("consul", trust_domain, self._new_uuid(), is_root=False)
         signed_pem = await sign(issuing.signing_request(key, f"spiffe://{trust_domain}", name=name))
         return KeyPair(
             issuing.certificate_pem(_matching_certificate(key, signed_pem, "intermediate")), issuing.key_pem(key)

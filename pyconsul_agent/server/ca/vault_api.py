@@ -75,7 +75,8 @@ class VaultAPI:
         """Reload the TLS files, and renew or replace the token. Return the seconds until the next refresh is due."""
         self._tls = None
         token = await self.data("auth/token/lookup-self")
-        left_s, lease_s = _duration_field(token, "ttl"), _duration_field(token, "creation_ttl")
+        left_s = _duration_field(token, "ttl")
+        lease_s = _duration_field(token, "creation_ttl")
         if token.get("renewable"):
             path = "auth/token/renew-self"
             left_s = _duration_field(
@@ -99,9 +100,9 @@ class VaultAPI:
                 await self._log_in(stale_token=token)
             if self._token != token:
                 status, response_body = await self._send(method, path, body, self._token)
-        return status, "" if status in absent_statuses else self._response_text(
-            f"{method} {path}", status, response_body
-        )
+        if status in absent_statuses:
+            return status, ""
+        return status, self._response_text(f"{method} {path}", status, response_body)
 
     async def _log_in(self, *, stale_token: str) -> None:
         """Log in to replace the token `stale_token`. Concurrent requests share one login."""
@@ -116,11 +117,13 @@ class VaultAPI:
             except ValueError as error:
                 raise RPCError(f"Vault: {method.type} login failed: {error}") from None
             token = await self._send_login(method.type, path, body)
-            self._token, self._logged_in_at = token, self._env.clock.monotonic()
+            self._token = token
+            self._logged_in_at = self._env.clock.monotonic()
 
     async def _send_login(self, kind: str, path: str, fields: Mapping[str, Any]) -> str:
         """Log in and return the token. Raises RPCError without trying if a login just failed or might lock the role."""
-        body, now = json.dumps(fields, sort_keys=True).encode(), self._env.clock.monotonic
+        body = json.dumps(fields, sort_keys=True).encode()
+        now = self._env.clock.monotonic
         user_key = (self.settings.address.rstrip("/"), self.settings.namespace, path, str(fields.get("role_id", "")))
         refusals = self._refused_logins.get_and_touch(user_key) or self._refused_logins.put(
             user_key, LoginFailures(kind)
@@ -142,7 +145,8 @@ class VaultAPI:
                 refusals.add(body, str(error), now())
             else:
                 self._retry_at = now() + backoff_s(self._failures, FAILED_PAUSE_MIN_S, FAILED_PAUSE_MAX_S)
-                self._failures, self._failure = self._failures + 1, str(error)
+                self._failures = self._failures + 1
+                self._failure = str(error)
             raise
         refusals.accept(body)
         self._failures = 0

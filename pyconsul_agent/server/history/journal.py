@@ -101,7 +101,7 @@ class Journal:
         """The cluster's setting of kept prefixes, as last seen. It survives the restore of a state that has none."""
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
-        self.write_error = ""
+        self.write_error: str | None = None
         """Why the journal cannot be written, or "" if it can."""
         self.since = 0
         self.truncation_reason = REASON_BEFORE_START
@@ -153,15 +153,18 @@ class Journal:
             self.values.restore_floors(floors)
         except OSError as error:
             self._log.warn("the journal cannot be read, starting a new one", error=str(error))
-            self.truncation_reason, self._unreadable = REASON_DAMAGED, True
+            self.truncation_reason = REASON_DAMAGED
+            self._unreadable = True
         if self.segments.live:
             first_segment, last_segment = self.segments.live[0], self.segments.live[-1]
-            self.since, self._since_ns = first_segment.after, first_segment.began_ns
+            self.since = first_segment.after
+            self._since_ns = first_segment.began_ns
             self.recorded_index = self._written_index = self._tail_base_index = last_segment.through
             self._last_run_ns = last_segment.began_ns
             for segment, next_segment in pairwise(self.segments.live):
                 if segment.ends_at_gap:
-                    self._gap_index, self._gap_ns = next_segment.after, next_segment.began_ns
+                    self._gap_index = next_segment.after
+                    self._gap_ns = next_segment.began_ns
             if last_segment.through == last_segment.after:
                 self.segments.dropped.append(self.segments.live.pop())
 
@@ -377,10 +380,16 @@ class Journal:
             log = self._log.info if reason == REASON_REPLACED else self._log.warn  # a restore is not an error
             log("starting a new journal", index=index, reason=reason)
         self.segments.dropped += self.segments.live
-        self.segments.live, self.segments.open, self._tail, self._tail_sizes = [], None, [], []
+        self.segments.live = []
+        self.segments.open = None
+        self._tail = []
+        self._tail_sizes = []
         self.since = self.recorded_index = self._written_index = self._writing_index = self._tail_base_index = index
-        self._gap_index, self._unwritten_gaps = 0, []
-        self.truncation_reason, self._since_ns, self._unwritten_bytes = reason, self._wall_ns(), 0
+        self._gap_index = 0
+        self._unwritten_gaps = []
+        self.truncation_reason = reason
+        self._since_ns = self._wall_ns()
+        self._unwritten_bytes = 0
         self._reset_count += 1
         self.write_now(sync=True)
 
@@ -388,7 +397,9 @@ class Journal:
         """Drop the oldest `count` segments."""
         oldest_segments, self.segments.live = self.segments.live[:count], self.segments.live[count:]
         self.segments.dropped += oldest_segments
-        self.since, self.truncation_reason, self._since_ns = oldest_segments[-1].through, reason, self._wall_ns()
+        self.since = oldest_segments[-1].through
+        self.truncation_reason = reason
+        self._since_ns = self._wall_ns()
         if self.segments.open in oldest_segments:
             self.segments.open = None
         self._trim_tail()
@@ -435,11 +446,10 @@ class Journal:
                 await self._write()
             except OSError as error:
                 self._on_write_failed(error)
-            self._schedule_write(
-                WRITE_AFTER_S
-                if self._unwritten_bytes or self.write_error
-                else min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT)
-            )
+            if self._unwritten_bytes or self.write_error:
+                self._schedule_write(WRITE_AFTER_S)
+            else:
+                self._schedule_write(min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT))
 
     def _on_write_failed(self, error: OSError) -> None:
         if isinstance(error, SegmentLost):
@@ -450,7 +460,8 @@ class Journal:
                 self._unsaved_settings.append((self.values.changed_at, self.setting))
         elif not self.write_error:
             self._log.warn("the journal cannot be written; its newest changes stay in memory", error=str(error))
-        self.write_error, self._sync = str(error), True
+        self.write_error = str(error)
+        self._sync = True
         segment, self.segments.open = self.segments.open, None  # the segment may end in a partial write
         if segment is not None and segment.through == segment.after:
             self.segments.live.remove(segment)
@@ -476,7 +487,7 @@ class Journal:
         self._enforce_limits()
         await self.segments.remove_dropped()
         if self.write_error:
-            self.write_error = ""
+            self.write_error = None
             self._log.info("the journal is writable again")
 
     async def _keep_only_prefixes(self, prefixes: tuple[bytes, ...]) -> None:
@@ -494,7 +505,8 @@ class Journal:
         crashed. After the restart, the segments would already cover the entries that caused these changes, and a
         snapshot may have replaced them in the log, so the changes would never be made.
         """
-        terms, values = self.terms, self.values
+        terms = self.terms
+        values = self.values
         # Raft keeps applying entries during every await below, and they may add more work. So each step works on a copy
         # and clears only what it has done, and the loop ends only when nothing is left, with no await between that
         # check and the return.
@@ -509,7 +521,8 @@ class Journal:
             if not (terms.is_saved and values.is_saved):
                 await self._folder.save(*metadata)
                 # Both objects are replaced, never mutated, so identity shows whether they changed during the save.
-                terms.is_saved, values.is_saved = terms.all is metadata[0], values.floors is metadata[1]
+                terms.is_saved = terms.all is metadata[0]
+                values.is_saved = values.floors is metadata[1]
             if (erased_through := await self.segments.erase_forgotten(values)) in self._unwritten_gaps:
                 self._gap_log.emit((str(erased_through),), index=erased_through)
 
@@ -549,7 +562,8 @@ class Journal:
             self._saved_gaps = set(gaps)
             await self._save_metadata()
         gap_index = self._unwritten_gaps[0] if self._unwritten_gaps else 0
-        end_index, reset_count = gap_index or self.head, self._reset_count
+        end_index = gap_index or self.head
+        reset_count = self._reset_count
         rows = self.tail(self._written_index, end_index)
         size = sum(map(row_size, rows)) if gap_index else self._unwritten_bytes
         if (segment := self.segments.open) is None:

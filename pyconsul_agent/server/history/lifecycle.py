@@ -29,7 +29,9 @@ The journal refers to raft indexes, so it must be moved and deleted together wit
 """
 INDEXES_PER_MS = 100
 """An upper bound on the rate at which any cluster commits."""
-FETCH_ATTEMPTS_MAX, FETCH_PAUSE_S, FETCH_PAUSE_S_MAX = 12, 0.2, 30.0
+FETCH_ATTEMPTS_MAX = 12
+FETCH_PAUSE_S = 0.2
+FETCH_PAUSE_S_MAX = 30.0
 NANOSECONDS_PER_MS = 1_000_000
 
 FetchJournalHead = Callable[[str, JournalHeadRequest], Awaitable[JournalHead]]
@@ -85,9 +87,9 @@ class JournalLifecycle:
             machine.observe(self._recorder)
 
     @property
-    def write_error(self) -> str:
-        """Why the journal cannot be written, or "" if it can or is disabled."""
-        return "" if self.journal is None else self.journal.write_error
+    def write_error(self) -> str | None:
+        """Why the journal cannot be written, or None if it can or is disabled."""
+        return None if self.journal is None else self.journal.write_error
 
     @property
     def coverage_s(self) -> float | None:

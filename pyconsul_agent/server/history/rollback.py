@@ -29,7 +29,7 @@ class Plan:
     """Collects each key's first change after the target index, which records what the key was at that index."""
 
     def __init__(self) -> None:
-        self.refusal = ""
+        self.refusal: str | None = None
         self._first_changes: dict[bytes, Change] = {}
         self._last_indexes: dict[bytes, int] = {}
         """The index of each key's newest change."""
@@ -60,7 +60,7 @@ class Plan:
         elif self._bytes > BYTES_MAX:
             self.refusal = TOO_LARGE_ERROR
         else:
-            self.refusal = ""
+            self.refusal = None
 
     @property
     def lacks_values(self) -> bool:
@@ -104,10 +104,15 @@ class Plan:
         )
         if planned_index and any(self._last_indexes[key] > planned_index for key in changed_keys):
             return RollbackReply(index=index, refusal=WRITTEN_SINCE_PLAN), ()
-        steps, ops, locked_keys, missing = [], [], [], []
+        steps = []
+        ops = []
+        locked_keys = []
+        missing = []
         for key in changed_keys:
-            first_change, now = self._first_changes[key], keys.get(key)
-            value, flags = first_change.previous_value or b"", first_change.previous_flags
+            first_change = self._first_changes[key]
+            now = keys.get(key)
+            value = first_change.previous_value or b""
+            flags = first_change.previous_flags
             is_same = (
                 first_change.previous_index and now is not None and (now.value or b"", now.flags) == (value, flags)
             )

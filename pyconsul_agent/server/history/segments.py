@@ -7,8 +7,9 @@ from pyconsul_agent.server.history.folder import JournalFiles, Segment
 from pyconsul_agent.server.history.metadata import KeptValues, busiest_owner
 
 MIB = 1024 * 1024
-DISK_SPACE_DIVISOR, VALUE_BYTES_MIN = 4, 8 * MIB
-"""Values take at most a quarter of the disk space that is available to them, if that is more than the minimum."""
+DISK_SPACE_DIVISOR = 4
+"""Values take at most a quarter of the disk space that is available to them, if that exceeds `VALUE_BYTES_MIN`."""
+VALUE_BYTES_MIN = 8 * MIB
 FILE_BYTES_MIN = 4096
 
 
@@ -43,7 +44,8 @@ class Segments:
     def count_over_limit(self) -> int:
         """Return how many of the oldest segments must be dropped to stay within `max_bytes`."""
         sizes = [*map(_row_bytes, self.live)]
-        excess_bytes, count = sum(sizes) - self._config.max_bytes, 0
+        excess_bytes = sum(sizes) - self._config.max_bytes
+        count = 0
         while excess_bytes > 0:
             excess_bytes -= sizes[count]
             count += 1
@@ -103,7 +105,8 @@ class Segments:
             await self._folder.erase_all(segment)
 
     def _exceeds_value_limit(self) -> bool:
-        value_bytes, limit = self.sizes[1], self._config.value_bytes_max
+        value_bytes = self.sizes[1]
+        limit = self._config.value_bytes_max
         if self.disk_free_bytes is not None:
             limit = min(limit, max((self.disk_free_bytes + value_bytes) // DISK_SPACE_DIVISOR, VALUE_BYTES_MIN))
         return value_bytes > limit

@@ -23,7 +23,7 @@ class LinkStatus:
         self.is_up = False
         self.cause = ""
         """The reason why the last stream or connection attempt failed, or an empty string if none has."""
-        self.problem = ""
+        self.problem: str | None = None
         """A description of any error that persists while the stream is connected."""
         self.imported = imported_services
         self.is_listed = False
@@ -51,14 +51,17 @@ class LinkStatus:
         if is_response:
             self._last_receive = self._now()
         if not self.is_up:
-            self.is_up, self.cause, self._state_since = True, "", self._now()
+            self.is_up = True
+            self.cause = ""
+            self._state_since = self._now()
             self._log.info("connected to a cluster peer", peer=self._name)
             self.changed.notify()
 
     def record_applied(self, imported_services: tuple[str, ...] | None) -> None:
         """Record the list of services that the peer exports, once it has been received."""
         if imported_services is not None and not (self.is_listed and imported_services is self.imported):
-            self.imported, self.is_listed = imported_services, True
+            self.imported = imported_services
+            self.is_listed = True
             self.changed.notify()
 
     @contextmanager
@@ -88,7 +91,7 @@ class LinkStatus:
         self.is_up = False
         self.is_listed = False
         self.cause = cause
-        self.problem = ""
+        self.problem = None
         self.changed.notify()
 
     def record_duplicate(self) -> None:

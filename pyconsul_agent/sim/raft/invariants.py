@@ -82,14 +82,21 @@ class Disk(MutableRecord):
         self.kept = Disk(
             log=log, first=min(log, default=0), last=max(log, default=0), snapshot=self.snapshot, state=self.state
         )
-        self.log, self.first, self.last = {}, 0, 0
-        self.snapshot, self.state = meta, state
+        self.log = {}
+        self.first = 0
+        self.last = 0
+        self.snapshot = meta
+        self.state = state
 
     def _revert_to_kept_state(self) -> None:
         saved_state = self.kept
         assert saved_state is not None
-        self.log, self.first, self.last = saved_state.log, saved_state.first, saved_state.last
-        self.snapshot, self.state, self.kept = saved_state.snapshot, saved_state.state, None
+        self.log = saved_state.log
+        self.first = saved_state.first
+        self.last = saved_state.last
+        self.snapshot = saved_state.snapshot
+        self.state = saved_state.state
+        self.kept = None
 
     def term(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if it is not in the log."""
@@ -136,8 +143,10 @@ class Disk(MutableRecord):
             if ready.install.unproven:
                 self.restored(meta, received_state.copy())
             else:
-                self.log, self.kept = {}, None
-                self.snapshot, self.state = meta, received_state.copy()
+                self.log = {}
+                self.kept = None
+                self.snapshot = meta
+                self.state = received_state.copy()
         if not self.log:
             self.first = self.last = 0
 
@@ -232,7 +241,8 @@ class InvariantChecker:
         raft = node.raft
         if raft is None:
             return
-        commit_index, applied_index = raft.commit_index, node.machine.index
+        commit_index = raft.commit_index
+        applied_index = node.machine.index
         require(
             applied_index <= commit_index <= raft.last_index,
             "I5 order",
@@ -273,7 +283,8 @@ class InvariantChecker:
 
     def check_sent(self, node: Node, effect: Outgoing) -> None:
         """Check that any term, vote or data confirmed by an outgoing message is already on the sender's disk (I7)."""
-        message, hard_state = effect.message, node.disk.hard
+        message = effect.message
+        hard_state = node.disk.hard
         term = getattr(message, "term", 0)
         if isinstance(message, RequestPreVoteRequest):
             term -= 1  # a pre-vote carries the sender's next term

@@ -45,7 +45,8 @@ class Backups:
         retention: Retention,
         destination: Destination | None,
     ) -> None:
-        env, trust = core.env, identity_store.trust
+        env = core.env
+        trust = identity_store.trust
         self.keys = BackupKeys(env, core.store, core.raft, core.log, identity_store, core.config.data_dir)
         self._core = core
         self._identity_store = identity_store
@@ -93,7 +94,7 @@ class Backups:
         return BackupStatus(
             age_s=age_s,
             is_overdue=is_overdue,
-            failure=self._failure or self.keys.failure,
+            failure=self._failure or self.keys.failure or "",
             copy_problem=(self._copier and self._copier.problem) or "",
         )
 
@@ -202,7 +203,8 @@ class Backups:
 
     async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
-        now, generation = self._identity_store.now, self._identity_store.trust.generation
+        now = self._identity_store.now
+        generation = self._identity_store.trust.generation
         times = await self._writer.worker(lambda: self._folder.times(now))
         if times and times[-1] <= now:
             path = self._folder.path_at(times[-1])
@@ -245,9 +247,10 @@ class Backups:
                 await sleep(CATCH_UP_POLL_S)
 
     async def _save(self) -> None:
+        started_at = self._now()
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
-        started_at, generation = self._now(), self._rows.trust().generation
+        generation = self._rows.trust().generation
         index = self._core.raft.applied_index
         self._newest_path = await self._writer.save(self._public_key())
         self._saved_index = index

@@ -74,7 +74,7 @@ def _summarize_errors(failures: Mapping[str, ConsulError]) -> str:
 
 
 class Seeds:
-    """The servers named in the configuration. `find` resolves cloud auto-join strings, or raises NetError."""
+    """The servers named in the configuration. `resolve_cloud_joins` resolves auto-join strings, or raises NetError."""
 
     def __init__(
         self,
@@ -134,8 +134,8 @@ class Renewal:
         self._on_grant = on_grant
         self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""
-        self.error = ""
-        """Why a client's last attempt failed on every server, or "" after a success."""
+        self.error: str | None = None
+        """Why a client's last attempt failed on every server, or None after a success."""
 
     async def follow(self) -> None:
         """Keep a client's credentials current until cancelled.
@@ -146,7 +146,7 @@ class Renewal:
         """
         while True:
             await run_until_first_done(self._follow_servers(), self._wait_for_takeover())
-            self.error = ""
+            self.error = None
 
     async def _wait_for_takeover(self) -> None:
         store = self._identity_store
@@ -155,7 +155,8 @@ class Renewal:
         await store.changed.until(lambda: is_after_restore(store.trust.generation, old_generation))
 
     async def _follow_servers(self) -> None:
-        failures, is_fresh = 0, False
+        failures = 0
+        is_fresh = False
         while True:
             # If the clock is ahead, every certificate looks due. Wait after each renewal, instead of renewing in a
             # loop.
@@ -168,7 +169,7 @@ class Renewal:
             reply = await (self._wait_for_grant(wait_s) if can_wait else self.ask())
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
-            self.error = _summarize_errors(self._errors_by_server) if failures else ""
+            self.error = _summarize_errors(self._errors_by_server) if failures else None
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
@@ -227,7 +228,8 @@ class Renewal:
         self._errors_by_server = {}
         async with aclosing(self._server_addresses()) as addresses:
             async for host, port in addresses:
-                trust, record_failure = identity_store.trust, partial(self._record_failure, endpoint(host, port))
+                trust = identity_store.trust
+                record_failure = partial(self._record_failure, endpoint(host, port))
                 request = replace(identity_store.request(), wait_ms=int(wait_s * 1000))
                 try:
                     reply = await self._enrollment_client.ask(
@@ -283,7 +285,8 @@ class Renewal:
             )
 
     async def _publish_tags(self, trust: Trust) -> None:
-        tags, new_tags = self._lan.local_member().tags, {GENERATION_TAG: str(trust.generation)}
+        tags = self._lan.local_member().tags
+        new_tags = {GENERATION_TAG: str(trust.generation)}
         if trust.generation >= RESTORE_GENERATION_GAP:
             new_tags[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
         if not new_tags.items() <= tags.items():

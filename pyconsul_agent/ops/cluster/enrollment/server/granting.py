@@ -49,8 +49,9 @@ from pyconsul_agent.wire import msgpack, netrpc
 REQUEST_BYTES_MAX = 4096
 NONCE_BYTES = 16
 NONCES_MAX = RPCLimits().connections_max
-REPLICATION_POLLS, REPLICATION_POLL_S = 100, 0.05
-"""How many times, and how often, a server polls for the row that the leader has written."""
+REPLICATION_POLLS = 100
+"""How many times a server polls for the row that the leader has written."""
+REPLICATION_POLL_S = 0.05
 MARKING_TIMEOUT_S = 2.0
 NOT_CAUGHT_UP_ERROR = "this server has not caught up with the cluster yet"
 TRIAL_RESTORE_REFUSAL = "this server is running a trial restore and does not admit machines"
@@ -154,13 +155,15 @@ class GrantService:
             raise RPCError(netrpc.decoder_error_text(error.reason)) from None
         except ValueError as error:
             raise RPCError(str(error)) from None
-        trust, fingerprint = self._identity_store.trust, certificates.fingerprint(key)
+        trust = self._identity_store.trust
+        fingerprint = certificates.fingerprint(key)
         if not signs_nonce or fingerprint not in trust.servers or fingerprint in trust.removed:
             raise RPCError("only an enrolled server's key can recover the cluster")
         return request
 
     def _greeting(self, peer: Address) -> Greeting:
-        trust, earlier_cluster = self._identity_store.trust, self._earlier_cluster()
+        trust = self._identity_store.trust
+        earlier_cluster = self._earlier_cluster()
         return Greeting(
             succession=trust.succession,
             now=self._identity_store.now,
@@ -184,7 +187,8 @@ class GrantService:
         return certificates.verify_signing_request(csr, server), False
 
     async def _reply(self, request: GrantRequest, key: PublicKey, signs_nonce: bool) -> GrantReply:
-        identity_store, fingerprint = self._identity_store, certificates.fingerprint(key)
+        identity_store = self._identity_store
+        fingerprint = certificates.fingerprint(key)
         if fingerprint in identity_store.trust.removed:
             if request.objects and signs_nonce:
                 self._earlier_cluster().note_removed_rival(
