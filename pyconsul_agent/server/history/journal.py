@@ -102,7 +102,7 @@ class Journal:
         self._unsaved_settings: list[tuple[int, setting.Setting]] = []
         self.terms = Terms()
         self.write_error: str | None = None
-        """Why the journal cannot be written, or "" if it can."""
+        """Why the journal cannot be written, or None if it can."""
         self.since = 0
         self.truncation_reason = REASON_BEFORE_START
         """The reason why the changes up to index `since` are no longer available."""
