@@ -28,7 +28,9 @@ class FailFastCalls:
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a server. Raises RPCError."""
-        router, has_failed, was_rate_limited = self._router, True, False
+        router = self._router
+        has_failed = True
+        was_rate_limited = False
         try:
             if router.lacks_leader and self._needs_leader(request):
                 await self._require_leader()

@@ -211,7 +211,8 @@ class ClientNode(LanMember):
 
     async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a server."""
-        has_failed, was_rate_limited = True, False
+        has_failed = True
+        was_rate_limited = False
         try:
             reply: ReplyT = await self._blocking_queries.call(method, request)
             has_failed = False

@@ -84,7 +84,8 @@ def instance_addresses(client: Any, settings: Settings) -> Iterator[str]:
 
 def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
     """Yield the private addresses of the running tasks that have the tag."""
-    cluster_name, family = settings.get("ecs_cluster"), settings.get("ecs_family")
+    cluster_name = settings.get("ecs_cluster")
+    family = settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
     for cluster in [cluster_name] if cluster_name else _list_all_pages(client, "list_clusters", "clusterArns"):
         family_filter = {"family": family} if family else {}

@@ -109,5 +109,6 @@ def _matches_constraint(name: Any, subtree: Any) -> bool:
     """
     if not isinstance(name, str):
         return name in subtree
-    host, domain = name.lower(), subtree.lower()
+    host = name.lower()
+    domain = subtree.lower()
     return not domain or host == domain or host.endswith(f".{domain.removeprefix('.')}")

@@ -82,8 +82,11 @@ class _TrackedNet:
     def __init__(self, net: Net, loop: FastForwardLoop) -> None:
         self._net = net
         self._loop = loop
-        self.listen, self.listen_unix = net.listen, net.listen_unix
-        self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
+        self.listen = net.listen
+        self.listen_unix = net.listen_unix
+        self.datagrams = net.datagrams
+        self.questions = net.questions
+        self.group = net.group
 
     async def connect(self, *args: Any, **options: Any) -> Any:
         transport, protocol = await _hold_clock_during(self._loop, self._net.connect(*args, **options))

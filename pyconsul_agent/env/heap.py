@@ -62,7 +62,8 @@ class HeapTuner:
             if self._has_frozen and sys.getallocatedblocks() > 2 * baseline_blocks:
                 gc.unfreeze()
                 gc.collect()
-                baseline_blocks, self._has_frozen = sys.getallocatedblocks(), False
+                baseline_blocks = sys.getallocatedblocks()
+                self._has_frozen = False
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":

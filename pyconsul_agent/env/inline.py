@@ -35,7 +35,8 @@ class PendingResult(Generic[T]):
         """
         if self._is_set:
             return
-        self._is_set, self._result = True, result
+        self._is_set = True
+        self._result = result
         waiter = self._waiter
         if type(waiter) is Job:
             if waiter.awaited is self:  # otherwise the job is about to be cancelled
@@ -75,7 +76,8 @@ class Job(asyncio.Future[None]):
 
     def resume(self) -> None:
         """Run the job until it next waits: immediately, or in the next loop iteration if an asyncio task is running."""
-        self.awaited, loop = None, self._loop
+        self.awaited = None
+        loop = self._loop
         running_task: Any = current_task(loop)
         if running_task is None:
             self._context.run(self._step)
@@ -90,7 +92,8 @@ class Job(asyncio.Future[None]):
 
     def _step(self, _: object = None) -> None:
         task: Any = self
-        self.awaited, loop = None, self._loop
+        self.awaited = None
+        loop = self._loop
         _enter_task(loop, task)
         try:
             if self._must_cancel:

@@ -73,7 +73,8 @@ def network_of(address: int | None, netmask: int | None) -> tuple[str, int] | No
     if not address:
         return None
     first_byte, second_byte = ctypes.string_at(address, 2)
-    family, has_length = second_byte or first_byte, bool(first_byte and second_byte)
+    family = second_byte or first_byte
+    has_length = bool(first_byte and second_byte)
     if family not in ADDRESS_OFFSETS:
         return None
     start, end = ADDRESS_OFFSETS[family]

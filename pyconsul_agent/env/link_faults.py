@@ -40,11 +40,14 @@ class Link:
     def cut(self) -> None:
         """Block all traffic."""
         if not self.is_cut:
-            self.is_cut, self._restore_event = True, asyncio.Event()
+            self.is_cut = True
+            self._restore_event = asyncio.Event()
 
     def heal(self) -> None:
         """Clear all faults and deliver the buffered data."""
-        self.is_cut, self.delay_s, self.loss = False, 0.0, 0.0
+        self.is_cut = False
+        self.delay_s = 0.0
+        self.loss = 0.0
         self._restore_event.set()
         for connection in list(self.connections):
             connection.deliver()
@@ -109,7 +112,8 @@ class _ConnectionProxy(asyncio.Protocol):
         self._link = link
         self._upper_protocol = cast(asyncio.Protocol, upper_protocol)
         self._lower_transport = asyncio.Transport()
-        self._inbound_queue, self._outbound_queue = _OneWayQueue(link), _OneWayQueue(link)
+        self._inbound_queue = _OneWayQueue(link)
+        self._outbound_queue = _OneWayQueue(link)
         self._is_closing = self._is_lost = self._is_socket_closed = False
 
     def deliver(self) -> None:
@@ -233,9 +237,14 @@ class PartyNet:
     """The `Net` of one party in a Network. Traffic to addresses that belong to no other party is unaffected."""
 
     def __init__(self, net: Net, network: Network, name: str, rng: random.Random) -> None:
-        self._net, self._network, self._name, self._random = net, network, name, rng
-        self.listen_unix, self.connect_unix = net.listen_unix, net.connect_unix
-        self.questions, self.group = net.questions, net.group
+        self._net = net
+        self._network = network
+        self._name = name
+        self._random = rng
+        self.listen_unix = net.listen_unix
+        self.connect_unix = net.connect_unix
+        self.questions = net.questions
+        self.group = net.group
 
     def _link(self, address: Address) -> Link | None:
         peer_name = self._network.listener_names.get(address, self._name)
@@ -272,8 +281,11 @@ class PartyNet:
 
 class _Datagrams:
     def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], rng: random.Random) -> None:
-        self._socket, self._link, self._random = socket, link, rng
-        self.local, self.close = socket.local, socket.close
+        self._socket = socket
+        self._link = link
+        self._random = rng
+        self.local = socket.local
+        self.close = socket.close
 
     def send(self, data: bytes, destination: Address) -> None:
         link = self._link(destination)
@@ -289,9 +301,14 @@ class SingleLinkNet:
     """A `Net` that routes all accepted TCP connections through one link."""
 
     def __init__(self, net: Net, link: Link) -> None:
-        self._net, self._link = net, link
-        self.connect, self.listen_unix, self.connect_unix = net.connect, net.listen_unix, net.connect_unix
-        self.datagrams, self.questions, self.group = net.datagrams, net.questions, net.group
+        self._net = net
+        self._link = link
+        self.connect = net.connect
+        self.listen_unix = net.listen_unix
+        self.connect_unix = net.connect_unix
+        self.datagrams = net.datagrams
+        self.questions = net.questions
+        self.group = net.group
 
     async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, applying the link's faults to each."""

@@ -273,7 +273,8 @@ def _is_in_trio() -> bool:
 
 async def _await_in_trio(future: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
     trio = sys.modules["trio"]
-    token, done = trio.lowlevel.current_trio_token(), trio.Event()
+    token = trio.lowlevel.current_trio_token()
+    done = trio.Event()
     future.add_done_callback(lambda _: token.run_sync_soon(done.set))
     try:
         await done.wait()
@@ -322,6 +323,8 @@ def _make_dummy_certificate() -> None:
     from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
     from cryptography.hazmat.primitives.hashes import SHA256
 
-    key, name, date = generate_private_key(SECP256R1()), x509.Name([]), datetime.datetime(2000, 1, 1)
+    key = generate_private_key(SECP256R1())
+    name = x509.Name([])
+    date = datetime.datetime(2000, 1, 1)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1, date, date)
     _ = builder.sign(key, SHA256()).not_valid_after_utc

@@ -20,7 +20,8 @@ class PeerQuotas:
 
     def is_full(self, address: str) -> bool:
         """Return whether `try_acquire` would refuse this address."""
-        held_slots, free_slots = self._held.get(address, 0), self.total_max - self.total
+        held_slots = self._held.get(address, 0)
+        free_slots = self.total_max - self.total
         return (
             free_slots <= 0
             or 0 < self.per_peer_max <= held_slots

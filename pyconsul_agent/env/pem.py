@@ -79,7 +79,8 @@ def private_keys(text: str) -> list[str]:
     """Return the private keys in the text as PEM, rewrapped as OpenSSL requires."""
     keys = []
     for match in BLOCK_PATTERN.finditer(text):
-        kind, body = match[1], _strip_line_breaks(match[2])
+        kind = match[1]
+        body = _strip_line_breaks(match[2])
         if kind.endswith(PRIVATE_KEY_LABEL):
             lines = [body[start : start + LINE_CHARS] for start in range(0, len(body), LINE_CHARS)]
             normalized_block = "\n".join([f"{BEGIN_MARKER}{kind}-----", *lines, f"-----END {kind}-----"])

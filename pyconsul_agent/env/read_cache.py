@@ -78,12 +78,14 @@ class ReadCache(Generic[KeyT, ValueT]):
 
     def is_repeated(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
-        fingerprint, repeats_by_hash = hash(key), self._is_repeated_by_hash
+        fingerprint = hash(key)
+        repeats_by_hash = self._is_repeated_by_hash
         last_new_hash, self._last_new_hash = self._last_new_hash, None
         if fingerprint not in repeats_by_hash:
             if len(repeats_by_hash) >= self._recent_keys_max:
                 repeats_by_hash.clear()
-            repeats_by_hash[fingerprint], self._last_new_hash = False, fingerprint
+            repeats_by_hash[fingerprint] = False
+            self._last_new_hash = fingerprint
             self._new_keys_since_repeat += 1
         elif not (self._may_restart and fingerprint == last_new_hash):
             repeats_by_hash[fingerprint] = True

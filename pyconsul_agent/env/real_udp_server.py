@@ -82,7 +82,8 @@ class RealUDPServer:
             self.dropped += 1
 
     def _drain(self) -> None:
-        try_fast_reply, budget = self._try_fast_reply, DATAGRAMS_PER_WAKE_MAX
+        try_fast_reply = self._try_fast_reply
+        budget = DATAGRAMS_PER_WAKE_MAX
         while budget > 0 and not self._closed:
             batch = self._read()
             budget = budget - DATAGRAMS_PER_BATCH_MAX if len(batch) == DATAGRAMS_PER_BATCH_MAX else 0

@@ -62,7 +62,8 @@ class SyslogSink:
 
     def _format_record(self, line: str) -> bytes:
         match = _LEVEL_PATTERN.search(line)
-        severity, message = _SEVERITY_BY_LEVEL["INFO"], line.strip()
+        severity = _SEVERITY_BY_LEVEL["INFO"]
+        message = line.strip()
         if match is not None:
             severity = _SEVERITY_BY_LEVEL.get((match[1] or match[2]).upper(), severity)
             message = line[match.end() :] if match[1] else message

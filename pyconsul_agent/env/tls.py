@@ -243,7 +243,8 @@ class AgentTLS:
 
     def rpc_listener(self) -> ssl.SSLContext | None:
         """Return `now.rpc`, extended with the CAs from `admit`."""
-        material, roots = self.now.rpc_material, self._ca_roots()
+        material = self.now.rpc_material
+        roots = self._ca_roots()
         if not roots or not material.settings.verify_incoming:
             return self.now.rpc
         admission_material = replace(
@@ -274,7 +275,8 @@ def load_contexts(
     With `check_name`, checks use the same CAs and certificate as calls to servers, and verify this name. With
     `is_issued`, the servers provide the certificate, which is passed as `issued_certificate` once it has arrived.
     """
-    rpc_material, https_material = _load_material(files, rpc_tls), _load_material(files, https_tls)
+    rpc_material = _load_material(files, rpc_tls)
+    https_material = _load_material(files, https_tls)
     if issued_certificate is not None:
         authorities = [*rpc_material.authorities, *issued_certificate.authorities]
         rpc_tls = replace(

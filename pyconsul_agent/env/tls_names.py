@@ -30,10 +30,12 @@ def dns_name_matches(pattern: str, name: str) -> bool:
     """Return whether a certificate's DNS name, whose first label may be `*`, matches the host `name`."""
     if not (pattern.isascii() and name.isascii()):
         return False
-    pattern, name = pattern.lower(), name.lower()
+    pattern = pattern.lower()
+    name = name.lower()
     if not (_HOSTNAME_PATTERN.fullmatch(name) and _WILDCARD_NAME_PATTERN.fullmatch(pattern)):
         return pattern == name and name not in ("", ".")
-    pattern_labels, name_labels = pattern.split("."), name.removesuffix(".").split(".")
+    pattern_labels = pattern.split(".")
+    name_labels = name.removesuffix(".").split(".")
     return pattern_labels[0] in ("*", name_labels[0]) and pattern_labels[1:] == name_labels[1:]
 
 
@@ -55,8 +57,10 @@ def verify_name(certificate: Mapping[str, Any] | None, host: str) -> None:
         if any(dns_name_matches(common_name, host) for common_name in subject):
             reason = "certificate relies on legacy Common Name field, use SANs instead"
     error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, f"certificate verify failed: {reason}")
-    error.verify_code, error.verify_message = HOSTNAME_MISMATCH, reason
-    error.library, error.reason = "SSL", "CERTIFICATE_VERIFY_FAILED"
+    error.verify_code = HOSTNAME_MISMATCH
+    error.verify_message = reason
+    error.library = "SSL"
+    error.reason = "CERTIFICATE_VERIFY_FAILED"
     raise error
 
 
@@ -158,7 +162,8 @@ class ClientContext(ssl.SSLContext):
     ) -> ssl.SSLSocket:
         sni, check = self._sni_and_verifier(server_hostname)
         ssl_socket: Any = super().wrap_socket(sock, server_side, False, suppress_ragged_eofs, sni, session)
-        ssl_socket.check, ssl_socket.do_handshake_on_connect = check, do_handshake_on_connect
+        ssl_socket.check = check
+        ssl_socket.do_handshake_on_connect = do_handshake_on_connect
         connection: ssl.SSLSocket = ssl_socket
         if do_handshake_on_connect:
             handshake_if_connected(connection)
@@ -172,7 +177,8 @@ class ClientContext(ssl.SSLContext):
             host = "\0"
         if "\0" in host or host.startswith(".") or (self.check_hostname and not host):
             error = ssl.SSLError(ssl.SSL_ERROR_SSL, f"invalid server name {name!r}")
-            error.library, error.reason = "SSL", "INVALID_SERVER_NAME"
+            error.library = "SSL"
+            error.reason = "INVALID_SERVER_NAME"
             raise error
         sni = host.rstrip(".").strip("[]") or None
         return sni, (lambda peer: verify_name(peer.getpeercert(), host)) if self.check_hostname else None

@@ -74,7 +74,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
         `server_name` is sent as SNI, and verified if the context requires it. `session` is a TLS session to resume.
         """
-        self._incoming_bio, self._outgoing_bio = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming_bio = ssl.MemoryBIO()
+        self._outgoing_bio = ssl.MemoryBIO()
         self.tls = context.wrap_bio(
             self._incoming_bio,
             self._outgoing_bio,
@@ -182,7 +183,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def _read(self) -> None:
         """Decrypt the available data and deliver it in one piece. A single record, the usual case, is not copied."""
-        last_chunk, earlier_chunks = b"", self._unread_plaintext
+        last_chunk = b""
+        earlier_chunks = self._unread_plaintext
         try:
             while self._incoming_bio.pending and not self._has_peer_closed:
                 if last_chunk:
@@ -216,7 +218,8 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
 
     def _abort_with_error(self, reason: str) -> None:
         """Abort a connection that was cut or sent invalid TLS data, and notify the protocol above."""
-        self._open, self._is_closing = False, True
+        self._open = False
+        self._is_closing = True
         if self._lower_transport is not None:
             self._lower_transport.abort()
         self._upper_protocol.connection_lost(ConnectionResetError(reason))

@@ -141,7 +141,8 @@ class Discovery:
             _check_envoy_node(first_request)
             await stream.run(first_request, receive, send)
         except GRPCError as error:
-            proxy, text = first_request.node.id[:STATUS_TEXT_MAX], error.text[:STATUS_TEXT_MAX]
+            proxy = first_request.node.id[:STATUS_TEXT_MAX]
+            text = error.text[:STATUS_TEXT_MAX]
             self._refusal_log.emit((proxy, text), proxy=proxy, error=text)
             if self.state.service(first_request.node.id) is not None:
                 self._last_refusals[first_request.node.id] = self._now(), text
@@ -280,7 +281,8 @@ class _ProxyStream:
             raise GRPCError(Status.INVALID_ARGUMENT, "type URL is required for ADS")
         # If several resources are rejected, they are resent one at a time, which identifies the invalid one.
         if request.error is not None and len(names := self._delta.acked_or_nacked_names(request)) <= 1:
-            proxy, reason = self.proxy_id[:STATUS_TEXT_MAX], rejection_reason(request.error)
+            proxy = self.proxy_id[:STATUS_TEXT_MAX]
+            reason = rejection_reason(request.error)
             name = "".join(names)[:STATUS_TEXT_MAX]
             self._discovery.rejections.emit((proxy, name, reason), proxy=proxy, resource=name, error=reason)
         self._delta.receive(request)
@@ -317,7 +319,8 @@ class _ProxyStream:
 
     def _log_problems(self, resources: ProxyResources) -> None:
         """Log each problem once. A service deployed together with its gateway gets a grace period to appear."""
-        now, log = self._loop.time(), self._discovery.log
+        now = self._loop.time()
+        log = self._discovery.log
         for problem in resources.problems:
             if problem not in self._problems:
                 log.warn("Part of a proxy's configuration was left out", proxy=self.proxy_id, error=problem)
@@ -337,7 +340,8 @@ class _ProxyStream:
     def _reset_hold(self) -> None:
         if self._hold is not None:
             self._hold.cancel()
-        self._hold, self._is_hold_over = None, False
+        self._hold = None
+        self._is_hold_over = False
 
     def _service_changed(self, identity: str) -> None:
         if identity and identity in (self.proxy_id, self._exposed_service_id):

@@ -149,7 +149,8 @@ class TokenSource:
 
         A row missing from the reply is deleted or not yet on that server.
         """
-        now, unique_ids = self._clock.monotonic(), dict.fromkeys(ids)
+        now = self._clock.monotonic()
+        unique_ids = dict.fromkeys(ids)
         rows = {row_id: row for row_id in unique_ids if (row := row_cache.get_fresh(row_id, now)) is not None}
         if missing_ids := tuple(row_id for row_id in unique_ids if row_id not in rows):
             for row in await fetch_rows(missing_ids):

@@ -88,7 +88,8 @@ class RemoteTokens:
 
     def resolve_nowait(self, secret: str) -> ResolvedToken | None:
         """Resolve a secret without waiting for a server, or return None if that is not possible."""
-        cache_key, now = effective_secret(secret), self._clock.monotonic()
+        cache_key = effective_secret(secret)
+        now = self._clock.monotonic()
         if now < self._acls_off_until:
             return UNRESTRICTED
         cached_token = self._token_cache.get_fresh(cache_key, now)

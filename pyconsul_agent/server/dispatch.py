@@ -270,9 +270,11 @@ class Dispatcher:
                 if not isinstance(error, NotLeader) and not error.may_retry(is_read=True):
                     raise
         if not method.may_be_stale:
-            request, body = replace(request, allow_stale=False, require_consistent=True), None
+            request = replace(request, allow_stale=False, require_consistent=True)
+            body = None
         if method.where is Where.PRIMARY and request.datacenter != self._primary_datacenter:
-            request, body = replace(request, datacenter=self._primary_datacenter), None
+            request = replace(request, datacenter=self._primary_datacenter)
+            body = None
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
             outgoing_request = self._strip_local_token(request)
@@ -347,7 +349,8 @@ class Dispatcher:
 
     async def _serve_as_leader(self, endpoint: Endpoint, request: Any) -> Any:
         """Run the endpoint here. Raises NotProven if a read cannot be proven current. That is safe to retry."""
-        method, consistency = endpoint.method, self._consistency
+        method = endpoint.method
+        consistency = self._consistency
         if method.write and self._is_transferring():
             # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
             # that makes several log entries could lose leadership after the first, and could then not be repeated.

@@ -19,12 +19,36 @@ from pyconsul_agent.errors import ConsulError, DecodeError
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.record import Record as BaseRecord
 
-A, NS, CNAME, SOA, PTR, MX, TXT, AAAA, SRV, OPT, DS, AXFR, ANY = 1, 2, 5, 6, 12, 15, 16, 28, 33, 41, 43, 252, 255
+A = 1
+NS = 2
+CNAME = 5
+SOA = 6
+PTR = 12
+MX = 15
+TXT = 16
+AAAA = 28
+SRV = 33
+OPT = 41
+DS = 43
+AXFR = 252
+ANY = 255
 IN = 1
 
-NOERROR, FORMERR, SERVFAIL, NXDOMAIN, NOTIMP, REFUSED = 0, 1, 2, 3, 4, 5
+NOERROR = 0
+FORMERR = 1
+SERVFAIL = 2
+NXDOMAIN = 3
+NOTIMP = 4
+REFUSED = 5
 
-QR, AA, TC, RD, RA, Z, AD, CD = 0x8000, 0x0400, 0x0200, 0x0100, 0x0080, 0x0040, 0x0020, 0x0010
+QR = 0x8000
+AA = 0x0400
+TC = 0x0200
+RD = 0x0100
+RA = 0x0080
+Z = 0x0040
+AD = 0x0020
+CD = 0x0010
 OPCODE_MASK = 0x7800
 OPCODE_NOTIFY = 0x2000
 
@@ -184,7 +208,9 @@ def parse_simple_query(data: bytes) -> Query | None:
     if match is None:
         return None
     question, labels, udp_size, size, options = match.groups()
-    name, offset, count = labels.translate(_LENGTHS_TO_DOTS).decode(), 0, 0
+    name = labels.translate(_LENGTHS_TO_DOTS).decode()
+    offset = 0
+    count = 0
     end = len(name)
     while offset < end and 0 < question[offset] <= _SIMPLE_LABEL_BYTES_MAX:
         offset += question[offset] + 1
@@ -230,7 +256,8 @@ def parse_message(data: bytes) -> Message:
     id_, flags, question_count, answer_count, authority, additional_count = _HEADER_STRUCT.unpack_from(data)
     if question_count > 1:
         raise DecodeError("several questions")
-    message, offset = Message(id_, flags), HEADER_BYTES
+    message = Message(id_, flags)
+    offset = HEADER_BYTES
     if question_count and offset < len(data):
         name, type_, cls, offset = _read_question(data, offset)
         message.question = (name, type_, cls)
@@ -258,7 +285,9 @@ def read_name(data: bytes, offset: int) -> tuple[str, int]:
     """Return (name, next offset). Pointers must point before the name that they continue. Raises DecodeError."""
     labels: list[str] = []
     end: int | None = None
-    octet_count, pointer_count, lowest_offset = 1, 0, offset
+    octet_count = 1
+    pointer_count = 0
+    lowest_offset = offset
     size = len(data)
     while True:
         if offset >= size:
@@ -370,7 +399,9 @@ def _find_client_subnet(raw: bytes) -> tuple[int, int, bytes] | None:
 def _parse_subnet(body: bytes) -> tuple[int, int, bytes]:
     if len(body) < 4:
         raise DecodeError("truncated EDNS client subnet")
-    family, source, scope = _UINT16.unpack_from(body)[0], body[2], body[3]
+    family = _UINT16.unpack_from(body)[0]
+    source = body[2]
+    scope = body[3]
     bits = {0: 0, 1: 32, 2: 128}.get(family)
     if bits is None or source > bits or scope > bits:
         raise DecodeError("bad client subnet")
@@ -456,7 +487,9 @@ def pack_reply(
 
 def _compression_table(query: Query) -> dict[str, int]:
     """Return the compression table that `_write_name` would have built for a fast-path question."""
-    name_offsets, name, offset = {}, query.name or ".", 0
+    name_offsets = {}
+    name = query.name or "."
+    offset = 0
     while length := query.question[offset]:
         name_offsets[name[offset:]] = HEADER_BYTES + offset
         offset += length + 1
@@ -536,7 +569,8 @@ def _next_label(rest: str) -> tuple[bytes, str]:
     label, _, remainder = rest.partition(".")
     if "\\" not in label:
         return label.encode("utf-8", "surrogateescape"), remainder
-    label_bytes, position = bytearray(), 0
+    label_bytes = bytearray()
+    position = 0
     while position < len(rest) and rest[position] != ".":
         if rest[position] != "\\":
             label_bytes += rest[position].encode("utf-8", "surrogateescape")

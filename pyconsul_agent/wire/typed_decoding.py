@@ -53,7 +53,8 @@ def typed_decoder(target_type: Any) -> Callable[[bytes], Any] | None:
         plan = _plan_for_type(target_type)
     except _Unsupported:
         return None
-    decode, finish = msgspec.msgpack.Decoder(plan.decoded).decode, plan.finish
+    decode = msgspec.msgpack.Decoder(plan.decoded).decode
+    finish = plan.finish
     return decode if finish is None else lambda data: finish(decode(data))
 
 
@@ -71,7 +72,8 @@ def _plan_for_type(hint: Any) -> _DecodePlan:
 
 
 def _container_plan(hint: Any) -> _DecodePlan:
-    origin, arguments = typing.get_origin(hint), typing.get_args(hint)
+    origin = typing.get_origin(hint)
+    arguments = typing.get_args(hint)
     is_map = origin in (Mapping, dict) and arguments[0] is str
     if not (is_map or origin is list or arguments[1:] == (...,) or _is_optional(hint)):
         raise _Unsupported
@@ -87,8 +89,10 @@ def _container_plan(hint: Any) -> _DecodePlan:
 
 
 def _struct_plan(kind: Any) -> _DecodePlan:
-    hints, zero_struct = field_types(kind), kind()
-    plans, needs_mirror = {}, False
+    hints = field_types(kind)
+    zero_struct = kind()
+    plans = {}
+    needs_mirror = False
     for name in (field.name for field in fields(kind)):
         hint = typing.get_args(hints[name])[0] if _is_optional(hints[name]) else hints[name]
         is_recursive = _can_contain(hint, kind, set())

@@ -78,9 +78,12 @@ class TypedEncoder:
     def _struct_preparer(self, kind: type) -> Callable[[Any], Any]:
         template: dict[str, Raw] = {}
         names: dict[str, Any] = {"template": template, "by_type": self._preparers}
-        zero_struct, lines = kind(), ["result = template.copy()"]
+        zero_struct = kind()
+        lines = ["result = template.copy()"]
         for field in sorted(fields(kind), key=lambda field: str(field.metadata["wire"])):
-            key, item, hint = field.metadata["wire"], f"value.{field.name}", field_types(kind)[field.name]
+            key = field.metadata["wire"]
+            item = f"value.{field.name}"
+            hint = field_types(kind)[field.name]
             default = names[f"zero_{field.name}"] = getattr(zero_struct, field.name)
             template[key] = Raw(self._fallback_encode(default))
             expression = f"by_type[type({item})]({item})"

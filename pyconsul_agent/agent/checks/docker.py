@@ -74,7 +74,8 @@ class DockerExecutor:
     """Runs check commands through the Docker Engine at `DOCKER_HOST`."""
 
     def __init__(self, client: Client, host: str = "") -> None:
-        self._client, self._host = client, host
+        self._client = client
+        self._host = host
         self._api_version: str | None = None
         """The API version that this Engine speaks, as a path prefix."""
 

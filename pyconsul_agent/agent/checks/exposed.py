@@ -36,7 +36,8 @@ class ExposedChecks:
 
     def refresh(self, service_id: str) -> None:
         """Update the port assignments after a service or one of its checks has changed."""
-        old_proxy, service = self._proxies.pop(service_id, None), self._state.service(service_id)
+        old_proxy = self._proxies.pop(service_id, None)
+        service = self._state.service(service_id)
         if service is not None and service.kind == CONNECT_PROXY and service.proxy.expose.checks:
             self._proxies[service_id] = service.proxy.destination_service_id, service.address or LOOPBACK
         if old_proxy != self._proxies.get(service_id) or any(

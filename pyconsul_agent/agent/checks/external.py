@@ -188,12 +188,14 @@ class ExternalChecks:
 
     async def _publish_reports(self) -> None:
         """Periodically report to the servers which checks this agent runs."""
-        last_report, republish_at = Report("", {}, {}, ()), 0.0
+        last_report = Report("", {}, {}, ())
+        republish_at = 0.0
         while True:
             await sleep(REPORT_PAUSE_S)
             if not self._agents:
                 continue
-            report, now = self._own_report(), self._dependencies.clock.monotonic()
+            report = self._own_report()
+            now = self._dependencies.clock.monotonic()
             if report == last_report or (
                 now < republish_at and _without_run_times(report) == _without_run_times(last_report)
             ):
@@ -229,7 +231,9 @@ class ExternalChecks:
 
     async def _watch_catalog(self, agents: Sequence[str]) -> None:
         """Watch the catalog, and run the checks that are assigned to this agent out of `agents`."""
-        index, ownership, is_first = 0, dict[str, bool](), True
+        index = 0
+        ownership = dict[str, bool]()
+        is_first = True
         await run_paced(
             self._run_assigned([shared_check.row for shared_check in self._running_checks.values()], agents, ownership)
         )
@@ -254,7 +258,9 @@ class ExternalChecks:
                 # Servers do not report whether ACLs filtered the result.
                 if not (reply.health_checks or probed_addresses) and (ownership or is_first):
                     self._log.info("No checks were found on external nodes, or the token is not allowed to read them")
-                index, is_first, self._probed_addresses = reply.index, False, probed_addresses
+                index = reply.index
+                is_first = False
+                self._probed_addresses = probed_addresses
                 ownership = await run_paced(
                     self._run_assigned(
                         _with_node_checks(reply.health_checks or (), probed_addresses), agents, ownership
@@ -332,7 +338,8 @@ class ExternalChecks:
             and row.modify_index < shared_check.row.modify_index
         ):
             return True
-        address, problem = self._probed_addresses.get(row.node, "") if is_node_check(row) else "", ""
+        address = self._probed_addresses.get(row.node, "") if is_node_check(row) else ""
+        problem = ""
         if expect_checks and not row.definition.expect and row_digest(row) in expect_checks:
             problem = external.HELD
         if (
@@ -353,7 +360,8 @@ class ExternalChecks:
         return True
 
     def _start_runner(self, key: CheckKey, shared_check: SharedCheck) -> None:
-        row, settings = shared_check.row, self._settings
+        row = shared_check.row
+        settings = self._settings
         if shared_check.address:
             check = NODE_PROBE
             probe = node_probe(shared_check.address, partial(self._ports_of, row.node), self._dependencies)
@@ -436,7 +444,8 @@ class ExternalChecks:
                 self._warn("Cannot write the result of an external check", node=key[0], check=key[1], error=problem)
             elif operations:
                 batch += [(key, operation) for operation in operations]
-                rows, size = rows + 1, size + len(encode(operations[0]))
+                rows = rows + 1
+                size = size + len(encode(operations[0]))
                 if len(operations) > 1:
                     break  # deregistering the service also removes its other checks
         return batch

@@ -111,12 +111,14 @@ class SharedCheck:
 
     def operations(self, now: float) -> tuple[TxnOp, ...]:
         """Return the operations to write now, or none if the catalog is up to date."""
-        row, result = self.row, self.result
+        row = self.row
+        result = self.result
         if is_node_check(row) and not self.address:
             return (TxnOp(check=TxnCheckOp(verb="delete-cas", check=row)),)
         if result is None:
             return ()
-        limit_s, critical_since = seconds(row.definition.deregister_critical_service_after), self.critical_since
+        limit_s = seconds(row.definition.deregister_critical_service_after)
+        critical_since = self.critical_since
         should_reap = bool(row.service_id) and critical_since is not None and 0 < limit_s <= now - critical_since
         is_due = (
             now >= self.output_due_at

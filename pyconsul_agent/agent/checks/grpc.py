@@ -100,7 +100,8 @@ async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
     client.h2.send_headers(stream, headers)
     client.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
     await client.flush()
-    body, response_headers = bytearray(), dict[str, str]()
+    body = bytearray()
+    response_headers = dict[str, str]()
     while client.last_stream_id >= stream:
         for event in await client.events():
             if isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):

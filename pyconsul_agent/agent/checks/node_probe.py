@@ -73,7 +73,8 @@ async def _probe_tcp(net: Net, host: str, port: int) -> bool:
 
 
 async def _probe_udp(net: Net, host: str) -> bool:
-    got_reply, peer = asyncio.Event(), (host, TRACEROUTE_PORT)
+    got_reply = asyncio.Event()
+    peer = (host, TRACEROUTE_PORT)
 
     def failed(error: NetError) -> None:
         if isinstance(error, DialRefused):  # other errors come from a router, not from the node

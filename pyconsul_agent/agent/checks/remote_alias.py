@@ -25,7 +25,8 @@ async def run_remote_alias(
     check: CheckType, caller: Caller, report: ReportCallback, *, datacenter: str, token: Callable[[], str]
 ) -> NoReturn:
     """Report the aliased health after each change, until cancelled. A single failed query is ignored."""
-    index, failures = 0, 0
+    index = 0
+    failures = 0
     while True:
         try:
             result, index = await _fetch_result(check, caller, index, datacenter, token())

@@ -103,7 +103,8 @@ class SavedStatuses:
     def confirm(self, identity: str) -> None:
         """Record that a check has produced a result."""
         self._unconfirmed_statuses.pop(identity, None)
-        check, row = self._definitions.get(identity), self._state.check(identity)
+        check = self._definitions.get(identity)
+        row = self._state.check(identity)
         if check is None or row is None:
             return
         confirmation = self._confirmed_definitions.get(identity)

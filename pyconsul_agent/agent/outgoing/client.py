@@ -83,7 +83,8 @@ class Client:
         The caller reads the rest and closes `connection`.
         """
         end = asyncio.get_running_loop().time() + timeout_s
-        verb, current_url = request.method.capitalize(), request.url
+        verb = request.method.capitalize()
+        current_url = request.url
         try:
             for _ in range(REDIRECTS_MAX):
                 current_url = request.url

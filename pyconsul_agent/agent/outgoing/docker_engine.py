@@ -104,7 +104,8 @@ class DockerEngine:
 
             async def pieces() -> AsyncIterator[bytes]:
                 while True:
-                    chunk, body_buffer[:] = bytes(body_buffer), b""
+                    chunk = bytes(body_buffer)
+                    body_buffer[:] = b""
                     yield chunk
                     with self._translate_errors():
                         data = b"" if response.is_complete else await reader.read(READ_BYTES)

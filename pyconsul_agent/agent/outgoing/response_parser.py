@@ -125,13 +125,15 @@ class ResponseParser:
         except (DecodeError, zlib.error) as error:
             if not self.has_started:
                 raise
-            self.problem, self.is_complete = str(error), True
+            self.problem = str(error)
+            self.is_complete = True
 
     def _read_response(self) -> ParseSteps[None]:
         version = yield from self._read_head()
         while 100 <= self.status < 200 and self.status != SWITCHING_PROTOCOLS:  # skip interim 1xx responses
             version = yield from self._read_head()
-        is_chunked, length = self._is_chunked(version), self._content_length()
+        is_chunked = self._is_chunked(version)
+        length = self._content_length()
         self.has_started, self.has_length = True, is_chunked or length is not None
         if not self._has_body or self.status in BODYLESS_STATUSES or self.location:
             return
@@ -167,7 +169,8 @@ class ResponseParser:
             pass
         if not (match := _STATUS_LINE.fullmatch(line)):
             raise DecodeError(f"malformed HTTP response {_quote_line(line)}")
-        self.status, self.headers = int(match[3]), {}
+        self.status = int(match[3])
+        self.headers = {}
         self.status_text = match[2][:STATUS_TEXT_BYTES_MAX].decode("utf-8", "replace")
         header = bytearray()
         while True:
@@ -185,7 +188,8 @@ class ResponseParser:
         raw_name, colon, raw_value = line.partition(b":")
         if not colon or not _HEADER_NAME.fullmatch(raw_name):
             raise DecodeError(f"malformed MIME header line: {_quote_line(line)}")
-        name, value = raw_name.decode().lower(), raw_value.strip(b" \t").decode("utf-8", "surrogateescape")
+        name = raw_name.decode().lower()
+        value = raw_value.strip(b" \t").decode("utf-8", "surrogateescape")
         if name not in self.headers:
             if len(self.headers) < HEADERS_KEPT_MAX or name in USED_HEADERS:
                 self.headers[name] = value

@@ -93,7 +93,8 @@ class DirectAnswers:
         rows = resolve.healthy_instances(complete_rows, only_passing=config.only_passing)
         if not rows:
             return self.negative(query, NXDOMAIN)
-        ttl, zone_config = resolve.service_ttl(service, config), plans.config_for_zone(self._zone_of(query), config)
+        ttl = resolve.service_ttl(service, config)
+        zone_config = plans.config_for_zone(self._zone_of(query), config)
         context = RecordContext(
             query.name or ".", query.type, config.datacenter, ttl, query.edns is not None, zone_config
         )

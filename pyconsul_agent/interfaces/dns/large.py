@@ -52,7 +52,8 @@ def service_answer(
     rows: Sequence[CheckServiceNode], context: RecordContext, resolved_hosts: ResolvedHosts
 ) -> Steps[AnswerRecords]:
     """Build the records of distinct instances like `resolve.service_answer`, one slice at a time."""
-    records, ranks = AnswerRecords([], []), dict[str, int]()
+    records = AnswerRecords([], [])
+    ranks = dict[str, int]()
     for start in range(0, len(rows), SLICE_ROWS):
         yield
         part = resolve.service_answer(rows[start : start + SLICE_ROWS], context, resolved_hosts, ranks)

@@ -206,17 +206,22 @@ def _split_labels(body: str) -> list[str]:
 
 
 def _plan_by_kind(body: str, type_: int, config: DNSConfig) -> Plan:
-    labels, has_newer_names = _split_labels(body), config.presented.dns_later_names
+    labels = _split_labels(body)
+    has_newer_names = config.presented.dns_later_names
     kinds = KINDS_WITH_VIRTUAL if has_newer_names else LOOKUP_KINDS
     datacenter = _take_qualifier(labels, "dc") if has_newer_names else ""
     port = _take_qualifier(labels, "port") if config.presented.named_ports else ""
     for index in range(len(labels) - 1, -1, -1):
         label = labels[index]
         if label in kinds:
-            kind, parts, suffix = label, labels[:index], labels[index + 1 :]
+            kind = label
+            parts = labels[:index]
+            suffix = labels[index + 1 :]
             break
         if type_ == SRV and label.startswith("_"):
-            kind, parts, suffix = "service", labels[: index + 1], labels[index + 1 :]
+            kind = "service"
+            parts = labels[: index + 1]
+            suffix = labels[index + 1 :]
             break
     else:
         return _NO_SUCH_NAME

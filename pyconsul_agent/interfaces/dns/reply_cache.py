@@ -153,7 +153,8 @@ def _permuted_builder(
 ) -> Reply:
     permutations = _PERMUTATIONS_BY_COUNT[instances]
     cached_bodies: list[bytes | None] = [None] * len(permutations)
-    uniform, count = rng.random, len(permutations)
+    uniform = rng.random
+    count = len(permutations)
 
     def reply() -> bytes:
         index = int(uniform() * count) if count > 1 else 0
@@ -170,7 +171,8 @@ def _sampled_builder(
     instances: Instances, query: Query, rng: random.Random, on_growth: Callable[[int], None]
 ) -> Reply | None:
     """Return a builder that joins packed records, or None unless each instance yields one same-sized address record."""
-    count, context = len(instances.rows), instances.asked
+    count = len(instances.rows)
+    context = instances.asked
     sample = instances.rows[: instances.enough or count]
     row_answers = [resolve.service_answer([row], context, {}) for row in sample]
     if any(len(row_answer.answers) != 1 for row_answer in row_answers):
@@ -228,7 +230,8 @@ def _shortened_builder(build: ReplyBuilder, instances: Instances, query: Query, 
 
     Return None unless only a few SRV records fit in the reply and each instance yields exactly one.
     """
-    config, count = instances.asked.config, len(instances.rows)
+    config = instances.asked.config
+    count = len(instances.rows)
     limit = min(UDP_ANSWERS_MAX, config.udp_answer_limit)
     if (query.edns is not None and query.edns.udp_size > DEFAULT_UDP_BYTES) or count <= limit + 1 or query.type != SRV:
         return None
@@ -274,13 +277,17 @@ class FixedReply:
 
     def reply(self, clock: Clock) -> Reply | None:
         """Return a builder for this reply, or None if the position of the serial is ambiguous."""
-        body, soa_numbers = self.body, self.soa_numbers
+        body = self.body
+        soa_numbers = self.soa_numbers
         if soa_numbers is None:
             return lambda: body
         if body.count(soa_numbers) != 1:
             return None
         offset = body.index(soa_numbers)
-        head, tail, pack_serial, wall_ns = body[:offset], body[offset + 4 :], _SERIAL_STRUCT.pack, clock.wall_ns
+        head = body[:offset]
+        tail = body[offset + 4 :]
+        pack_serial = _SERIAL_STRUCT.pack
+        wall_ns = clock.wall_ns
         return lambda: head + pack_serial(wall_ns() // NANOSECONDS_PER_SECOND & 0xFFFFFFFF) + tail
 
 

@@ -291,7 +291,8 @@ def _instance_ip(row: CheckServiceNode, context: RecordContext) -> bytes | None:
 
 
 def _locate_instance(row: CheckServiceNode, context: RecordContext) -> _Location:
-    node, config = row.node, context.config
+    node = row.node
+    config = context.config
     assert node is not None, "Health.ServiceNodes rows must have a node"
     service_host, _ = service_address(row, context.type, context.datacenter, config)
     node_addr = node_address(node, context.type, context.datacenter, config)

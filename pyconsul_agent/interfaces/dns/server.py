@@ -207,7 +207,9 @@ class DNSServer:
 
     async def _serve_queries(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Answer queries on a connection. Raises OSError, EOFError or TimeoutError when the connection ends."""
-        loop, buffer, timeout_s = asyncio.get_running_loop(), bytearray(), TCP_FIRST_QUERY_TIMEOUT_S
+        loop = asyncio.get_running_loop()
+        buffer = bytearray()
+        timeout_s = TCP_FIRST_QUERY_TIMEOUT_S
         while True:  # compat: Consul closes the connection after 128 queries, even if more are pending
             async with timeout(timeout_s):
                 while not (queries := _take_messages(buffer, TCP_PIPELINED_MAX)):
@@ -282,7 +284,8 @@ class DNSServer:
         # Take the stamp before the lookup. A commit after the catalog is read, but before the reply is cached, then
         # invalidates it. A stamp taken afterwards would mark the outdated reply as current.
         stamp = self._prepared.stamp(by_distance=by_distance) if self._prepared is not None and not tcp else None
-        is_reverse, started_at = isinstance(plan, plans.Reverse), self._now()
+        is_reverse = isinstance(plan, plans.Reverse)
+        started_at = self._now()
         try:
             outcome = await self._lookups.answer(query, plan, peer[0])
         except Unanswered as unanswered:

@@ -138,7 +138,8 @@ class DNSShortcuts:
 
     def try_handle(self, query: Query, data: bytes, from_: Address, send: Send) -> bool:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
-        config, started_at = self._config, self._clock.monotonic()
+        config = self._config
+        started_at = self._clock.monotonic()
         if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
             return False
         plan = self._direct_answers.plan(query.name.lower(), query.type)
@@ -172,7 +173,9 @@ class DNSShortcuts:
 
     def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
         """Answer a query from this agent's own data if possible. Raises NeedsGeneralPath or CannotPack."""
-        config, direct_answers, rows = self._config, self._direct_answers, self._rows
+        config = self._config
+        direct_answers = self._direct_answers
+        rows = self._rows
         if not isinstance(plan, LookupPlan):
             return direct_answers.negative(query, NXDOMAIN) if isinstance(plan, plans.NoSuchName) else None
         if (

@@ -71,7 +71,8 @@ class AgentEndpoints(Handlers):
 
     def routes(self) -> list[Route]:
         node = self._defaults.node_name
-        read, write = needs_node_permission("agent:read", node), needs_node_permission("agent:write", node)
+        read = needs_node_permission("agent:read", node)
+        write = needs_node_permission("agent:write", node)
         return [
             Route("/v1/agent/self", (("GET", self.self_),), read),
             Route("/v1/agent/version", (("GET", self.version),), ANYONE),
@@ -136,11 +137,13 @@ class AgentEndpoints(Handlers):
             raise HTTPError(500, "Network segments are not supported in this version of Consul")
         if wan and not self._delegate.is_server:
             return self._json(None, request)
-        authorizer, members = request.rights, list[Member]()
+        authorizer = request.rights
+        members = list[Member]()
         total = 1  # this agent itself, at least
         if authorizer.nodes.highest >= READ:
             all_members = self._delegate.wan_members() if wan else self._delegate.lan_members()
-            members, total = [member for member in all_members if authorizer.node_read(member.name)], len(all_members)
+            members = [member for member in all_members if authorizer.node_read(member.name)]
+            total = len(all_members)
         # compat: Consul's order is random. Here, members that are not alive come first, and otherwise the pool's order
         # is kept.
         sorted_members = sorted(members, key=lambda member: member.status is MemberStatus.ALIVE)

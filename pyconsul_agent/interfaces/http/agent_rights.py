@@ -88,7 +88,8 @@ def require_check_definition(
 
     `coming` holds the IDs of services in the same request. An unregistered ID may later belong to any service.
     """
-    node, identity = state.node.name, check.check_id or check.name
+    node = state.node.name
+    identity = check.check_id or check.name
     lowercase_id = identity.lower()
     if lowercase_id in (SERF_HEALTH, NODE_MAINTENANCE_CHECK_ID):
         require_check_write(authorizer, state, node, "")

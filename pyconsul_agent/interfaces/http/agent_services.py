@@ -123,7 +123,8 @@ class AgentServices(Handlers):
 
     async def services(self, request: Request) -> Response:
         """List the local services by ID."""
-        authorizer, state = request.rights, self._registry.state
+        authorizer = request.rights
+        state = self._registry.state
         if authorizer.services.highest < READ:
             return self._empty_list_response(state.services.values(), request, filtered_services)
         all_services = state.live_services()
@@ -184,7 +185,8 @@ class AgentServices(Handlers):
             _refuse_negative_failures(definition_checks(body))
         if self._defaults.presented.native_service_needs_port:
             _refuse_native_without_port(body)
-        service, checks = to_node_service(body), definition_checks(body)
+        service = to_node_service(body)
+        checks = definition_checks(body)
         replace_checks = _is_flag_set(request, "replace-existing-checks")
         token = request_secret(request.query, request.headers)
         if request.caller is not UNRESTRICTED:
@@ -225,7 +227,8 @@ class AgentServices(Handlers):
     async def node_maintenance(self, request: Request) -> Response:
         """Put this node in or out of maintenance."""
         enable = _parse_enable(request)
-        reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
+        reason = request.query.get("reason")
+        token = request_secret(request.query, request.headers)
         await self._apply_and_persist(lambda: self._registry.set_node_maintenance(enable, reason, token))
         return Response()
 
@@ -233,7 +236,8 @@ class AgentServices(Handlers):
         """Put a service in or out of maintenance."""
         identity = name_in_path(request, "/v1/agent/service/maintenance/", "Missing service ID")
         enable = _parse_enable(request)
-        reason, token = request.query.get("reason"), request_secret(request.query, request.headers)
+        reason = request.query.get("reason")
+        token = request_secret(request.query, request.headers)
         self._require_service(request, identity)
         try:
             await self._apply_and_persist(
@@ -247,7 +251,8 @@ class AgentServices(Handlers):
 
     async def checks(self, request: Request) -> Response:
         """List the local checks by ID."""
-        authorizer, state = request.rights, self._registry.state
+        authorizer = request.rights
+        state = self._registry.state
         if max(authorizer.services.highest, authorizer.nodes.highest) < READ:
             return self._empty_list_response(state.checks.values(), request, filtered_checks)
         all_checks = state.live_checks()
@@ -266,8 +271,10 @@ class AgentServices(Handlers):
             raise HTTPError(400, "Bad check status")
         if self._defaults.presented.rejects_negative_failures:
             _refuse_negative_failures([body.check_type()])
-        check, token = body.check_type(), request_secret(request.query, request.headers)
-        state, node = self._registry.state, self._defaults.node_name
+        check = body.check_type()
+        token = request_secret(request.query, request.headers)
+        state = self._registry.state
+        node = self._defaults.node_name
         require_check_write(request.rights, state, node, body.service_id)
         if self._defaults.presented.unknown_id_is_404 and body.service_id and state.service(body.service_id) is None:
             raise HTTPError(404, f"ServiceID {quote(body.service_id)} does not exist")

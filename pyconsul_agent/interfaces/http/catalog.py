@@ -166,9 +166,11 @@ class Catalog(CachingHandlers):
             error_body = error.text.encode("utf-8", "surrogateescape")
         if rpc_request.use_cache:
             cache_result = await self._cache.get(cache.DATACENTERS, rpc_request)
-            reply, headers = cache_result.value, cache_result.headers
+            reply = cache_result.value
+            headers = cache_result.headers
         else:
-            reply, headers = await self._caller.call(CATALOG_LIST_DATACENTERS, rpc_request), {}
+            reply = await self._caller.call(CATALOG_LIST_DATACENTERS, rpc_request)
+            headers = {}
         response = self._json(reply, request, headers)
         if error_body:
             response = text_response((error_body + response.body).decode("utf-8", "surrogateescape"), status=400)

@@ -195,7 +195,8 @@ class Changes(ServerHandlers):
                 return Response(200, _failure_event(error), EVENT_STREAM, dict(STREAM_HEADERS))
         else:
             reply = await self._call(_non_blocking(rpc_request) if streams else rpc_request)
-        headers, pretty = meta_headers(reply), self._defaults.pretty
+        headers = meta_headers(reply)
+        pretty = self._defaults.pretty
         if reply.gone:
             return json_response(_gone_json(reply), request, status=410, headers=headers, pretty=pretty)
         if streams:
@@ -222,19 +223,22 @@ class Changes(ServerHandlers):
 
     def _parse_request(self, request: Request, streams: bool) -> ChangesRequest:
         """Parse and validate the query parameters. Raises HTTPError."""
-        query, fields = request.query, read_fields(request, self._defaults)
+        query = request.query
+        fields = read_fields(request, self._defaults)
         _reject_repeated_params(request, SELECTOR_PARAMETERS)
         if fields["filter"]:
             raise bad_request(
                 "the filter parameter cannot be used here: select changes by kind, key, prefix, service or node"
             )
-        after_index, is_following = fields["min_query_index"], bool(query.get("index"))
+        after_index = fields["min_query_index"]
+        is_following = bool(query.get("index"))
         fields["min_query_index"] = max(after_index, 1) if is_following else 0
         kinds = tuple(query.all("kind"))
         if unknown_kinds := [kind for kind in kinds if kind not in KINDS]:
             problem = f"unknown kind {quote(unknown_kinds[0])}: the kinds are {', '.join(KINDS)}"
             raise bad_request(problem, ErrorCode.UNKNOWN_CHANGE_KIND)
-        key, prefix = _to_bytes(query.get("key")), _to_bytes(query.get("prefix"))
+        key = _to_bytes(query.get("key"))
+        prefix = _to_bytes(query.get("prefix"))
         if "key" in query and not key:
             raise bad_request("the key parameter must not be empty")
         if (key or prefix) and (query.get("service") or query.get("node")):

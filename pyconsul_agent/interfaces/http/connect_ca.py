@@ -89,7 +89,8 @@ class CAEndpoints(CachingHandlers):
     async def set_configuration(self, request: Request) -> Response:
         """Replace the configuration of the CA; a new key rotates the root."""
         config = decode_body(request, CAConfiguration, add_prefix=True)
-        datacenter, token = request_datacenter(request, self._defaults), request_token(request, self._defaults)
+        datacenter = request_datacenter(request, self._defaults)
+        token = request_token(request, self._defaults)
         await self._caller.call(
             CONNECT_CA_CONFIGURATION_SET, CARequest(datacenter=datacenter, token=token, config=config)
         )
@@ -97,7 +98,8 @@ class CAEndpoints(CachingHandlers):
 
     async def leaf(self, request: Request) -> Response:
         """Return a service's certificate and private key."""
-        name, rpc_request = request.path.removeprefix(LEAF_PATH), datacenter_read_request(request, self._defaults)
+        name = request.path.removeprefix(LEAF_PATH)
+        rpc_request = datacenter_read_request(request, self._defaults)
         if not name:
             raise HTTPError(500, "URI must be either service or agent")
         try:

@@ -78,7 +78,8 @@ class Operator(ServerHandlers):
 
     async def remove_peer(self, request: Request) -> Response:
         """Remove a dead server from the raft configuration, by id or address."""
-        by_id, by_address = "id" in request.query, "address" in request.query
+        by_id = "id" in request.query
+        by_address = "address" in request.query
         if not by_id and not by_address:
             raise bad_request("Must specify either ?id with the server's ID or ?address with IP:port of peer to remove")
         if by_id and by_address:
@@ -117,7 +118,8 @@ class Operator(ServerHandlers):
 
     async def set_autopilot(self, request: Request) -> Response:
         """Replace autopilot's configuration; with `cas`, only if it is unchanged."""
-        is_cas, error_prefix = "cas" in request.query, "Error parsing cas value: "
+        is_cas = "cas" in request.query
+        error_prefix = "Error parsing cas value: "
         index = 0
         if is_cas:
             index = parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True)

@@ -33,7 +33,8 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 T = TypeVar("T")
 
-READ, WRITE = checked_by_servers("peering:read"), checked_by_servers("peering:write")
+READ = checked_by_servers("peering:read")
+WRITE = checked_by_servers("peering:write")
 OLD_SERVERS_ERROR = "Cluster peering needs servers that run Consul 1.14 or later, or a pyconsul newer than 0.3.0."
 
 

@@ -96,7 +96,8 @@ class PreparedQueries(CachingHandlers):
             return self._json({}, request, headers)
         if request.method not in handlers:
             # compat: unlike on other routes, this Allow header does not list OPTIONS.
-            text, headers = f"method {request.method} not allowed", {"Allow": ",".join(handlers)}
+            text = f"method {request.method} not allowed"
+            headers = {"Allow": ",".join(handlers)}
             return text_response(text, status=405, headers=headers)
         return await handlers[request.method](request)
 
@@ -157,7 +158,8 @@ class PreparedQueries(CachingHandlers):
         fields = read_fields(request, self._defaults)
         text = request.query.get("limit")
         limit = parse_parameter(parse_int, text, 500, "Bad limit: ") if text else 0
-        defaults, datacenter = self._defaults, fields["datacenter"]
+        defaults = self._defaults
+        datacenter = fields["datacenter"]
         return PreparedQueryExecuteRequest(
             query_id_or_name=_query_id(request).removesuffix(end),
             limit=limit,

@@ -132,7 +132,8 @@ def _decode_session(value: Any, default: Session) -> Session:
     legacy_checks = _string_list_field(fields, "Checks")
     if "checks" in field_names and not legacy_checks:
         # compat: the legacy check list is an alias for its replacement, so an empty or null value clears both.
-        node_checks, legacy_checks = (), None
+        node_checks = ()
+        legacy_checks = None
     elif not node_checks or legacy_checks == default.node_checks:
         legacy_checks = None
     return Session(

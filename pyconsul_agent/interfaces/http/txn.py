@@ -146,7 +146,8 @@ class Transactions:
             bodies = _decode_op_bodies(parse(request.body), operations_max)
         except ValueError as error:
             raise HTTPError(400, f"Failed to parse body: {error}") from None
-        ops, writes = [], False
+        ops = []
+        writes = False
         for body in bodies:
             if body.kv is not None:
                 if self._defaults.validates_keys and body.kv.verb in KV_CREATE_VERBS:

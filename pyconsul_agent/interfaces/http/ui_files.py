@@ -104,7 +104,8 @@ class UIFiles:
     def _fill_placeholders(self, page: str, *, versions: bool) -> bytes:
         from html import escape
 
-        base, settings = escape(quote(self.content_path, safe="/")), escape(self._settings)
+        base = escape(quote(self.content_path, safe="/"))
+        settings = escape(self._settings)
 
         def address(match: re.Match[str]) -> str:
             file = built_in_files().get(match[1]) if versions else None

@@ -55,7 +55,9 @@ class _SummaryBuilder:
     def gather(self, row: CheckServiceNode) -> None:
         if row.service is None or row.node is None:
             return
-        node, service, name = row.node.node, row.service, row.service.service
+        node = row.node.node
+        service = row.service
+        name = row.service.service
         failing_checks = tuple(check for check in row.checks if check.status != "passing") if row.checks else ()
         self.instances.append((node, service, failing_checks))
         summary = self.services.get(name) or self.services.setdefault(name, _ServiceSummary(service.kind))
@@ -69,7 +71,8 @@ class _SummaryBuilder:
 
     def attach(self, instance: Instance) -> None:
         node, service, failing_checks = instance
-        proxy, summary = service.proxy, self.services[service.service]
+        proxy = service.proxy
+        summary = self.services[service.service]
         summary.destination = proxy.destination_service_name
         instance_key = (node, summary.destination, proxy.destination_service_id)
         summary.has_orphan_proxy = summary.has_orphan_proxy or instance_key not in self._instance_keys
@@ -82,7 +85,8 @@ class _SummaryBuilder:
 
     def evaluate_health(self, instance: Instance) -> None:
         node, service, checks = instance
-        name, checks_by_sidecar = service.service, self._sidecar_checks
+        name = service.service
+        checks_by_sidecar = self._sidecar_checks
         sidecar_checks = (
             checks_by_sidecar.get((node, name, service.id)) or checks_by_sidecar.get((node, name, "")) or ()
         )

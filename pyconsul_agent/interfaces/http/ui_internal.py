@@ -199,7 +199,8 @@ class InternalUI(ServerHandlers):
             raise HTTPError(400, f"Unsupported service kind {quote(kind)}")
         rpc_request = ServiceSpecificRequest(**fields, service_name=name, service_kind=kind)
         reply = await self._read_with_fallback(methods.INTERNAL_SERVICE_TOPOLOGY, rpc_request)
-        topology, presented = reply.service_topology or ServiceTopology(), self._defaults.presented
+        topology = reply.service_topology or ServiceTopology()
+        presented = self._defaults.presented
         document = Ordered(
             Protocol=topology.metrics_protocol,
             TransparentProxy=topology.transparent_proxy,
@@ -293,7 +294,8 @@ def summarize_services(
                 proxies.setdefault(row.service.proxy.destination_service_name, []).append(row)
 
     yield from map_in_slices(rows, note)
-    summaries, count = [], 0
+    summaries = []
+    count = 0
     for name in sorted(by_name):
         summaries.append(_service_summary(name, by_name[name], proxies.get(name, ()), presented_version))
         count += len(by_name.pop(name)) + len(proxies.pop(name, ()))

@@ -37,7 +37,8 @@ EMPTY_KEYRING = "Keyring is empty (encryption not enabled)"
 
 _KEY_OPERATIONS = {"install-key": "install", "use-key": "use", "remove-key": "remove", "list-keys": "list"}
 LIST_KEYS = "list-keys"
-AGENT_READ, AGENT_WRITE = needs("agent:read", on="node"), needs("agent:write", on="node")
+AGENT_READ = needs("agent:read", on="node")
+AGENT_WRITE = needs("agent:write", on="node")
 
 
 class LogMonitor(Protocol):
@@ -188,7 +189,9 @@ def _members(members: Sequence[Member], peer: Peer) -> Members:
 
 def keyring_response(responses: Sequence[KeyringResponse]) -> KeyringAnswer:
     """Convert the pools' responses to rows. An empty list of rows is encoded as nil."""
-    info, keys, messages = [], [], []
+    info = []
+    keys = []
+    messages = []
     for response in responses:
         pool = "WAN" if response.wan else "LAN"
         pool_fields = {"datacenter": response.datacenter, "pool": pool}

@@ -275,7 +275,8 @@ class Session:
 
     async def _authorize(self, access: Access) -> Peer:
         """Authorize the current request and return its sender. Raises RPCError if it is denied."""
-        gate, header = self._server_state.gate, self._header
+        gate = self._server_state.gate
+        header = self._header
         if gate is None:
             return Peer(header.token, MANAGE_ALL)
         return await gate.admit(header.command, access, header.token)
@@ -291,7 +292,8 @@ class Session:
     # --- monitor ----------------------------------------------------------------------------------------------
 
     async def _start_monitor(self, body: Monitor) -> None:
-        server_state, level = self._server_state, body.log_level.upper()
+        server_state = self._server_state
+        level = body.log_level.upper()
         try:
             peer = await self._authorize(AGENT_READ)
         except ConsulError as error:
@@ -318,7 +320,8 @@ class Session:
 
         That warning is itself a log line that this client may lose, so it is logged once per batch, not once per line.
         """
-        header, gate = encode(ResponseHeader(seq=seq)), self._server_state.gate
+        header = encode(ResponseHeader(seq=seq))
+        gate = self._server_state.gate
         reported_count = 0
         try:
             while True:

@@ -22,7 +22,8 @@ def parse_join_address(text: str, default_port: int) -> JoinTarget:
     """Parse `[name/]host[:port]`. An IPv6 address may be bare or in brackets. Raises NetError if invalid."""
     name, slash, rest = text.partition("/")
     if not slash:
-        name, rest = "", text
+        name = ""
+        rest = text
     host, port = _split_host_port(rest, default_port)
     if not host:
         # compat: Go looks the empty name up

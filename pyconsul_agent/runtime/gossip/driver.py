@@ -326,7 +326,9 @@ class GossipDriver:
 
     def _publish(self, event: PoolEvent) -> None:
         if isinstance(event, MemberEvent):
-            pool, kind, member = self._options.serf.pool, event.kind.value, event.member
+            pool = self._options.serf.pool
+            kind = event.kind.value
+            member = event.member
             self._log.event("member_event", pool=pool, kind=kind, name=member.name, address=member.address)
             if event.kind is MemberEventKind.JOIN:  # it has the right key now
                 self.streams.forget_wrong_key(member.address)

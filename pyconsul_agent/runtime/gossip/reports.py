@@ -136,7 +136,8 @@ class Reports:
 
     async def responds(self, member: Member) -> bool:
         """Return whether one member responds within `RESPONSE_TIMEOUT_S`. It may run at the same time as `ask`."""
-        sent_at, response_event = self._clock.monotonic(), asyncio.Event()
+        sent_at = self._clock.monotonic()
+        response_event = asyncio.Event()
         self._probes[response_event] = member.name, sent_at
         try:
             question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=sent_at))

@@ -138,7 +138,8 @@ class ServerSearch:
             return KnownServers()
 
     async def _save_known_servers(self) -> None:
-        path, memory = self._path, self._search.saved_state
+        path = self._path
+        memory = self._search.saved_state
         data = known_servers.encode(memory.servers, left=memory.left)
         if path is None or data == self._saved_content:
             return

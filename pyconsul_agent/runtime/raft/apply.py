@@ -182,7 +182,9 @@ class Applier:
             self._on_room()
 
     async def _apply(self, entries: tuple[LogEntry, ...]) -> None:
-        started_at, count, applied_bytes = self._clock.monotonic(), 0, self.bytes
+        started_at = self._clock.monotonic()
+        count = 0
+        applied_bytes = self.bytes
         for entry in entries:
             if entry.index <= self.index:
                 # The leader's entries may overlap a snapshot that was just installed.
@@ -206,7 +208,8 @@ class Applier:
                 self._progress.set()
                 self._notify_if_room()
                 await sleep(0)
-                started_at, count = self._clock.monotonic(), 0
+                started_at = self._clock.monotonic()
+                count = 0
 
     def _complete_ticket(self, ticket_result: TicketResult) -> None:
         result = None

@@ -122,7 +122,8 @@ class Persister:
         await self.restored.wait()
         await applier.wait_drained(position)
         sink = self.sinks.pop(install.token)
-        name, meta = sink.meta.id, install.meta
+        name = sink.meta.id
+        meta = install.meta
         self.before_restore()
         started_at = self._now()
         try:

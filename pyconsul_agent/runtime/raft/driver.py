@@ -155,7 +155,8 @@ class RaftNode(RaftStatus):
         self._loop = asyncio.get_running_loop()
         initial_state = await self._disk.load(has_peers, self._me.id)
         self._applier = Applier(self._fsm, self._clock, self.kick)
-        now, log_id = self._clock.boottime(), self._new_log_id()
+        now = self._clock.boottime()
+        log_id = self._new_log_id()
         self._raft = Raft(self._config, self._me, initial_state, self._storage.reader, self._random, now, log_id)
         self._snapshotter = self._make_snapshotter()
         self.running = True
@@ -289,14 +290,17 @@ class RaftNode(RaftStatus):
         """Commit a command and return the state machine's result, which may be an error value. Raises RaftError."""
         data = bytes((kind,)) + body
         chunks = split_command(kind, data, self._random.getrandbits(64) if needs_chunking(kind, data) else 0)
-        clock, count, size = self._clock, len(chunks), len(data)
+        clock = self._clock
+        count = len(chunks)
+        size = len(data)
         started_at = clock.monotonic()
         self._meter.applied.add(count)
         if not self._proposal_limiter.reserve(count, size):
             await self._proposal_limiter.wait_and_take(count, size)
         try:
             self.check_running()
-            now, timestamp = clock.boottime(), appended_at(clock)
+            now = clock.boottime()
+            timestamp = appended_at(clock)
             # All chunks are proposed by one leader without yielding. If all commit, they are consecutive entries of one
             # term, and the result of the last is the result of the command.
             futures = []
@@ -318,7 +322,8 @@ class RaftNode(RaftStatus):
 
         `on_done` is called later with what `apply` would return or raise, and the elapsed seconds. It must not raise.
         """
-        clock, size = self._clock, len(data)
+        clock = self._clock
+        size = len(data)
         if not self.running or not self._proposal_limiter.reserve(1, size):
             return False
         self._meter.applied.add(1)

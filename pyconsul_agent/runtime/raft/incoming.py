@@ -232,9 +232,11 @@ def _snapshot_meta(request: InstallSnapshotRequest) -> SnapshotMeta:
     if request.snapshot_version == 0 or not request.configuration:
         if request.snapshot_version > 0 and not request.peers:
             raise DecodeError("the snapshot has no raft configuration")
-        configuration, index = decode_peers(request.peers or b"\x90"), request.last_log_index
+        configuration = decode_peers(request.peers or b"\x90")
+        index = request.last_log_index
     else:
-        configuration, index = decode_configuration(request.configuration), request.configuration_index
+        configuration = decode_configuration(request.configuration)
+        index = request.configuration_index
     return SnapshotMeta(
         index=request.last_log_index,
         term=request.last_log_term,

@@ -46,15 +46,19 @@ def describe(
 ) -> LogCopy:
     """Read the entries once, and return a description of the copy. `state` is used only if there is a snapshot."""
     base = snapshot or SnapshotMeta()
-    term, index, written_unix_s = base.term, base.index, 0
-    configuration, configuration_index = base.configuration, base.configuration_index
+    term = base.term
+    index = base.index
+    written_unix_s = 0
+    configuration = base.configuration
+    configuration_index = base.configuration_index
     addresses = {server.id: server.address for server in servers_of(configuration)}
     for entry in entries():
         term, index = entry.term, entry.index
         if not entry.appended_at.is_zero:
             written_unix_s = entry.appended_at.unix_seconds
         if (new_configuration := configuration_in(entry)) is not None:
-            configuration, configuration_index = new_configuration, index
+            configuration = new_configuration
+            configuration_index = index
             addresses.update((server.id, server.address) for server in servers_of(configuration))
     return LogCopy(
         directory=directory,

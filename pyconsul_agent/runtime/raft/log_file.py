@@ -98,7 +98,11 @@ def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
     """Insert up to ROWS_PER_STATEMENT entries with one statement."""
     values: list[object] = []
     for entry in entries:
-        index, term, kind, data, extensions = entry.index, entry.term, int(entry.type), entry.data, entry.extensions
+        index = entry.index
+        term = entry.term
+        kind = int(entry.type)
+        data = entry.data
+        extensions = entry.extensions
         encoded_time = encode_time(entry.appended_at)
         values += (
             index,

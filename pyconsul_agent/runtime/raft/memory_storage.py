@@ -83,7 +83,10 @@ class MemoryRaftStorage:
             disk.set_aside[name] = replace(disk, set_aside={})
             disk.committed = disk.damaged_from = 0
             disk.hard_state = HardState(term=max(disk.hard_state.term, 1), log_state=LogState.LOST)
-            disk.log, disk.snapshots, disk.restored, disk.is_damaged = {}, {}, None, False
+            disk.log = {}
+            disk.snapshots = {}
+            disk.restored = None
+            disk.is_damaged = False
 
         await self._blocking(work)
         return name
@@ -121,7 +124,8 @@ class MemoryRaftStorage:
                 raise StorageError("raft storage: closed")
             disk = self._disk
             disk.touch()
-            log, restore_marker = disk.log, disk.restored
+            log = disk.log
+            restore_marker = disk.restored
             if clear_log:
                 log = {}
             if restored is not None:
@@ -144,7 +148,8 @@ class MemoryRaftStorage:
                 log = {index: entry for index, entry in log.items() if index > compact_to}
             if clear_log or restored is not None:
                 disk.committed = 0
-            disk.log, disk.restored = log, restore_marker
+            disk.log = log
+            disk.restored = restore_marker
             disk.hard_state = hard_state or disk.hard_state
             disk.commits += 1
 

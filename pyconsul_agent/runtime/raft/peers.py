@@ -474,7 +474,8 @@ class Lane(MutableRecord, eq=False):
         write_or_abort(writer, self.peers.encoder.encode(item.request.message))
 
     async def _read(self, reader: asyncio.StreamReader, server: Server) -> None:
-        decoder, is_proven = ReplyDecoder(), False
+        decoder = ReplyDecoder()
+        is_proven = False
         while True:
             decoder.feed(await read_some(reader))
             self._waiting_since = self.peers.now()

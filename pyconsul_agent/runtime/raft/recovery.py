@@ -44,7 +44,8 @@ READ_BYTES = 16 * 1024 * 1024
 
 def requested_configuration(files: Files, directory: str) -> Configuration | None:
     """Return the configuration in `<directory>/peers.json`, or None. Raises ConfigError if it is invalid."""
-    info, peers = f"{directory}/peers.info", f"{directory}/peers.json"
+    info = f"{directory}/peers.info"
+    peers = f"{directory}/peers.json"
     if not files.exists(info):
         files.make_dirs(directory)
         if files.exists(peers):
@@ -82,7 +83,8 @@ def _server(row: Any) -> Server:
         return Server(id=row, address=row)
     if not isinstance(row, dict) or not isinstance(row.get("non_voter", False), bool):
         raise ConfigError("peers.json: each server must be an object with id, address and non_voter, or an address")
-    id_, address = row.get("id", ""), row.get("address", "")
+    id_ = row.get("id", "")
+    address = row.get("address", "")
     if not isinstance(id_, str) or not isinstance(address, str):
         raise ConfigError("peers.json: id and address must be strings")
     suffrage = Suffrage.NONVOTER if row.get("non_voter") else Suffrage.VOTER
@@ -97,7 +99,8 @@ async def recover(
     Do not reuse `storage` or `machine` afterwards. Raises StorageError, or RaftError if there is nothing to recover.
     """
     state = await _load_or_set_aside(storage)
-    snapshot, hard_state = state.snapshot, state.hard_state
+    snapshot = state.snapshot
+    hard_state = state.hard_state
     if hard_state.log_state == LogState.LOST and (log_copy := await _best_damaged_log(storage, state)) is not None:
         await _continue_from(log_copy, storage, state, machine, configuration, blocking)
         log.warn(
@@ -180,7 +183,9 @@ async def _replay(
     storage: RaftStorage, state: InitialState, machine: StateMachine, blocking: Worker
 ) -> tuple[int, int]:
     """Load the snapshot and apply the whole log to `machine`. Return the last index and term."""
-    snapshot, index, term = state.snapshot, 0, 0
+    snapshot = state.snapshot
+    index = 0
+    term = 0
     if snapshot is not None:
         source = await storage.open_snapshot(snapshot.id)
         try:

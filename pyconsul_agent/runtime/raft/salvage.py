@@ -29,7 +29,8 @@ def intact_log_prefix(directory: str, log_path: str, high_water_path: str, snaps
     """
     snapshot_directory = os.path.join(directory, "snapshots")
     snapshot = snapshots.newest() if os.path.isdir(snapshot_directory) else None
-    highest_index, log_id = max(snapshots.damaged.values(), default=0), b""
+    highest_index = max(snapshots.damaged.values(), default=0)
+    log_id = b""
     if os.path.exists(high_water_path):
         with storage_errors(f"read {high_water_path}"), closing(HighWaterFile(high_water_path)) as high_water_file:
             highest_index = max(highest_index, high_water_file.reached.index)

@@ -205,9 +205,11 @@ class Snapshotter:
             )
             if newest_snapshot is not None and newest_snapshot.index == index:
                 meta = newest_snapshot  # a replacement keeps all metadata, such as the mark of a recovery
-            now, meter = self._clock.monotonic, self._meter
+            now = self._clock.monotonic
+            meter = self._meter
             started_at = now()
-            image, total = self._fsm.snapshot(), self._applier.bytes.total
+            image = self._fsm.snapshot()
+            total = self._applier.bytes.total
             frozen_at = now()
             stored_meta = await self._disk.storage.create_snapshot(meta, image)
             self._bytes_at_last_snapshot = total

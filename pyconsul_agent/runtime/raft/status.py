@@ -65,7 +65,8 @@ class RaftStatus:
         This is the time since the last contact with the leader, unless heartbeats arrive and entries do not.
         """
         now = self._clock.boottime()
-        contact_age_s, behind_s = self._raft.last_contact(now), self._raft.behind_s(now)
+        contact_age_s = self._raft.last_contact(now)
+        behind_s = self._raft.behind_s(now)
         return contact_age_s if contact_age_s is None or behind_s < USUAL_LAG_S else max(contact_age_s, behind_s)
 
     @property

@@ -233,7 +233,8 @@ class SqliteRaftStorage:
         settled: bool = False,
     ) -> None:
         """Store the hard state and log changes in one durable transaction (see `RaftStorage.commit`)."""
-        writer, mark = self._connection(), self._high_water_file
+        writer = self._connection()
+        mark = self._high_water_file
         assert mark is not None
         has_other_work = (hard_state, truncate_from, compact_to, restored) != (None,) * 4 or clear_log or settled
 

@@ -160,7 +160,8 @@ async def duplex_call(
     reply_bytes_max: int,
 ) -> AsyncIterator[DuplexCall]:
     """Make one streaming call on a dedicated connection, and close the connection afterwards. Raises GRPCError."""
-    connection, tasks = _Connection(*streams, clock), TaskOwner(log)
+    connection = _Connection(*streams, clock)
+    tasks = TaskOwner(log)
 
     async def read() -> None:
         try:
@@ -172,7 +173,8 @@ async def duplex_call(
     try:
         await connection.http.settings_received.wait()
         call = connection.open(path, authority, ())
-        call.cutter.bytes_max, call.queued_max = reply_bytes_max, 2
+        call.cutter.bytes_max = reply_bytes_max
+        call.queued_max = 2
         yield DuplexCall(connection, call)
         # An orderly end shows the server that all its replies were read. It is not needed for anything else.
         with suppress(GRPCError, ProtocolError, TimeoutError):
@@ -201,7 +203,8 @@ class _Call:
 
     def fail(self, error: GRPCError) -> None:
         if not self.over:
-            self.over, self.error = True, error
+            self.over = True
+            self.error = error
         self.changed.set()
 
 

@@ -77,7 +77,8 @@ async def retry_over_grpc(
     if method.name not in _GRPC_CALL_BY_METHOD or server is None or request.datacenter not in ("", server.datacenter):
         raise unknown_method_error
     path, encode, decode = _GRPC_CALL_BY_METHOD[method.name]
-    headers, wait_s = [], 0.0
+    headers = []
+    wait_s = 0.0
     if method.is_read and request.min_query_index:
         wait_s = seconds(request.max_query_time or WAIT_DEFAULT)
         headers = [("min-query-index", str(request.min_query_index)), ("max-query-time", f"{wait_s}s")]

@@ -267,7 +267,8 @@ class _Connection:
                     call.inbox.cutter.bytes_max = self._server.duplex_bytes_max
             await self._http.send(number, data)
 
-        status, text = int(Status.OK), ""
+        status = int(Status.OK)
+        text = ""
         try:
             if (inbox := call.inbox) is not None:
                 await self._server.duplex[call.path](inbox.headers, lambda: self._receive(number, call, inbox), send)
@@ -289,7 +290,8 @@ class _Connection:
         except Exception as error:
             # A bug in one method must not fail the caller's other calls.
             self._server.log.error("gRPC call failed", peer=self._peer, error=f"{type(error).__name__}: {error}")
-            status, text = Status.INTERNAL, "internal error"
+            status = Status.INTERNAL
+            text = "internal error"
         self._finish(number, status, text, began=call.response_started)
         await self._end_call(number)
 

@@ -225,7 +225,8 @@ class MuxConnection:
 
     def flush(self) -> None:
         """Write as much as the connection accepts now. `run` writes the rest."""
-        session, transport = self.session, self._writer.transport
+        session = self.session
+        transport = self._writer.transport
         while session.has_output:
             if not self._running or transport.is_closing() or transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 self._wake.set()
@@ -296,7 +297,8 @@ class MuxConnection:
             self.wake()
 
     async def _send_loop(self) -> None:
-        session, transport = self.session, self._writer.transport
+        session = self.session
+        transport = self._writer.transport
         while session.ended is None:
             try:
                 if session.has_output or transport.get_write_buffer_size() > UNSENT_BYTES_MAX:

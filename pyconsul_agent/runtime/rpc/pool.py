@@ -107,7 +107,8 @@ class RPCPool:
 
     async def call(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a method on one server. The reply may be shared with other callers. Raises RPCError."""
-        min_query_index, body = getattr(request, "min_query_index", 0), msgpack.encode(request)
+        min_query_index = getattr(request, "min_query_index", 0)
+        body = msgpack.encode(request)
         timeout_s = self.nonblocking_timeout_s
         if min_query_index:
             wait = getattr(request, "max_query_time", WAIT_MAX)

@@ -137,8 +137,10 @@ class _ServedStream:
 
         `outcome` is the reply to the request in `data`, if the fast path already has it.
         """
-        session, stream = self._session, self._stream
-        request_processor, log = session.requests, session.requests.log
+        session = self._session
+        stream = self._stream
+        request_processor = session.requests
+        log = session.requests.log
         try:
             call = netrpc.split_request(data) if len(data) <= request_processor.limits.body_bytes_max else None
             # The common case: a small request that arrived in one piece.
@@ -153,7 +155,8 @@ class _ServedStream:
                         stream.write(netrpc.echo_response(header, b""))
                         await self._write(outcome)
                     elif stream.answer(netrpc.echo_response(header, outcome)):
-                        self._job, stream.tap = None, self._on_received
+                        self._job = None
+                        stream.tap = self._on_received
                         return
                 data = b""
             await stream.drain(request_processor.limits.reply_stall_s)
@@ -163,7 +166,8 @@ class _ServedStream:
                 await request_processor.serve_all(session.service, stream.read, self._write, session.peer, data)
                 data = b""
             else:
-                self._job, stream.tap = None, self._on_received
+                self._job = None
+                stream.tap = self._on_received
                 return
             stream.finish()
         except DecodeError as error:

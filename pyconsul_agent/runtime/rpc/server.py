@@ -178,7 +178,8 @@ class RPCServer:
             async with timeout(self._limits.write_timeout_s):
                 await writer.drain()
 
-        protocol, serve_task = writer.transport.get_protocol(), asyncio.current_task()
+        protocol = writer.transport.get_protocol()
+        serve_task = asyncio.current_task()
         if not isinstance(protocol, PortProtocol) or serve_task is None or protocol.is_lost:
             return
         protocol.on_lost = serve_task.cancel

@@ -99,7 +99,9 @@ class ServerSession:
 
     def _send(self) -> None:
         """Send the queued calls while the server accepts new streams. `on_room` resumes sending the rest."""
-        unsent, is_usable, now = self._unsent, self.usable, self.loop.time()
+        unsent = self._unsent
+        is_usable = self.usable
+        now = self.loop.time()
         refusals: list[tuple[Call, str]] = []
         for key, call in list(unsent.items()):
             if not is_usable:
@@ -166,7 +168,8 @@ class ServerSession:
     def _arm(self, deadline: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._timer, self._timer_due_at = self.loop.call_at(deadline, self._expire_calls), deadline
+        self._timer = self.loop.call_at(deadline, self._expire_calls)
+        self._timer_due_at = deadline
 
     def _expire_calls(self) -> None:
         self._timer, now = None, max(self.loop.time(), self._timer_due_at)
@@ -230,7 +233,9 @@ class Call:
 
     def sent(self, stream: MuxStream, success_header: bytes) -> None:
         """Record that the request was sent on `stream`. `success_header` starts a successful reply."""
-        self.stream, self._success_header, self.body = stream, success_header, b""
+        self.stream = stream
+        self._success_header = success_header
+        self.body = b""
         stream.tap = self._on_received
 
     def leave(self, on_done: DoneCallback) -> None:
@@ -256,7 +261,8 @@ class Call:
             self._counted_bytes = size
 
     def _on_received(self, data: bytes) -> None:
-        session, stream = self._session, self.stream
+        session = self._session
+        stream = self.stream
         assert stream is not None, "sent"
         if self._reply_reader is None:
             if data.startswith(self._success_header) and session.scanner.is_complete(

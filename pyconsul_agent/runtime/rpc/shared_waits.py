@@ -69,7 +69,8 @@ class SharedBlockingQueries:
         return self._call(method, request)
 
     async def _blocking_call(self, method: Method[Any, Any], request: QueryOptions) -> Any:
-        key, now = (method.name, msgpack.encode(request)), asyncio.get_running_loop().time
+        key = (method.name, msgpack.encode(request))
+        now = asyncio.get_running_loop().time
         wait_s = seconds(request.max_query_time if request.max_query_time > 0 else WAIT_DEFAULT)
         deadline = now() + wait_s
         while (waiters := self._waiters.get(key)) is not None:

@@ -151,7 +151,8 @@ async def _read_response(
 
 async def _read_head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     """Read one msgpack value, and return it with the bytes read beyond it. Raises DecodeError or ConnectionLost."""
-    buffer, scanner = bytearray(), ValueScanner(HEAD_BYTES_MAX)
+    buffer = bytearray()
+    scanner = ValueScanner(HEAD_BYTES_MAX)
     while (end := scanner.end(buffer)) is None:
         try:
             data = await reader.read(READ_BYTES)

@@ -174,7 +174,9 @@ class Txn(RPCService):
             txn_authorizer = None
         else:
             txn_authorizer = TxnAuthorizer(self._store, caller.authorizer, newer_wording=is_reworded)
-        valid_ops, positions, errors = [], [], []
+        valid_ops = []
+        positions = []
+        errors = []
         for position, op in enumerate(ops):
             try:
                 op = self._validate_op(op, read)

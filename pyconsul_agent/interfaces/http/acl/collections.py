@@ -25,7 +25,8 @@ from pyconsul_agent.structs.acl import ACLAuthMethod, ACLBindingRule, ACLPolicy,
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire.go.gojson import Ordered, render
 
-READ, WRITE = checked_by_servers("acl:read"), checked_by_servers("acl:write")
+READ = checked_by_servers("acl:read")
+WRITE = checked_by_servers("acl:write")
 ACL_READ_WRITE = checked_by_servers("acl:read, acl:write")
 
 

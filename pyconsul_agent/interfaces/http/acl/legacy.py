@@ -18,7 +18,9 @@ from pyconsul_agent.structs.acl_requests import ACLRequest, ACLSpecificRequest, 
 from pyconsul_agent.structs.requests import DCSpecificRequest
 from pyconsul_agent.wire.go.gojson import Ordered
 
-DESTROY, INFO, CLONE = "/v1/acl/destroy/", "/v1/acl/info/", "/v1/acl/clone/"
+DESTROY = "/v1/acl/destroy/"
+INFO = "/v1/acl/info/"
+CLONE = "/v1/acl/clone/"
 
 
 class LegacyTokens(ServerHandlers):

@@ -202,7 +202,8 @@ class Connection(TimedProtocol):
         if self._closing or self._has_rejected:
             self._discard_input(len(data))
             return
-        reader, is_idle = self._reader, not self._busy and not self._request_queue
+        reader = self._reader
+        is_idle = not self._busy and not self._request_queue
         is_request_start = is_idle and (reader is None or reader.between)
         if is_request_start and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
@@ -233,7 +234,8 @@ class Connection(TimedProtocol):
                 self._set_deadline(server.timeouts.idle_s)
                 return True
             if response is PENDING:
-                self._busy, self._deadline = True, NEVER
+                self._busy = True
+                self._deadline = NEVER
                 return True
         if head is None and (parsed_request := server.cache.parse(data)) is not None:
             head = parsed_request[0]
@@ -287,7 +289,8 @@ class Connection(TimedProtocol):
 
     def _cache_request(self, data: bytes, head: Head) -> None:
         """Cache a repeated request that arrived in one piece, if its response is cacheable."""
-        target, server = head.target, self._server
+        target = head.target
+        server = self._server
         if head.method != "GET" or not head.keep_alive or not isinstance(target, Target) or "expect" in head.headers:
             return
         if target.route is None or target.query is None:
@@ -296,7 +299,8 @@ class Connection(TimedProtocol):
         if not (uses_agent_cache or target.route.shows) or not server.cache.seen_before(data):
             return
         if server.pipeline.is_cacheable(target, head.request(target, self._client_address), AGENT_CACHE_PARAMETERS):
-            head.cacheable, head.uses_agent_cache = not uses_agent_cache, uses_agent_cache
+            head.cacheable = not uses_agent_cache
+            head.uses_agent_cache = uses_agent_cache
             server.cache.keep(data, head)
 
     def _cached_response(self, head: Head) -> bytes | None:
@@ -330,7 +334,8 @@ class Connection(TimedProtocol):
         `previous` is the request that was in progress at the previous check. If it is still in progress, it has been
         running for `waited_s`.
         """
-        now, job = self._in_progress, self._job
+        now = self._in_progress
+        job = self._job
         if now is not previous or now is None or job is None:
             waited_s = 0.0
         elif now.is_blocking if isinstance(now, Head) else now.stream is not None and not now.finite:
@@ -415,7 +420,8 @@ class Connection(TimedProtocol):
         try:
             while self._request_queue and not self._closing:
                 self._deadline = NEVER
-                item, stamp = self._request_queue.pop(0), None
+                item = self._request_queue.pop(0)
+                stamp = None
                 self._in_progress = item
                 response = item.target if isinstance(item, Head) else item
                 if isinstance(item, Head) and isinstance(target := response, Target):
@@ -475,7 +481,9 @@ class Connection(TimedProtocol):
             self.end()
         finally:
             reader.end()
-            self._busy, self._job, self._in_progress = False, None, None
+            self._busy = False
+            self._job = None
+            self._in_progress = None
             if not self._closing and not self._request_queue:
                 self._set_deadline(self._server.timeouts.idle_s)
 
@@ -504,7 +512,9 @@ class Connection(TimedProtocol):
 
         Returns whether to keep the connection.
         """
-        keep_alive, accept_encoding, method = False, "", "GET"
+        keep_alive = False
+        accept_encoding = ""
+        method = "GET"
         if isinstance(item, Head):
             response.http10 = item.http10
             if item.stream is not None and not item.stream.complete:
@@ -513,7 +523,8 @@ class Connection(TimedProtocol):
             if item.http10 and response.stream is not None:
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
             keep_alive = item.keep_alive and not response.close
-            accept_encoding, method = item.headers.get("accept-encoding", ""), item.method
+            accept_encoding = item.headers.get("accept-encoding", "")
+            method = item.method
         elif item is _CONTINUE_RESPONSE and self._transport is not None:
             self._transport.write(CONTINUE_RESPONSE)
             return True

@@ -156,7 +156,8 @@ class ForwardedReads:
         query = self._queries.get(key) or self._new_query(data, client, key)
         if query is None:
             return DECLINED
-        read, started_at = query.read, self._pipeline.now()
+        read = query.read
+        started_at = self._pipeline.now()
         rpc_around_token = query.rpc_around_token if client.secret else None
         if not self._reads.forwards(read.request.allow_stale):
             request = replace(read.request, token=client.secret) if rpc_around_token else read.request
@@ -168,10 +169,12 @@ class ForwardedReads:
 
     def plain_read(self, head: Head) -> PlainRead[Response] | None:
         """Convert the request to a fast-path read, or return None. The read is shared, so it has no client address."""
-        pipeline, target = self._pipeline, head.target
+        pipeline = self._pipeline
+        target = head.target
         if not isinstance(target, Target) or target.route is None or not head.keep_alive:
             return None
-        request, handler = head.request(target, ""), self._handlers.get(target.route.pattern)
+        request = head.request(target, "")
+        handler = self._handlers.get(target.route.pattern)
         if target.query is None or handler is None or not pipeline.is_cacheable(target, request, SUPPORTED_PARAMETERS):
             return None
         if target.route.access.uses_token or pipeline.refuse(target, head.method, "") is not None:
@@ -235,7 +238,8 @@ class ForwardedReads:
         on_done: DoneCallback,
         outcome: bytes | RPCError | None,
     ) -> None:
-        cached_response, last_contact = query.answer, None
+        cached_response = query.answer
+        last_contact = None
         if isinstance(outcome, ReadsOverloaded):
             outcome = None  # the general path waits for a turn
         if isinstance(outcome, bytes) and query.reply is not None:
@@ -287,7 +291,9 @@ class ForwardedReads:
         self, query: _CachedQuery, cached_response: CachedResponse, reply: CachedReply | None, local_reply: object
     ) -> None:
         if query.key is not None and cached_response.status in CACHED_STATUSES:
-            query.answer, query.reply, query.local_reply = cached_response, reply, local_reply
+            query.answer = cached_response
+            query.reply = reply
+            query.local_reply = local_reply
             reply_bytes = ROW_BYTES * count_rows(local_reply) if reply is None else len(reply)
             self._queries.put(query.key, query, REQUEST_BYTES + cached_response.size + reply_bytes)
 

@@ -51,7 +51,8 @@ class ACLGate:
         authorized again when the rights change, and a stream ends when they no longer allow it.
         """
         if request.method == "GET" and request.query.is_blocking:
-            authorizer, secret = request.rights, self._secret(request)
+            authorizer = request.rights
+            secret = self._secret(request)
             try:
                 response = await self._tokens.run_while_authorized(
                     secret, lambda caller: caller.authorizer is authorizer, handler(request)

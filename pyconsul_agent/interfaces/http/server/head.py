@@ -117,12 +117,16 @@ class Head:
     def for_get(cls, target: Target | Response, headers: Mapping[str, str]) -> Head:
         """Return the head of a GET request that a fast path has recognized."""
         head = cls()
-        head.method, head.hosts, head.headers, head.target = "GET", 1, headers, target
+        head.method = "GET"
+        head.hosts = 1
+        head.headers = headers
+        head.target = target
         return head
 
     def request(self, target: Target, client: str) -> Request:
         """Return the request as its handler sees it."""
-        body, query = self.body[0] if len(self.body) == 1 else b"".join(self.body), target.query or Query("")
+        body = self.body[0] if len(self.body) == 1 else b"".join(self.body)
+        query = target.query or Query("")
         return Request(self.method, target.path, query, self.headers, body, client, self.length, self.stream)
 
     @property
@@ -166,7 +170,8 @@ def set_body_framing(head: Head) -> None:
 
     A request with both a length and a transfer encoding is rejected, because a proxy might use the other one.
     """
-    length, transfer_encoding = head.headers.get("content-length"), head.headers.get("transfer-encoding")
+    length = head.headers.get("content-length")
+    transfer_encoding = head.headers.get("transfer-encoding")
     if transfer_encoding is not None:
         if length is not None:
             raise bad_request_error()

@@ -116,7 +116,8 @@ class KeyReads:
 
     def try_handle(self, data: bytes, on_done: DoneCallback) -> bytes | Outcome:
         """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
-        pipeline, fast_reads = self._pipeline, self._reads
+        pipeline = self._pipeline
+        fast_reads = self._reads
         if self._reload_count != pipeline.reloads:
             self._reload_count = pipeline.reloads
             self._request_shapes.clear()
@@ -148,7 +149,8 @@ class KeyReads:
         self, data: bytes, read: _KeyRead, entry_or_index: DirEntry | int, last_contact: int
     ) -> bytes | None:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
-        shape, contact_ms = read.form, last_contact and milliseconds(last_contact)
+        shape = read.form
+        contact_ms = last_contact and milliseconds(last_contact)
         if isinstance(entry_or_index, int):
             response = shape.absent % (entry_or_index, contact_ms, self._date_header(), 0, b"")
         else:
@@ -159,7 +161,8 @@ class KeyReads:
                 if len(body) > shape.body_bytes_max or entry_or_index.key != read.key:
                     self._remember_request(data, DECLINED)
                     return None
-                read.shown, read.body = entry_or_index, body
+                read.shown = entry_or_index
+                read.body = body
             response = shape.found % (
                 entry_or_index.modify_index or 1,
                 contact_ms,
@@ -231,7 +234,9 @@ class KeyReads:
             return None
         limit = GZIP_BYTES_MIN - 1 if accepts_gzip(head.headers.get("accept-encoding", "")) else BODY_BYTES_MAX
         before_key, _, after_key = call
-        secret, stale, consistent = read.request.token, read.request.allow_stale, read.request.require_consistent
+        secret = read.request.token
+        stale = read.request.allow_stale
+        consistent = read.request.require_consistent
         return _RequestShape(
             head,
             secret,

@@ -117,12 +117,14 @@ class KeyWrites:
             on_done(self._for_general_path(data, shape))
             return
         if isinstance(outcome, bytes) and outcome in shape.responses:
-            status, parts = 200, shape.responses[outcome]
+            status = 200
+            parts = shape.responses[outcome]
         else:
             if isinstance(outcome, bytes):
                 outcome = RPCError(netrpc.call_error_text(netrpc.decoder_error_text("the result is not a boolean")))
             response = self._pipeline.error_response(shape.sample, outcome)
-            status, parts = response.status, self._render_response(shape.sample, response)
+            status = response.status
+            parts = self._render_response(shape.sample, response)
         self._pipeline.measure(KV_ROUTE, status, started_at, "PUT")
         on_done(self._date_header().join(parts))
 
@@ -140,7 +142,8 @@ class KeyWrites:
         return self._request_shapes.put(head_after_key, self._build_shape(*parsed_request))
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
-        pipeline, length = self._pipeline, head.length or 0
+        pipeline = self._pipeline
+        length = head.length or 0
         target = pipeline.locate(raw_target, "PUT")
         if not isinstance(target, Target) or target.query is None or not accepts_whole_body(target, length):
             return None
@@ -148,7 +151,8 @@ class KeyWrites:
         # `allow_write_http_from` is set, it rejects that request.
         if pipeline.blocks_any_under(KV_ROUTE) or pipeline.refuse(target, "PUT", "") is not None:
             return None
-        sample_request, responses = Request("PUT", target.path, target.query, head.headers, b"", ""), {}
+        sample_request = Request("PUT", target.path, target.query, head.headers, b"", "")
+        responses = {}
         for encoded_result, caller in ((TRUE, _RecordingCaller(True)), (FALSE, _RecordingCaller(False))):
             try:
                 next(self._make_handler(caller)(sample_request).__await__())

@@ -247,8 +247,10 @@ def json_response(
 
     `each` converts each row of a list. A large response is streamed, and rendered in slices as the client reads it.
     """
-    pretty, headers = pretty or "pretty" in request.query, dict(headers) if headers else {}
-    size, index = count_rows(payload), headers.get("X-Consul-Index")
+    pretty = pretty or "pretty" in request.query
+    headers = dict(headers) if headers else {}
+    size = count_rows(payload)
+    index = headers.get("X-Consul-Index")
     chunks = None
     if size >= LIST_ROWS_MIN and request.lists is not None and not pretty and is_long_list(payload):
         chunks = request.lists.pieces(request.list_key, payload, each)

@@ -109,7 +109,8 @@ class RequestReader:
         `first` says that no request is in progress or queued. A response with status 0 is not sent: it means that a
         request was passed to the sink as the last one.
         """
-        self.complete, was_at_start = 0, self.between
+        self.complete = 0
+        was_at_start = self.between
         if not self.in_body:
             self.head_bytes += len(data)
         try:
@@ -152,13 +153,16 @@ class RequestReader:
 
         The new parser is fed a synthetic head with the same framing.
         """
-        head, headers = self.head, self._headers
+        head = self.head
+        headers = self._headers
         is_chunked = "transfer-encoding" in headers
         length = b"Transfer-Encoding: chunked" if is_chunked else b"Content-Length: %d" % (head.length or 0)
         connection = b"keep-alive" if head.keep_alive else b"close"
         self._parser = httptools.HttpRequestParser(self)
         self._parser.feed_data(b"PUT / HTTP/1.1\r\nConnection: %s\r\n%s\r\n\r\n" % (connection, length))
-        self.head, self._headers, self._upgrading = head, headers, False
+        self.head = head
+        self._headers = headers
+        self._upgrading = False
         if not is_chunked and not head.length:
             self.on_message_complete()
 
@@ -194,7 +198,8 @@ class RequestReader:
             self._log.debug("Malformed request", from_=self._client_address, error="no request line")
             return bad_request_error().response
         head = Head()
-        head.method, head.keep_alive = line.group(1).decode("ascii"), False
+        head.method = line.group(1).decode("ascii")
+        head.keep_alive = False
         head.target = self._pipeline.locate(line.group(2).decode("utf-8", "surrogateescape"), head.method)
         self._sink.received(head)
         return Response(0)

@@ -52,7 +52,8 @@ def render_response(response: Response, *, keep_alive: bool, accept_encoding: st
     """
     body = response.body if method != "HEAD" else b""
     if response.stream is not None:
-        extra_headers, body = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n", b""
+        extra_headers = b"" if response.http10 else b"Transfer-Encoding: chunked\r\n"
+        body = b""
         if should_gzip(response, accept_encoding):
             extra_headers += b"Content-Encoding: gzip\r\n"
     elif should_gzip(response, accept_encoding):

@@ -124,14 +124,17 @@ class RequestCache:
             if cached_headers is None:
                 return None
             head = Head()
-            head.method, head.hosts, (head.headers, head.keep_alive) = "GET", 1, cached_headers
+            head.method = "GET"
+            head.hosts = 1
+            (head.headers, head.keep_alive) = cached_headers
             return head, target.decode("ascii")
         body = self._body_offset(data, line.end())
         sized_headers = self._headers_with_length.get(data[line.end() : body])
         if sized_headers is None or len(data) - body != (sized_headers[1] or 0):
             return None
         head = Head()
-        head.method, head.hosts = method.decode("ascii"), 1
+        head.method = method.decode("ascii")
+        head.hosts = 1
         head.headers, head.length = sized_headers
         if head.length:
             head.body.append(data[body:])
@@ -146,7 +149,8 @@ class RequestCache:
             return
         if has_password(head.headers) or any(name in head.headers for name in _UNCACHEABLE_HEADERS):
             return
-        headers_offset, length = line.end(), head.headers.get("content-length")
+        headers_offset = line.end()
+        length = head.headers.get("content-length")
         if line[1] == b"GET":
             if (
                 length is None
@@ -157,7 +161,8 @@ class RequestCache:
                 self._header_blocks.put(data[headers_offset:], (head.headers, head.keep_alive))
             return
         body = self._body_offset(data, headers_offset)
-        block, size = data[headers_offset:body], len(data) - body
+        block = data[headers_offset:body]
+        size = len(data) - body
         # If the body's size matches, the parser must have found the end of the headers at the same offset.
         if not body or head.size != size or size > BODY_BYTES_MAX:
             return

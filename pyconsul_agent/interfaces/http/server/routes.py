@@ -80,7 +80,8 @@ class RouteTable:
 
     def find(self, path: str) -> Route | None:
         """Return the route for a decoded, clean path."""
-        route, end = self._exact_routes.get(path), self._prefix_length_max
+        route = self._exact_routes.get(path)
+        end = self._prefix_length_max
         while route is None and (end := path.rfind("/", 0, end)) >= 0:
             route = self._prefix_routes.get(path[: end + 1])
         return route

@@ -106,7 +106,8 @@ class SharedJSON:
 
         `question` identifies the read and its index, `size` counts rows. `pieces` is a faster source of the same JSON.
         """
-        key, rows = (question, size, pretty, render_row), tuple(rows)
+        key = (question, size, pretty, render_row)
+        rows = tuple(rows)
         cached_results = self._rendered_by_query.get(key) or ()
         rendering = next((rendering for cached_rows, rendering in cached_results if cached_rows == rows), None)
         if rendering is None:
@@ -137,7 +138,8 @@ class SharedJSON:
         pieces: Iterator[bytes] | None = None,
     ) -> AsyncIterator[bytes] | None:
         """Return a stream of the JSON of many rows, or None if it cannot be shared."""
-        key, rows = (question, size, pretty, render_row), tuple(rows)
+        key = (question, size, pretty, render_row)
+        rows = tuple(rows)
         large_response = self._large_responses.get(key)
         if large_response is None:
             if ROW_BYTES * weight_of(rows) > self._budget.bytes_max:

@@ -47,7 +47,8 @@ class TimedProtocol(asyncio.Protocol, ABC):
 
     def on_deadline(self) -> None:
         """Called at the registered deadline. Time out, or register the real deadline if it was postponed."""
-        self._deadline_slot, self._registered_deadline = 0, NEVER
+        self._deadline_slot = 0
+        self._registered_deadline = NEVER
         if self._now() >= self._deadline:
             self._on_timeout()
         elif self._deadline != NEVER:

@@ -173,7 +173,8 @@ class HTTPServer:
 
     def cached_response(self, head: Head) -> bytes | None:
         """Return the cached response with the current date, if it is still valid, and count the hit."""
-        cached_response, target = head.answer, head.target
+        cached_response = head.answer
+        target = head.target
         if cached_response is None or cached_response.stamp is None or not isinstance(target, Target):
             return None
         if cached_response.is_current is None:
@@ -185,7 +186,8 @@ class HTTPServer:
             )
         if target.route is None or not is_valid:
             return None
-        hits, pattern = self.pipeline.cache_hits, target.route.pattern
+        hits = self.pipeline.cache_hits
+        pattern = target.route.pattern
         hits[pattern] = hits.get(pattern, 0) + 1
         return b"".join((cached_response.before, self.date(), cached_response.after))
 
