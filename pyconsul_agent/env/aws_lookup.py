@@ -87,7 +87,8 @@ def task_addresses(client: Any, settings: Settings) -> Iterator[str]:
     cluster_name = settings.get("ecs_cluster")
     family = settings.get("ecs_family")
     tag = {"key": settings["tag_key"], "value": settings.get("tag_value", "")}
-    for cluster in [cluster_name] if cluster_name else _list_all_pages(client, "list_clusters", "clusterArns"):
+    clusters = [cluster_name] if cluster_name else _list_all_pages(client, "list_clusters", "clusterArns")
+    for cluster in clusters:
         family_filter = {"family": family} if family else {}
         names = _list_all_pages(
             client, "list_tasks", "taskArns", cluster=cluster, desiredStatus="RUNNING", **family_filter

@@ -33,7 +33,7 @@ POLL_INTERVAL_S = 0.02
 class _Child:
     """Manages a running child: feeds it `stdin`, keeps its last `output_bytes_max` output bytes, and detects its exit.
 
-    `out` is the read end of the child's output pipe, and is closed together with the child.
+    `output_fd` is the read end of the child's output pipe, and is closed together with the child.
     """
 
     def __init__(

@@ -298,6 +298,9 @@ def load_contexts(
         rpc_material,
         authorities=rpc_material.authorities + (issued_certificate.mesh_authorities if issued_certificate else []),
     )
+    outgoing_context = None
+    if rpc_tls.verify_outgoing:
+        outgoing_context = rpc_material.client(check_hostname=rpc_tls.verify_server_hostname)
     return Contexts(
         rpc_settings=rpc_tls,
         rpc_material=rpc_material,
@@ -305,9 +308,7 @@ def load_contexts(
         rpc=rpc_material.rpc_server(verify=rpc_tls.verify_incoming),
         rpc_anonymous=rpc_material.rpc_server(verify=False),
         rpc_native=native_rpc_context,
-        rpc_calls=rpc_material.client(check_hostname=rpc_tls.verify_server_hostname)
-        if rpc_tls.verify_outgoing
-        else None,
+        rpc_calls=outgoing_context,
         https=https_material.server(verify=https_tls.verify_incoming, alpn=("http/1.1",)),
         grpc=None if grpc is None else _grpc_context(_load_material(files, grpc), issued_certificate),
         checks=CheckTLS(check_material, check_name) if check_name else CheckTLS(),

@@ -127,12 +127,11 @@ class TokenSource:
             return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 
         replicated_acls = self._replicated_copies
+        ids_to_fetch = [link.id for link in token.roles or ()]
         # A replicated role may still link to deleted policies, for which the primary refuses requests. So use it only
         # if policies are replicated too, and resolve its links from those alone.
-        get_replicated_role = (
-            replicated_acls.role if replicated_acls and replicated_acls.has_policies() else lambda role_id: None
-        )
-        ids_to_fetch = [link.id for link in token.roles or () if not get_replicated_role(link.id)]
+        if replicated_acls and replicated_acls.has_policies():
+            ids_to_fetch = [role_id for role_id in ids_to_fetch if not replicated_acls.role(role_id)]
         roles = await self._rows(self._roles, ids_to_fetch, fetch_roles)
         owners: list[ACLToken | ACLRole] = [token, *roles.values()]
         policy_ids = [link.id for owner in owners for link in owner.policies or ()]

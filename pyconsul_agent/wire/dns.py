@@ -300,11 +300,10 @@ def read_name(data: bytes, offset: int) -> tuple[str, int]:
             octet_count += length + 1
             if len(label) < length or octet_count > NAME_BYTES_MAX:
                 raise DecodeError("DNS name is truncated or too long", offset=offset)
-            labels.append(
-                label.decode("ascii")
-                if label.isalnum() or _PLAIN_LABEL.fullmatch(label)
-                else "".join([_OCTET_TEXT[octet] for octet in label])
-            )
+            if label.isalnum() or _PLAIN_LABEL.fullmatch(label):
+                labels.append(label.decode("ascii"))
+            else:
+                labels.append("".join([_OCTET_TEXT[octet] for octet in label]))
             offset += length + 1
             continue
         if length < 0xC0 or offset + 1 >= size:

@@ -157,6 +157,7 @@ def _check_free_form(value: Any, depth: int = 0) -> Any:
         return value
     if type(value) not in (list, dict) or depth > DEPTH_MAX:
         _raise_for_fallback(value)
-    for part in value if type(value) is list else (*value, *value.values()):
+    parts = value if type(value) is list else (*value, *value.values())
+    for part in parts:
         _check_free_form(part, depth + 1)
     return value

@@ -45,19 +45,18 @@ class ExposedChecks:
         ):
             self._assign_ports()
 
+    def _needs_port(self, identity: str) -> bool:
+        if identity in self._definitions:
+            return bool(_exposed_path(self._definitions[identity]))
+        # A check that is being replaced has no definition for a moment, and keeps its port.
+        return identity in self._listener_addresses
+
     def _assign_ports(self) -> None:
         hosts = dict(self._proxies.values())
-        # A check that is being replaced has no definition for a moment, and keeps its port.
         host_by_check = {
             identity: hosts[check.service_id]
             for identity, check in self._state.live_checks().items()
-            if check.service_id
-            and check.service_id in hosts
-            and (
-                _exposed_path(self._definitions[identity])
-                if identity in self._definitions
-                else identity in self._listener_addresses
-            )
+            if check.service_id and check.service_id in hosts and self._needs_port(identity)
         }
         old_addresses = self._listener_addresses
         used_ports = {port for identity, (_, port) in self._listener_addresses.items() if identity in host_by_check}

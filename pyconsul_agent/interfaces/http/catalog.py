@@ -208,13 +208,12 @@ class Catalog(CachingHandlers):
     async def _instances(self, request: Request, prefix: str, *, connect: bool) -> Response:
         rpc_request = service_request(request, self._defaults, prefix, connect=connect)
         reply, headers, is_current = await read_cached(self._caller, self._cache, cache.SERVICE_NODES, rpc_request)
-        rows = [
-            row
-            if row.service_tags is not None and row.service_meta is not None
-            else replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
-            for row in translate_addresses(reply, translation_datacenter(rpc_request), self._defaults).service_nodes
-            or ()
-        ]
+        translated_reply = translate_addresses(reply, translation_datacenter(rpc_request), self._defaults)
+        rows = []
+        for row in translated_reply.service_nodes or ():
+            if row.service_tags is None or row.service_meta is None:
+                row = replace(row, service_tags=row.service_tags or (), service_meta=row.service_meta or {})
+            rows.append(row)
         render_row = full_service_node_json if self._defaults.presented.empty_peer_fields else None
         if rpc_request.peer_name:  # servers before Consul 1.13 ignore the name, and send local rows
             rows = [row for row in rows if row.peer_name]

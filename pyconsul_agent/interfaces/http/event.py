@@ -24,7 +24,7 @@ FIRE_PATH = "/v1/event/fire/"
 
 
 class EventEndpoints(ServerHandlers):
-    """Fires and lists user events. `uuid` generates their IDs."""
+    """Fires and lists user events. `new_uuid` generates their IDs."""
 
     def __init__(
         self,

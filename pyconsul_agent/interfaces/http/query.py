@@ -207,16 +207,14 @@ def _query_id(request: Request) -> str:
 
 def _query_meta_json(reply: QueryMeta, options: QueryOptions, defaults: Defaults) -> dict[str, object]:
     """Return the query metadata that these responses, unlike others, also include in their body."""
-    return {
+    metadata: dict[str, object] = {
         "Index": reply.index,
         "LastContact": reply.last_contact,
         "KnownLeader": reply.known_leader,
         "ConsistencyLevel": effective_consistency(options),
         "NotModified": reply.not_modified,
         "Backend": reply.backend,
-        **(
-            {"ResultsFilteredByACLs": reply.results_filtered_by_acls}
-            if defaults.presented.filtered_by_acls_field
-            else {}
-        ),
     }
+    if defaults.presented.filtered_by_acls_field:
+        metadata["ResultsFilteredByACLs"] = reply.results_filtered_by_acls
+    return metadata

@@ -381,12 +381,8 @@ def _service_summary(
         ChecksCritical=counts["critical"],
         GatewayConfig={},
         TransparentProxy={row.service.proxy.mode for row in proxies if row.service is not None} == {"transparent"},
-        **(
-            {"ConnectNative": any(service.connect.native for service in services)}
-            if presented_version.summary_has_connect_native
-            else {}
-        ),
-        ConnectedWithProxy=bool(proxies),
-        ConnectedWithGateway=False,
     )
+    if presented_version.summary_has_connect_native:
+        summary["ConnectNative"] = any(service.connect.native for service in services)
+    summary.update(ConnectedWithProxy=bool(proxies), ConnectedWithGateway=False)
     return summary

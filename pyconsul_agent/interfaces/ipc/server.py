@@ -325,11 +325,10 @@ class Session:
         reported_count = 0
         try:
             while True:
-                await (
-                    wake_event.wait()
-                    if gate is None
-                    else gate.run_while_authorized(peer, AGENT_READ, wake_event.wait())
-                )
+                if gate is None:
+                    await wake_event.wait()
+                else:
+                    await gate.run_while_authorized(peer, AGENT_READ, wake_event.wait())
                 wake_event.clear()
                 for line in monitor.take():
                     self._writer.write(header + encode(LogRecord(log=line)))

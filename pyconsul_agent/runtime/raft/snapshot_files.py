@@ -155,7 +155,8 @@ class SnapshotFiles:
                 names = self._list_snapshots()
                 if snapshot_id and snapshot_id not in names:
                     raise StorageError(f"raft snapshots: {snapshot_id} does not exist")
-                for name in [snapshot_id] if snapshot_id else names[:1]:
+                candidates = [snapshot_id] if snapshot_id else names[:1]
+                for name in candidates:
                     meta = self._verify_snapshot(name)
                     return FileSource(os.path.join(self._directory, name, "state.bin"), meta, self._blocking)
                 raise StorageError("raft snapshots: no snapshot exists")

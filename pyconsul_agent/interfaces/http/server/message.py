@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any
-from urllib.parse import unquote_to_bytes
+from urllib.parse import quote_plus, unquote_to_bytes
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
@@ -99,18 +99,10 @@ def percent_decode(text: str) -> str:
 
 
 _HEX_DIGITS = frozenset("0123456789abcdefABCDEF")
-_URL_SAFE_CHARS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_.~")
 
 
 def _escape(text: str) -> str:
-    return "".join(
-        character
-        if character in _URL_SAFE_CHARS
-        else "+"
-        if character == " "
-        else "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "surrogateescape"))
-        for character in text
-    )
+    return quote_plus(text, errors="surrogateescape")
 
 
 def request_secret(query: Query, headers: Mapping[str, str]) -> str:
