@@ -60,6 +60,10 @@ FIRST_FAILURE_DELAY_S = 5.0
 """How long the first output of a failing TTL or alias check is deferred. Consul defers it for minutes."""
 
 
+class InvalidCheck(ValueError):
+    """The definition of a check is invalid."""
+
+
 class NotTTL(ValueError):
     """Raised when a TTL update targets a check that has no TTL."""
 
@@ -292,10 +296,9 @@ class Registry:
     def _validate_check(self, check: CheckType, from_config: bool, *, is_stored: bool = False) -> None:
         """Raise ValueError if the check is invalid or may not run on this agent."""
         find_expectation_problem = expectation_problem if is_stored else new_expectation_problem
-        if problem := check_problem(check, newer_wording=self._settings.reworded_errors) or find_expectation_problem(
-            check
-        ):
-            raise ValueError(f"Invalid check: {problem}")
+        problem = check_problem(check, newer_wording=self._settings.reworded_errors) or find_expectation_problem(check)
+        if problem:
+            raise InvalidCheck(f"Invalid check: {problem}")
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")
         if runs_code(check):

@@ -11,7 +11,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED, TokenResolver, UnrestrictedResolver
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.agent.registry import NotTTL, Registry, complete_service
+from pyconsul_agent.agent.registry import InvalidCheck, NotTTL, Registry, complete_service
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import format_os_error, multi_error
 from pyconsul_agent.interfaces.http.agent_rights import (
@@ -442,8 +442,7 @@ def _rejection_error(error: ValueError, defaults: Defaults) -> HTTPError:
     """Return the HTTP error for a definition that the registry rejected."""
     if isinstance(error, NoSidecarPort) and not defaults.presented.plain_sidecar_port_error:
         return HTTPError(500, f"Invalid SidecarService: {error}", add_prefix=True)
-    text = str(error)
-    return HTTPError(400 if text.startswith("Invalid check: ") else 500, text)
+    return HTTPError(400 if isinstance(error, InvalidCheck) else 500, str(error))
 
 
 def _not_found_error(kind: str, identity: str) -> HTTPError:
