@@ -186,7 +186,7 @@ class Registry:
         self._intervals: deque[Interval] = deque(maxlen=INTERVALS_KEPT)
         self._series: dict[str, dict[Key, Series]] = {"c": {}, "ms": {}}
         self._gauges: dict[Key, tuple[float, int]] = {}
-        self._sampled_keys: set[Key] = set()
+        self._sampled_gauges: dict[Key, float] = {}
         """The gauges that the last `replace_gauges` set."""
         self._ticks = SliceClock()
         self._null_series = Series("c", ("", ()), None)
@@ -201,7 +201,9 @@ class Registry:
         Existing references to a `Series` are not affected. Lookups by name use the new rules immediately.
         """
         self._rules = sorted(((rule[1:], rule[:1] != "-") for rule in prefix_filter), key=lambda r: -len(r[0]))
-        self._resolved_keys: dict[tuple[str, Labels], Key] = {}
+        self._sampled_series: list[tuple[str, Mapping[str, str]]] = []
+        self._sampled_keys: list[Key | None] = []
+        """The key for each name and labels in `_sampled_series`, or None if the filter excludes it."""
 
     def counter(self, name: str, **labels: str) -> Series:
         """Return the counter with this name and labels. Hot paths should keep a reference to it."""
@@ -213,38 +215,36 @@ class Registry:
 
     def gauge(self, name: str, value: float, **labels: str) -> None:
         """Set a gauge. Its name includes the host name after the prefix, unless the registry has no host name."""
-        if self._passes_filter(name):
-            self._set_gauge(self._key(name, labels, host=True), value, self._current_interval())
-
-    def replace_gauges(self, samples: Sequence[tuple[str, float, Mapping[str, str]]]) -> None:
-        """Set the periodically sampled gauges, and remove those that have no sample, such as a former leader's."""
+        key = self._gauge_key(name, labels)
+        if key is None:
+            return
         interval = self._current_interval()
-        resolved_keys = {}
-        for name, value, labels in samples:
-            identity = name, tuple(labels.items())
-            key = self._resolved_keys.get(identity)
-            if key is None:
-                if not self._passes_filter(name):
-                    continue
-                key = self._key(name, labels, host=True)
-            resolved_keys[identity] = key
-            self._set_gauge(key, value, interval)
-        sampled_keys = set(resolved_keys.values())
-        for key in self._sampled_keys - sampled_keys:
-            self._gauges.pop(key, None)
-        self._sampled_keys = sampled_keys
-        self._resolved_keys = resolved_keys
-
-    def _set_gauge(self, key: Key, value: float, interval: Interval) -> None:
-        if len(self._gauges) >= SERIES_MAX and key not in self._gauges:
-            self._forget_gauges(interval.start)
-        if len(self._gauges) >= SERIES_MAX and key not in self._gauges:
+        if key not in self._gauges and not self._make_room_for_gauge(interval.start):
             self.dropped += 1
             return
         self._gauges[key] = (value, interval.start)
         interval.gauges[key] = value
         if self._emit is not None:
             self._emit("g", key, value)
+
+    def replace_gauges(self, samples: Sequence[tuple[str, float, Mapping[str, str]]]) -> None:
+        """Set the periodically sampled gauges, and remove those that have no sample, such as a former leader's."""
+        series = [(name, labels) for name, _, labels in samples]
+        if series != self._sampled_series:
+            self._sampled_series = series
+            self._sampled_keys = [self._gauge_key(name, labels) for name, labels in series]
+        gauges = {key: value for key, (_, value, _) in zip(self._sampled_keys, samples, strict=True) if key is not None}
+        while len(gauges) + len(self._gauges) > SERIES_MAX:
+            gauges.popitem()
+            self.dropped += 1
+        self._sampled_gauges = gauges
+        self._current_interval().gauges.update(gauges)
+        if self._emit is not None:
+            for key, value in gauges.items():
+                self._emit("g", key, value)
+
+    def _gauge_key(self, name: str, labels: Mapping[str, str]) -> Key | None:
+        return self._key(name, labels, host=True) if self._passes_filter(name) else None
 
     def count(self, name: str, value: float = 1.0, **labels: str) -> None:
         """Add to a counter."""
@@ -286,10 +286,10 @@ class Registry:
             name = text_format.sanitize_name(key[0])
             return name, families.setdefault(name, text_format.Family(kind, name)).lines
 
-        for key, (value, updated_at) in self._gauges.items():
-            if updated_at >= cutoff_s:
-                name, lines = family(key, "gauge")
-                lines.append(text_format.value_line(name, key[1], value))
+        retained_gauges = {key: value for key, (value, updated_at) in self._gauges.items() if updated_at >= cutoff_s}
+        for key, value in (retained_gauges | self._sampled_gauges).items():
+            name, lines = family(key, "gauge")
+            lines.append(text_format.value_line(name, key[1], value))
         for kind, rows in self._series.items():
             for series in rows.values():
                 aggregate = series.current
@@ -356,10 +356,13 @@ class Registry:
             series = rows[key] = Series(kind, key, self._emit, sample_window)
         return series
 
-    def _forget_gauges(self, now: int) -> None:
-        """Drop the gauges that have not been set within the retention period."""
-        cutoff_s = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
-        self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= cutoff_s}
+    def _make_room_for_gauge(self, now: int) -> bool:
+        """Return whether another gauge fits. At the limit, drop those that were not set within the retention period."""
+        gauges_max = SERIES_MAX - len(self._sampled_gauges)
+        if len(self._gauges) >= gauges_max:
+            cutoff_s = now - max(self.retention_s, INTERVAL_S * INTERVALS_KEPT)
+            self._gauges = {key: entry for key, entry in self._gauges.items() if entry[1] >= cutoff_s}
+        return len(self._gauges) < gauges_max
 
     def _passes_filter(self, name: str) -> bool:
         if not self._rules:

@@ -335,7 +335,8 @@ async def exercise_all(world):
     async with m.feeding(leader, "leader.reapTombstones"):
         meter = run.nodes[leader].agent._metrics.instruments.duties
         await TombstoneReaper(reaper._store, reaper._raft, lambda: 0.0, Recorder(), meter)._reap(1)
-    gauges = {name.removeprefix("consul.") for name, _ in run.nodes[leader].agent._metrics.registry._gauges}
+    registry = run.nodes[leader].agent._metrics.registry
+    gauges = {name.removeprefix("consul.") for name, _ in registry._gauges | registry._sampled_gauges}
     assert gauges >= EVERYWHERE, EVERYWHERE - gauges
     await exercise_snapshots(m, leader, follower)
     await another_datacenter(m, leader)

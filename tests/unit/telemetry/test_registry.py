@@ -222,3 +222,26 @@ def test_sample_statistics_include_buffered_values(count):
     (sample,) = registry.display()["Samples"]
     assert (sample["Count"], sample["Min"], sample["Max"]) == (count + 3, 1.0, max(values))
     assert (sample["Sum"], sample["Stddev"]) == pytest.approx((sum(values), statistics.stdev(values)))
+
+
+def test_sampled_gauges_follow_their_values_and_a_new_filter():
+    _, registry = make(retention_s=60.0)
+    registry.replace_gauges([("raft.peers", 3, {}), ("state.nodes", 4, {})])
+    registry.replace_gauges([("raft.peers", 2, {}), ("state.nodes", 4, {})])
+    assert "\nconsul_raft_peers 2\n" in registry.prometheus()
+    registry.set_filter(["-consul.raft"])
+    registry.replace_gauges([("raft.peers", 2, {}), ("state.nodes", 5, {})])
+    assert "raft_peers" not in registry.prometheus()
+    assert "\nconsul_state_nodes 5\n" in registry.prometheus()
+
+
+def test_sampled_and_other_gauges_share_one_limit():
+    _, registry = make()
+    registry.gauge("first", 1)
+    registry.replace_gauges([("sampled", 1, {"id": str(number)}) for number in range(SERIES_MAX)])
+    registry.gauge("late", 1)
+    registry.gauge("first", 2)
+    gauges = registry.display()["Gauges"]
+    assert len(gauges) == SERIES_MAX
+    assert {"Name": "consul.first", "Value": 2, "Labels": {}} in gauges
+    assert registry.dropped == 2
