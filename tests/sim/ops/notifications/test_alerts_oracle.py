@@ -44,6 +44,11 @@ class FalseAlarm(AssertionError):
     """Routine work has caused a critical message or a lasting problem."""
 
 
+def is_usable(instance):
+    """Return whether DNS serves an instance by default. Unlike `?passing`, it accepts warnings."""
+    return all(check["Status"] != "critical" for check in instance["Checks"])
+
+
 class Oracle:
     """Measures the outages of services and machines, and compares them with the open incidents."""
 
@@ -73,9 +78,10 @@ class Oracle:
 
     async def _resolve(self, name):
         for node in self._office.servers:
-            if (instances := await self._try_request(node, f"GET /v1/health/service/{name}?passing")) is not None:
+            instances = await self._try_request(node, f"GET /v1/health/service/{name}")
+            if instances is not None:
                 break
-        self._judge(name, is_up=instances)
+        self._judge(name, is_up=any(map(is_usable, instances or ())))
 
     def _judge(self, subject, *, is_up):
         office = self._office
@@ -349,7 +355,7 @@ def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
 
 
-@pytest.mark.parametrize("seed", seed_params([10], pytest.mark.heavy, long=55))
+@pytest.mark.parametrize("seed", seed_params([10, 9101], pytest.mark.heavy, long=55))
 def test_open_incident_hides_no_independent_outage(seed):
     """Any 55 consecutive seeds draw every pair."""
     run_outage(seed, open_incident=OPEN_INCIDENTS[seed % len(OPEN_INCIDENTS)])
