@@ -95,3 +95,4 @@ def test_migration_to_enrollment_keeps_keys_tokens_and_mesh_root(lan, request, u
     assert "all is well" in page.run("troubleshoot", new.servers[0])
     assert [part for part in page.left if unit == "pyconsul" or "before-move" not in part] == []
     wait_for(lambda: new.api("GET /v1/catalog/node/old1") is None, "the old server is gone", timeout_s=90, every_s=1)
+    new.until_status_passes()

@@ -194,6 +194,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
                 lambda machine=machine: "all is well" in page.run("troubleshoot", machine), "no finding", every_s=1
             )
         assert re.search(rf"^pyconsul {VERSION}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
+    first.until_status_passes("-token-file management.token")
 
 
 def test_older_release_reads_current_log_and_snapshots(lan, release, released):
