@@ -142,12 +142,21 @@ async def remove_failing_service(office, draw):
     await office.deregister(office.n4, "db")
 
 
-async def crash_service_repeatedly(office, draw):
+async def restart_service_repeatedly(office, draw, check):
     for _ in range(10):
         await office.deregister(office.n4, "db")
         await asyncio.sleep(draw.uniform(5, 20))
-        await office.register(office.n4, "db", "critical")
+        await office.ok(office.n4, "PUT /v1/agent/service/register", {"Name": "db", "Check": check})
         await asyncio.sleep(draw.uniform(1, 5))
+
+
+async def crash_service_repeatedly(office, draw):
+    await restart_service_repeatedly(office, draw, {"TCP": "127.0.0.1:5432", "Interval": "1s"})
+
+
+async def crash_service_before_each_check(office, draw):
+    """Not in OUTAGES: this looks like `run_short_jobs`, so it is a warning, which never pauses the heartbeat."""
+    await restart_service_repeatedly(office, draw, {"TTL": "10h"})
 
 
 async def lose_instances_one_by_one(office, draw):
@@ -317,7 +326,7 @@ ROUTINE_WORK = (
 )
 
 
-def run_outage(seed, outage=None, open_incident=None):
+def run_outage(seed, outage=None, open_incident=None, **receiver):
     async def scenario(office):
         if open_incident:
             print(open_incident.__name__)
@@ -332,7 +341,7 @@ def run_outage(seed, outage=None, open_incident=None):
         for node in office.servers:
             node.host.disk.sync_delay_s = 0.0
 
-    in_office(scenario, seed)
+    in_office(scenario, seed, **receiver)
 
 
 def run_routine_work(seed, tasks=None):
@@ -355,10 +364,21 @@ def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
 
 
-@pytest.mark.parametrize("seed", seed_params([10, 9101], pytest.mark.heavy, long=55))
+@pytest.mark.parametrize("seed", seed_params([10, 9101, 9114], pytest.mark.heavy, long=55))
 def test_open_incident_hides_no_independent_outage(seed):
     """Any 55 consecutive seeds draw every pair."""
     run_outage(seed, open_incident=OPEN_INCIDENTS[seed % len(OPEN_INCIDENTS)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("open_incident", [incident for incident in OPEN_INCIDENTS if incident is not revoke_webhook])
+def test_open_incident_hides_no_unchecked_crash_loop(open_incident):
+    run_outage(9136, crash_service_before_each_check, open_incident)
+
+
+@pytest.mark.heavy
+def test_undelivered_unchecked_crash_loop_of_a_listed_service_stops_the_heartbeat():
+    run_outage(9114, crash_service_before_each_check, revoke_webhook, services=list(SERVICES))
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
