@@ -79,6 +79,8 @@ class PresencePeriod(Record):
 
     started_at: float
     short_runs: int = 0
+    failure: str = ""
+    """The output of the failed check that led to these restarts, until a run has a result of its own."""
 
 
 class LossTable(Generic[LossT]):
@@ -322,18 +324,22 @@ class ExpectationTracker:
             del self._presence_periods[name]
 
     def _start_run(self, name: str) -> None:
-        now, last_period = self._now(), self._presence_periods.get(name)
-        is_restart = last_period is not None and now - last_period.started_at < RESTART_PERIOD_S
-        self._presence_periods.put(
-            name, PresencePeriod(now, last_period.short_runs if last_period and is_restart else 0)
-        )
+        now = self._now()
+        run = self._presence_periods.get(name)
+        if run is None or now - run.started_at >= RESTART_PERIOD_S:
+            run = PresencePeriod(now)
+        loss = self._missing_services.get(name)
+        if loss and not self._has_ended(loss) and not self._is_older_than(loss, RESTART_PERIOD_S):
+            run = replace(run, failure=loss.output)
+        self._presence_periods.put(name, replace(run, started_at=now))
 
-    def _end_run(self, name: str) -> int:
-        """Return the number of consecutive short runs, including the one that has just ended."""
+    def _end_run(self, name: str, *, has_result: bool) -> PresencePeriod:
+        """Count the run that has just ended if it was short, and return what the next run inherits."""
         run = self._presence_periods.pop(name, None)
         if run is None or self._now() - run.started_at >= STABLE_RUN_S:
-            return 0
-        return self._presence_periods.put(name, replace(run, short_runs=run.short_runs + 1)).short_runs
+            return PresencePeriod(self._now())
+        failure = "" if has_result else run.failure
+        return self._presence_periods.put(name, replace(run, short_runs=run.short_runs + 1, failure=failure))
 
     def _has_left(self, node: str) -> bool:
         member = self._member(node)
@@ -367,14 +373,17 @@ class ExpectationTracker:
         # As in `committed`: a run becomes stable, which ends a crash loop, and stops before the leader's next pass.
         if existing_loss is not None and existing_loss.index < index and self._has_stable_run(name):
             self._ended_loss_indexes.put(name.lower(), existing_loss.index)
-        short_runs = self._end_run(name.lower())
-        is_crash_looping = short_runs >= CRASH_LOOP_RUNS
+        has_result = not any(map(is_unchecked, checks))
+        run = self._end_run(name.lower(), has_result=has_result)
+        is_crash_looping = run.short_runs >= CRASH_LOOP_RUNS
+        last_failure = run.failure
         is_lost_with_machine = any(check.check_id == SERF_HEALTH for check in checks) and not self.has_agent(row.node)
         if existing_loss is not None and existing_loss.cause == CRASH_LOOP and not self._has_ended(existing_loss):
             # A scheduler waits longer after each crash, so a loop with failed checks continues until a run is stable.
-            is_crash_looping |= short_runs > 0 and bool(existing_loss.output)
-            if is_crash_looping and any(map(is_unchecked, checks)):  # this run does not disprove the last failure
-                output = output or existing_loss.output
+            is_crash_looping |= run.short_runs > 0 and bool(existing_loss.output)
+            last_failure = existing_loss.output
+        if is_crash_looping and not has_result:  # this run does not disprove the last failure
+            output = output or last_failure
         if is_lost_with_machine:
             cause = LOST_WITH_MACHINE
         elif is_crash_looping:

@@ -45,6 +45,33 @@ def test_short_runs_without_a_failed_check_are_a_warning_that_ends(status):
     on_one_server(scenario, {"after": "10s"})
 
 
+@pytest.mark.parametrize(
+    ("first_run_s", "pause_s", "later_statuses", "severity"),
+    [
+        (4, 3, ("critical", "critical"), "critical"),
+        (60, 3, ("critical", "critical", "critical"), "critical"),
+        (4, 3, ("passing", "critical"), "warning"),
+        (4, 60, ("critical", "critical", "critical"), "warning"),
+    ],
+    ids=["first run failed", "stable run failed", "passed since", "failed long before"],
+)
+def test_unchecked_restarts_keep_the_failure_that_began_a_crash_loop(first_run_s, pause_s, later_statuses, severity):
+    async def scenario(office):
+        await office.register(office.n1, "db")
+        await asyncio.sleep(first_run_s)
+        await office.set(office.n1, "db", "fail")
+        await office.deregister(office.n1, "db")
+        await asyncio.sleep(pause_s)
+        for status in later_statuses:
+            await office.register(office.n1, "db", status)
+            await asyncio.sleep(2)
+            await office.deregister(office.n1, "db")
+            await asyncio.sleep(3)
+        assert await severities(office) == [severity]
+
+    on_one_server(scenario)
+
+
 def test_alarm_that_0_5_0_stored_for_healthy_runs_ends():
     async def scenario(office):
         await MISSING_SERVICES.put(office.n1.raft, MissingService(name="job", index=1, cause=CRASH_LOOP), "job")
