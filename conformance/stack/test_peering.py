@@ -109,4 +109,7 @@ def test_enrolled_peering_handles_failover_outage_and_deletion(lan):
         fail_over(page, shop, client)
         lose_the_connection(page, office, shop, client)
         delete(page, office, shop, client)
+    register(office, "db", OFFICE_DB)  # the test has made both instances fail
+    register(shop, "db", SHOP_DB)
     cluster.until_status_passes()
+    shop.until_status_passes()
