@@ -378,7 +378,13 @@ def test_open_incident_hides_no_unchecked_crash_loop(open_incident):
 
 @pytest.mark.heavy
 def test_undelivered_unchecked_crash_loop_of_a_listed_service_stops_the_heartbeat():
-    run_outage(9114, crash_service_before_each_check, revoke_webhook, services=list(SERVICES))
+    async def revoke_after_startup(office):
+        """Listed services are reported as missing while the cluster is set up."""
+        await office.site.cluster.until("no incident is open", lambda: not office.open_incidents(), 60)
+        office.messages.clear()
+        await revoke_webhook(office)
+
+    run_outage(9114, crash_service_before_each_check, revoke_after_startup, services=list(SERVICES))
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
