@@ -44,6 +44,11 @@ class FalseAlarm(AssertionError):
     """Routine work has caused a critical message or a lasting problem."""
 
 
+def is_usable(instance):
+    """Return whether DNS serves an instance by default. Unlike `?passing`, it accepts warnings."""
+    return all(check["Status"] != "critical" for check in instance["Checks"])
+
+
 class Oracle:
     """Measures the outages of services and machines, and compares them with the open incidents."""
 
@@ -73,9 +78,10 @@ class Oracle:
 
     async def _resolve(self, name):
         for node in self._office.servers:
-            if (instances := await self._try_request(node, f"GET /v1/health/service/{name}?passing")) is not None:
+            instances = await self._try_request(node, f"GET /v1/health/service/{name}")
+            if instances is not None:
                 break
-        self._judge(name, is_up=instances)
+        self._judge(name, is_up=any(map(is_usable, instances or ())))
 
     def _judge(self, subject, *, is_up):
         office = self._office
@@ -136,12 +142,21 @@ async def remove_failing_service(office, draw):
     await office.deregister(office.n4, "db")
 
 
-async def crash_service_repeatedly(office, draw):
+async def restart_service_repeatedly(office, draw, check):
     for _ in range(10):
         await office.deregister(office.n4, "db")
         await asyncio.sleep(draw.uniform(5, 20))
-        await office.register(office.n4, "db", "critical")
+        await office.ok(office.n4, "PUT /v1/agent/service/register", {"Name": "db", "Check": check})
         await asyncio.sleep(draw.uniform(1, 5))
+
+
+async def crash_service_repeatedly(office, draw):
+    await restart_service_repeatedly(office, draw, {"TCP": "127.0.0.1:5432", "Interval": "1s"})
+
+
+async def crash_service_before_each_check(office, draw):
+    """Not in OUTAGES: this looks like `run_short_jobs`, so it is a warning, which never pauses the heartbeat."""
+    await restart_service_repeatedly(office, draw, {"TTL": "10h"})
 
 
 async def lose_instances_one_by_one(office, draw):
@@ -311,7 +326,7 @@ ROUTINE_WORK = (
 )
 
 
-def run_outage(seed, outage=None, open_incident=None):
+def run_outage(seed, outage=None, open_incident=None, **receiver):
     async def scenario(office):
         if open_incident:
             print(open_incident.__name__)
@@ -326,7 +341,7 @@ def run_outage(seed, outage=None, open_incident=None):
         for node in office.servers:
             node.host.disk.sync_delay_s = 0.0
 
-    in_office(scenario, seed)
+    in_office(scenario, seed, **receiver)
 
 
 def run_routine_work(seed, tasks=None):
@@ -349,10 +364,27 @@ def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
 
 
-@pytest.mark.parametrize("seed", seed_params([10], pytest.mark.heavy, long=55))
+@pytest.mark.parametrize("seed", seed_params([10, 9101, 9114], pytest.mark.heavy, long=55))
 def test_open_incident_hides_no_independent_outage(seed):
     """Any 55 consecutive seeds draw every pair."""
     run_outage(seed, open_incident=OPEN_INCIDENTS[seed % len(OPEN_INCIDENTS)])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("open_incident", [incident for incident in OPEN_INCIDENTS if incident is not revoke_webhook])
+def test_open_incident_hides_no_unchecked_crash_loop(open_incident):
+    run_outage(9136, crash_service_before_each_check, open_incident)
+
+
+@pytest.mark.heavy
+def test_undelivered_unchecked_crash_loop_of_a_listed_service_stops_the_heartbeat():
+    async def revoke_after_startup(office):
+        """Listed services are reported as missing while the cluster is set up."""
+        await office.site.cluster.until("no incident is open", lambda: not office.open_incidents(), 60)
+        office.messages.clear()
+        await revoke_webhook(office)
+
+    run_outage(9114, crash_service_before_each_check, revoke_after_startup, services=list(SERVICES))
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=60))
