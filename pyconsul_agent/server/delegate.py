@@ -16,10 +16,11 @@ from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
 from pyconsul_agent.server.directory import rpc_address, servers_by_id
 from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.gauges import Gauge, ServerGauges
+from pyconsul_agent.server.gauges import ServerGauges
 from pyconsul_agent.server.metered import MeteredDispatch
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.read_shortcuts import ServerReads
+from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.state import acl

@@ -8,13 +8,10 @@ from typing import Any, Protocol
 
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
-from pyconsul_agent.server.service_gauges import ServiceGauges
+from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.member import Member, MemberStatus
-
-Gauge = tuple[str, float, Mapping[str, str]]
-"""A gauge sample: its name, value and labels."""
 
 
 class RaftGaugeSource(Protocol):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
 
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, failing_instances, instance_count
 from pyconsul_agent.state.store import Store
@@ -15,27 +15,45 @@ SERVICES_MAX = 1000
 REMOVED_SERVICE_SAMPLES = 90
 """The number of samples (15 minutes) for which a deregistered service is reported as zero, so alerts can fire."""
 
+Gauge = tuple[str, float, Mapping[str, str]]
+"""A gauge sample: its name, value and labels."""
+
 
 class ServiceGauges:
     """Counts instances by service. `read` is called once per metrics interval."""
 
     def __init__(self, store: Callable[[], Store]) -> None:
         self._store = store
-        self._catalog_version: tuple[int, int] | None = None
+        self._services_version: tuple[int, int] | None = None
+        self._checks_version = 0
         self._current_names: list[str] = []
         self._samples_left: dict[str, int] = {}
         """How often each deregistered service is still reported, most recently deregistered first."""
-        self._gauges: list[tuple[str, float, Mapping[str, str]]] = []
+        self._failing_counts: Counter[tuple[str, str]] = Counter()
+        """The number of instances that are not passing, by service and state."""
+        self._gauges_by_service: dict[str, tuple[Gauge, ...]] = {}
 
-    def read(self) -> list[tuple[str, float, Mapping[str, str]]]:
-        """Return three gauges for each service. The instances are counted again only if the catalog has changed."""
+    def read(self) -> Iterator[Gauge]:
+        """Return three gauges for each service. If only checks have changed, only their services are counted again."""
         store = self._store()
-        version = store.generation, store.changed_nodes.position
-        if version != self._catalog_version or self._samples_left:
-            self._catalog_version = version
+        services_version = store.generation, store.tables.services.version
+        if services_version != self._services_version or self._samples_left:
             self._update_names(store)
-            self._gauges = list(self._count_instances(store))
-        return self._gauges
+            self._failing_counts = _count_failing(store)
+            names = (*self._current_names, *self._samples_left)
+            self._gauges_by_service = {name: self._gauges_of(store, name) for name in names}
+        elif store.tables.checks.version != self._checks_version:
+            self._update_health(store)
+        self._services_version = services_version
+        self._checks_version = store.tables.checks.version
+        return chain.from_iterable(self._gauges_by_service.values())
+
+    def _update_health(self, store: Store) -> None:
+        previous_counts = self._failing_counts
+        self._failing_counts = _count_failing(store)
+        for (name, _), _ in previous_counts.items() ^ self._failing_counts.items():
+            if name in self._gauges_by_service:
+                self._gauges_by_service[name] = self._gauges_of(store, name)
 
     def _update_names(self, store: Store) -> None:
         countdowns = dict.fromkeys(self._current_names, REMOVED_SERVICE_SAMPLES) | self._samples_left
@@ -46,13 +64,17 @@ class ServiceGauges:
         removed = islice(countdowns.items(), SERVICES_MAX - len(self._current_names))
         self._samples_left = {name: count - 1 for name, count in removed if count > 1}
 
-    def _count_instances(self, store: Store) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Yield the gauges. An instance with a warning is healthy, as it is for DNS."""
-        state_counts = Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
-        for name in (*self._current_names, *self._samples_left):
-            failing_count = state_counts[name, CRITICAL]
-            maintenance_count = state_counts[name, MAINTENANCE]
-            healthy_count = instance_count(store, name) - failing_count - maintenance_count
-            yield GAUGE_NAME, healthy_count, {"service": name, "status": "healthy"}
-            yield GAUGE_NAME, failing_count, {"service": name, "status": "failing"}
-            yield GAUGE_NAME, maintenance_count, {"service": name, "status": "maintenance"}
+    def _gauges_of(self, store: Store, name: str) -> tuple[Gauge, ...]:
+        """Return a service's gauges. An instance with a warning is healthy, as it is for DNS."""
+        failing_count = self._failing_counts.get((name, CRITICAL), 0)
+        maintenance_count = self._failing_counts.get((name, MAINTENANCE), 0)
+        healthy_count = instance_count(store, name) - failing_count - maintenance_count
+        return (
+            (GAUGE_NAME, healthy_count, {"service": name, "status": "healthy"}),
+            (GAUGE_NAME, failing_count, {"service": name, "status": "failing"}),
+            (GAUGE_NAME, maintenance_count, {"service": name, "status": "maintenance"}),
+        )
+
+
+def _count_failing(store: Store) -> Counter[tuple[str, str]]:
+    return Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))

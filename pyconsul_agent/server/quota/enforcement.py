@@ -25,12 +25,12 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.gauges import Gauge
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, SessionReserve, election_keys
 from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, Measurement, headroom_of
 from pyconsul_agent.server.quota.usage import Usage, size_text
+from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.observations import QuotaStatus
 from pyconsul_agent.structs.operator import Headroom

@@ -6,8 +6,10 @@ from functools import partial
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
+from pyconsul_agent.record import replace
 from pyconsul_agent.server import feeds
 from pyconsul_agent.server.feeds import Feed, Reader
+from pyconsul_agent.server.service_gauges import ServiceGauges
 from pyconsul_agent.state import catalog, health, registration
 from pyconsul_agent.state.changed_nodes import CHANGES_MAX, ChangedNodes
 from pyconsul_agent.state.store import Store
@@ -115,3 +117,19 @@ def test_changed_nodes_are_unknown_past_retention():
     tracker.record_commit([("services", b"a\0web"), ("checks", b"a\0up"), ("kvs", b"b")])
     assert tracker.since(CHANGES_MAX, count_max=1) == [b"a"]
     assert tracker.since(0, count_max=2 * CHANGES_MAX) is None
+
+
+def test_service_gauges_match_a_full_count_after_each_change():
+    store = Store()
+    draw = random.Random(1)
+    gauges = ServiceGauges(lambda: store)
+    for index in range(1, STEPS):
+        if index < 30 or index % 50 == 0:
+            change(store, index, draw)
+        else:
+            check = draw.choice(store.tables.checks.scan())
+            check = replace(check, status=draw.choice(["passing", "warning", "critical"]))
+            with store.begin(index) as txn:
+                registration.register(txn, RegisterRequest(node=check.node, skip_node_update=True, check=check))
+        expected = list(ServiceGauges(lambda: store).read())
+        assert list(gauges.read())[: len(expected)] == expected
