@@ -60,7 +60,8 @@ class TopicState(MutableRecord):
 
     conditions: Sequence[Condition] = ()
     """The conditions that are present, including those below the receiver's severity."""
-    timers: dict[str, Timer] = field(default_factory=dict)
+    timers: dict[tuple[str, str], Timer] = field(default_factory=dict)
+    """The timers by a condition's key and severity. The time as a warning does not count toward a page."""
     incident: Incident | None = None
     absent_since: dict[str, float] = field(default_factory=dict)
     """When each reported condition went away."""
@@ -94,7 +95,7 @@ class Alarms:
         for topic, state in self._topics.items():
             state.conditions = groups.get(topic, ())
             present = {condition.key: condition for condition in self._wanted(state.conditions)}
-            self._advance_timers(state, present, step_s)
+            self._advance_timers(state, present.values(), step_s)
             if topic in incidents and state.incident is None:
                 state.incident_count += 1
             state.incident = incidents.get(topic)
@@ -199,7 +200,8 @@ class Alarms:
             return True
         return state.incident_count > 0 and self._now - state.good_since < FLAPPING_WINDOW_S
 
-    def _advance_timers(self, state: TopicState, present: Mapping[str, Condition], step_s: float) -> None:
+    def _advance_timers(self, state: TopicState, conditions: Iterable[Condition], step_s: float) -> None:
+        present = {(condition.key, condition.severity): condition for condition in conditions}
         recovery_s = min(max(self.receiver.after_s, RECOVERY_S_MIN), RESOLVE_DELAY_S_MAX)
         for key, timer in list(state.timers.items()):
             if key in present:

@@ -66,6 +66,19 @@ def test_flapping_within_an_open_incident_does_not_flood():
     assert len(messages(lambda now: [WEB, WEB_DOWN] if now % 80 < 40 else [WEB], 4000)) == 2
 
 
+@pytest.mark.parametrize(("critical_s", "later_messages"), [(10, []), (100, [(230, "critical")])])
+def test_warning_pages_only_after_it_has_stayed_critical(critical_s, later_messages):
+    def conditions_at(now):
+        return [replace(CHECK, level="critical" if 200 <= now < 200 + critical_s else "warning")]
+
+    assert messages(conditions_at, 600) == [(30, "warning"), *later_messages]
+
+
+def test_check_that_alternates_between_warning_and_critical_pages():
+    sent = messages(lambda now: [replace(CHECK, level="critical" if now % 10 < 5 else "warning")], 600)
+    assert sent == [(30, "critical")]
+
+
 def test_quiet_hour_resets_damping():
     sent = messages(lambda now: [WEB] if now % 5000 < 100 else [], 11_000)
     assert [now % 5000 for now, _ in sent] == [30, 130] * 3
