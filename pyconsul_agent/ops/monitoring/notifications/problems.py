@@ -129,6 +129,15 @@ def with_data_loss_warning(outage: Problem, findings: Iterable[Condition]) -> Pr
     return replace(outage, details=(warning.summary, *warning.details, *outage.details), action=warning.action)
 
 
+def _absence_with_service(service: str, groups: Mapping[Topic, Sequence[Condition]]) -> Condition | None:
+    """Return the condition of a machine that still lists a service which is no longer in the catalog."""
+    for conditions in groups.values():
+        for condition in conditions:
+            if condition.node and service.lower() in map(str.lower, condition.services):
+                return condition
+    return None
+
+
 def describe_resolution(problem: Problem, groups: Mapping[Topic, Sequence[Condition]], store: Store) -> str:
     """Describe how a problem was resolved. `groups` has all conditions, before the receiver's filters.
 
@@ -153,6 +162,8 @@ def describe_resolution(problem: Problem, groups: Mapping[Topic, Sequence[Condit
         return f"The {problem.kind} {problem.name} was corrected or deleted."
     total = instance_count(store, problem.name)
     if not total:
+        if absence := _absence_with_service(problem.name, groups):
+            return f"Service {problem.name} has no instance. {absence.summary}"
         return f"Service {problem.name} is no longer registered, and no longer expected."
     states = [
         instance.state for instance in failing_instances(store) if instance.service.lower() == problem.name.lower()

@@ -8,7 +8,11 @@ from pyconsul_agent.ops.monitoring.condition import Condition, topic_of
 from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms
 from pyconsul_agent.ops.monitoring.notifications.causes import Causes, is_covered, with_covered
-from pyconsul_agent.ops.monitoring.notifications.problems import findings_to_send, unconfirmed_resolutions
+from pyconsul_agent.ops.monitoring.notifications.problems import (
+    describe_resolution,
+    findings_to_send,
+    unconfirmed_resolutions,
+)
 from pyconsul_agent.ops.monitoring.problems.grouping import by_topic
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import Store
@@ -180,3 +184,15 @@ def test_reverted_log_is_not_resolved_while_a_client_is_down():
     revert = Problem(kind="finding", name="log-reverted")
     assert unconfirmed_resolutions(RECEIVER, [revert], [on_node("agent-failed", "c1")], Store()) == {topic_of(revert)}
     assert unconfirmed_resolutions(RECEIVER, [revert], [], Store()) == set()
+
+
+@pytest.mark.parametrize(
+    ("service", "text"),
+    [
+        ("web", "Service web has no instance. Node c1 is away for maintenance."),
+        ("db", "Service db is no longer registered, and no longer expected."),
+    ],
+)
+def test_service_that_is_away_with_its_machine_is_still_expected(service, text):
+    absence = Condition("node-drained", "c1", "Node c1 is away for maintenance.", services=("web",))
+    assert describe_resolution(Problem(kind="service", name=service), by_topic([absence]), Store()) == text
