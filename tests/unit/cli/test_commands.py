@@ -339,7 +339,9 @@ def test_kv_import_reports_cause_of_rejection(text, error):
     assert err.startswith(error)
 
 
-@pytest.mark.parametrize(("status", "doubt"), [(403, "was not"), (413, "was not"), (500, "may have been")])
+@pytest.mark.parametrize(
+    ("status", "doubt"), [(403, "was not"), (413, "was not"), (507, "was not"), (500, "may have been")]
+)
 def test_partial_kv_import_reports_progress(status, doubt):
     def answer(method, target, *_):
         return (status, b"no") if target == "/v1/kv/b" or method == "GET" else (200, True)
