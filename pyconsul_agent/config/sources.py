@@ -95,9 +95,9 @@ def load(sources: Sources, files: Files) -> Options:
     if sources.dev_mode:
         parts.append(DEV_DEFAULTS)
     parts.append(sources.list_flags)
-    read = []
+    file_texts = []
     for name, text, kind in _read_files(sources, files, warnings):
-        read.append((name, text))
+        file_texts.append((name, text))
         file_values, file_warnings = parse_file(name, text, kind)
         parts.append(file_values)
         warnings += file_warnings
@@ -107,7 +107,7 @@ def load(sources: Sources, files: Files) -> Options:
         file_values, file_warnings = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
         parts.append(file_values)
         warnings += file_warnings
-    origins = Origins(tuple(read), tuple(sources.paths), sources.config_format)
+    origins = Origins(tuple(file_texts), tuple(sources.paths), sources.config_format)
     with add_error_locations(origins):
         options = build(_merge_sources(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _uses_enrollment(sources, options.data_dir, files):

@@ -68,8 +68,8 @@ def _normalize_rule(rule: api.HTTPRouteRule) -> api.HTTPRouteRule:
     # compat: Consul turns every 0 into 1. Go clients send 0 for an omitted weight, so weights that are all 0 are equal.
     is_unweighted = not any(backend.weight for backend in rule.services or ())
 
-    def service(http_match: api.HTTPService) -> api.HTTPService:
-        return replace(http_match, weight=1) if is_unweighted or http_match.weight < 0 else http_match
+    def service(backend: api.HTTPService) -> api.HTTPService:
+        return replace(backend, weight=1) if is_unweighted or backend.weight < 0 else backend
 
     services = _map_optional(rule.services, service)
     return replace(rule, matches=_map_optional(rule.matches, match), services=services)

@@ -57,10 +57,12 @@ class Acceptor:
                 await streams.accept(await self._authenticate(peering, open_message), open_message, receive, send)
         except GRPCError:
             raise
+        except RPCError as error:
+            raise GRPCError(Status.UNAVAILABLE, str(error)) from error
         except ConsulError as error:
-            # Consul's dialer tries the next server at once after this status, and backs off after others.
+            # Consul's dialer tries the next server at once after FAILED_PRECONDITION, and otherwise backs off.
             status = Status.ABORTED if self._streams() is streams else Status.FAILED_PRECONDITION
-            raise GRPCError(Status.UNAVAILABLE if isinstance(error, RPCError) else status, str(error)) from error
+            raise GRPCError(status, str(error)) from error
 
     async def _authenticate(self, peering: Peering, open_request: Open) -> Peering:
         secrets = self._rows.secrets(peering.id)

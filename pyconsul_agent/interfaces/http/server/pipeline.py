@@ -395,9 +395,8 @@ def clean_path(path: str) -> str:
         elif part not in ("", "."):
             segments.append(part)
     cleaned_path = "/" + "/".join(segments)
-    if path.endswith(("/", "/.", "/..")) and cleaned_path != "/":
-        # Go keeps the slash only where the path itself ended with one.
-        return cleaned_path + "/" if path.endswith("/") else cleaned_path
+    if path.endswith("/") and segments:
+        return cleaned_path + "/"
     return cleaned_path
 
 
