@@ -63,6 +63,11 @@ class APIError(Exception):
         self.status = status
         self.error_code = error_code
 
+    @property
+    def is_rejection(self) -> bool:
+        """Whether the request certainly had no effect. The storage quota responds with 507."""
+        return 400 <= self.status < 500 or self.status == 507
+
 
 def call(make: Callable[P, Call[Any] | Coroutine[Any, Any, Any]], /, *values: P.args, **kwargs: P.kwargs) -> Call[Any]:
     """Build the call for an operation or a call factory. Names are sent as typed, for the agent to validate."""

@@ -220,7 +220,7 @@ def _run(step: Step) -> None:
     except KeyboardInterrupt:
         raise Failure(f"Interrupted. It is unknown whether this was applied: {description}") from None
     except APIError as error:
-        caveat = "" if 400 <= error.status < 500 else "\nThis write may have been applied anyway."
+        caveat = "" if error.is_rejection else "\nThis write may have been applied anyway."
         raise Failure(f"Failed to apply {description}: {error}{caveat}") from None
 
 

@@ -7,7 +7,6 @@ import json
 import os.path
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from http import HTTPStatus
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
@@ -117,8 +116,7 @@ def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> No
 
 def _describe_partial_import(written_count: int, total: int, error: APIError) -> str:
     """Describe the state of an import after a failed write. Only a rejection proves that the write had no effect."""
-    is_rejection = 400 <= error.status < 500 or error.status == HTTPStatus.INSUFFICIENT_STORAGE
-    outcome = "was not" if is_rejection else "may have been"
+    outcome = "was not" if error.is_rejection else "may have been"
     return (
         f"The import is incomplete: {written_count} of {total} keys were written, and this one {outcome}. "
         "Running it again writes all keys."
