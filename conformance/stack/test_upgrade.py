@@ -240,7 +240,7 @@ class Receiver(BaseHTTPRequestHandler):
 
 HTTPServer(("10.0.0.11", 9000), Receiver).serve_forever()
 """
-NOTIFICATIONS = 'notifications = [{ url = "http://10.0.0.11:9000/", after = "1s", services = ["db"] }]'
+NOTIFICATIONS = 'notifications = [{ url = "http://10.0.0.11:9000/", after = "1s" }]'
 
 
 def set_service_status(cluster, name, status):
@@ -251,7 +251,7 @@ def set_service_status(cluster, name, status):
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 def test_open_incident_and_new_outages_survive_an_upgrade_and_a_rollback(lan, released):
-    cluster = EnrolledCluster(lan, NOTIFICATIONS.replace(', services = ["db"]', ""), package=released)
+    cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     cluster.client.start("receiver", sys.executable, "-c", RECEIVER)
     cluster.until_well()
 
