@@ -7,11 +7,11 @@ headers.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import ConsulError, ReadsOverloaded
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError
 from pyconsul_agent.interfaces.http.server.pipeline import status_for_error
@@ -41,7 +41,7 @@ async def read(
     except ConsulError as error:
         if not error_headers:
             raise
-        raise _to_http_error(error) from error
+        _raise_read_error(error)
 
 
 async def read_cached(
@@ -56,7 +56,7 @@ async def read_cached(
     try:
         cache_result = await agent_cache.get(kind, rpc_request)
     except ConsulError as error:
-        raise _to_http_error(error) from error
+        _raise_read_error(error)
     return cache_result.value, cache_result.headers, cache_result.is_current
 
 
@@ -73,5 +73,7 @@ def translation_datacenter(rpc_request: Any) -> str:
     return f"{rpc_request.peer_name}.peer" if rpc_request.peer_name else str(rpc_request.datacenter)
 
 
-def _to_http_error(error: ConsulError) -> HTTPError:
-    return HTTPError(status_for_error(error), str(error), headers=meta_headers(QueryMeta()))
+def _raise_read_error(error: ConsulError) -> NoReturn:
+    if isinstance(error, ReadsOverloaded):
+        raise error  # not final: `answer_within_memory` repeats the read
+    raise HTTPError(status_for_error(error), str(error), headers=meta_headers(QueryMeta())) from error

@@ -61,6 +61,26 @@ def test_reads_that_fit_only_one_at_a_time_all_succeed(small_agent, form):
     simulate(scenario)
 
 
+@pytest.mark.parametrize(
+    "path", ["health/service/web", "catalog/service/web", "catalog/service/web?cached", "internal/ui/services"]
+)
+def test_catalog_read_waits_for_memory_as_a_read_of_keys_does(path):
+    async def scenario(site):
+        server = await site.server()
+        for number in range(4):
+            service = {"ID": f"web-{number}", "Service": "web", "Tags": ["x" * 100_000]}
+            await server.ok("PUT /v1/catalog/register", {"Node": "host", "Address": "192.0.2.1", "Service": service})
+        client = await site.client(server)
+        reads = limit_reads(server, 8 * MIB)
+        with Reader(reads) as other_reader:
+            other_reader.resize(8 * MIB)
+            response = asyncio.ensure_future(client.ask(f"GET /v1/{path}", timeout_s=REPEAT_WAIT_S))
+            await asyncio.sleep(3)
+        assert (await response).status == 200
+
+    simulate(scenario)
+
+
 def test_read_is_refused_if_the_memory_stays_in_use():
     async def scenario(site):
         server = await server_with_tree(site)
