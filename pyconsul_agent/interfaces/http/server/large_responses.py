@@ -20,12 +20,12 @@ SLICE_BYTES_MIN = 192 * 1024
 
 
 async def answer_within_memory(handler: Handler, request: Request) -> Response:
-    """Run a handler. A read that does not fit beside the others waits for its turn. Raises what the handler raises."""
+    """Run a GET handler. A read that does not fit beside others waits for its turn. Raises what the handler raises."""
     try:
         return await _answer(handler, request)
     except ReadsOverloaded:
         reader = current_reader()
-        if reader is None or request.method != "GET":
+        if reader is None:
             raise
     # A blocking query has already ended its wait.
     return await reader.repeat(partial(_answer, handler, replace(request, query=request.query.without_wait())))
@@ -33,7 +33,7 @@ async def answer_within_memory(handler: Handler, request: Request) -> Response:
 
 async def _answer(handler: Handler, request: Request) -> Response:
     response = await handler(request)
-    if (response.is_large or len(response.body) > LARGE_BODY_BYTES) and request.method == "GET":
+    if response.is_large or len(response.body) > LARGE_BODY_BYTES:
         await _reserve_for_sending(response)
     return response
 

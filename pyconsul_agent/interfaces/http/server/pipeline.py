@@ -293,7 +293,10 @@ class Pipeline:
                 await self._acl_gate.admit_large(target.route.access, request)
             if self._acl_gate is not None and target.route.access.uses_token:
                 handler = partial(self._acl_gate.run_handler, target.route, handler=handler)
-            response = await answer_within_memory(handler, request)
+            if request.method == "GET":
+                response = await answer_within_memory(handler, request)
+            else:
+                response = await handler(request)
         except (PermissionDenied, TokenNotFound) as error:
             if self._acl_gate is not None:
                 self._acl_gate.report_denial(target.route, request)
