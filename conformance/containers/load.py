@@ -124,3 +124,5 @@ class Load:
                 continue
             if status == 200:
                 states[service] = not is_registered
+            elif status >= 500:  # for example, the agent saved the change and shut down before it could respond
+                states[service] = None
