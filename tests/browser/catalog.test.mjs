@@ -168,23 +168,25 @@ browse("a failing node takes every instance on it down, and can be removed", asy
   assert.equal(await ask("/v1/catalog/node/trial-node"), null);
 });
 
-browse("a change appears by itself, and neither focus nor scroll move", async (page) => {
-  await open(page, "services?sort=name");
-  await page.locator(".rows .row").first().waitFor();
-  await page.evaluate(() => scrollTo(0, 300));
-  await page.locator('.row a:text-is("cart")').focus();
-  const seen = () =>
-    page.evaluate(() => [
-      document.activeElement.textContent,
-      Math.round(document.activeElement.getBoundingClientRect().top),
-    ]);
-  const count = () => page.locator(".choices .count").first().textContent();
-  const [before, services] = [await seen(), Number(await count())];
-  await register("app-01", { Service: { ID: "aaa", Service: "aaa-new" } });
-  await until(async () => Number(await count()) === services + 1, "one service more");
-  assert.deepEqual(await seen(), before);
-  await deregister("app-01", { ServiceID: "aaa" });
-});
+for (const anchoring of ["auto", "none"])
+  browse(`a change appears by itself, and neither focus nor scroll move: anchoring ${anchoring}`, async (page) => {
+    await open(page, "services?sort=name");
+    await page.locator(".rows .row").first().waitFor();
+    await settled(page);
+    await page.evaluate((value) => document.body.style.setProperty("overflow-anchor", value), anchoring);
+    await page.evaluate(() => scrollTo(0, 300));
+    await page.locator('.row a:text-is("cart")').focus();
+    const seen = () =>
+      page.evaluate(() => [
+        document.activeElement.textContent,
+        Math.round(document.activeElement.getBoundingClientRect().top),
+      ]);
+    const before = await seen();
+    await register("app-01", { Service: { ID: "aaa", Service: `aaa-${anchoring}` } });
+    await page.locator(`.row a:text-is("aaa-${anchoring}")`).waitFor();
+    assert.deepEqual(await seen(), before);
+    await deregister("app-01", { ServiceID: "aaa" });
+  });
 
 browse("an instance goes into maintenance and back, and is deregistered", async (page) => {
   await register("app-01", { Service: { ID: "trial-1", Service: "trial", Port: 80 } });
