@@ -21,7 +21,18 @@ from pyconsul_agent.structs.peering import (
 )
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-from pyconsul_agent.wire.protobuf import Blob, Flag, MapOf, Message, Nested, RepeatedText, Signed, Text, Unsigned
+from pyconsul_agent.wire.protobuf import (
+    Blob,
+    Flag,
+    MapOf,
+    Message,
+    Nested,
+    RepeatedText,
+    Signed,
+    Signed64,
+    Text,
+    Unsigned,
+)
 
 PEERING_SERVICE = "/hashicorp.consul.internal.peering.PeeringService/"
 STREAM_PATH = "/hashicorp.consul.internal.peerstream.PeerStreamService/StreamResources"
@@ -39,7 +50,7 @@ TOKEN_CHARACTERS_MAX = 256 * 1024
 _EXTENSION_FIELD = 1000
 """The first field number for pyconsul extensions. Consul skips these fields."""
 
-_TIME_MESSAGE = Message(GoTime, Unsigned(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
+_TIME_MESSAGE = Message(GoTime, Signed64(1, "unix_seconds"), Unsigned(2, "nanoseconds"))
 _LOCALITY_MESSAGE = Message(Locality, Text(1, "region"), Text(2, "zone"))
 _REMOTE_INFO = Message(
     RemoteInfo, Text(1, "partition"), Text(2, "datacenter"), Nested(3, "locality", _LOCALITY_MESSAGE)

@@ -210,6 +210,13 @@ class Signed(Unsigned):
         target[self.name] = value - (1 << 32) if value >= 1 << 31 else value
 
 
+class Signed64(Unsigned):
+    """An int64 field."""
+
+    def decode_into(self, target: dict[str, Any], value: Any, budget: ElementBudget, depth: int) -> None:
+        target[self.name] = value - (1 << 64) if value >= 1 << 63 else value
+
+
 class Flag(Unsigned):
     """A bool field."""
 

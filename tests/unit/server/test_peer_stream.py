@@ -9,14 +9,17 @@ from pyconsul_agent.state import imports
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.wire.go.gojson import render
 from pyconsul_agent.wire.peering import (
     ADDRESSES_TYPE_URL,
+    PEERING,
     SERVICE_LIST_TYPE_URL,
     SERVICE_TYPE_URL,
     STREAM_MESSAGE,
     EmptyMessage,
     StreamMessage,
 )
+from pyconsul_agent.wire.protobuf import bytes_field, number_field
 
 DB, WEB, LIST = (SERVICE_TYPE_URL, "db"), (SERVICE_TYPE_URL, "web"), (SERVICE_LIST_TYPE_URL, "")
 HEARTBEAT = STREAM_MESSAGE.encode(StreamMessage(heartbeat=EmptyMessage()))
@@ -113,3 +116,10 @@ def test_node_rename_keeps_services_in_any_update_order():
         ("new", "web"),
     ]
     assert arrives("db", "new") == []
+
+
+def test_zero_time_of_a_stream_that_has_received_nothing_is_decoded():
+    """Consul sends Go's zero time for such a stream, which is a negative number of seconds."""
+    last_receive = bytes_field(4, number_field(1, -62135596800))
+    peering = PEERING.decode(bytes_field(13, last_receive))
+    assert render(peering.stream_status)["LastReceive"] == "0001-01-01T00:00:00Z"
