@@ -20,13 +20,15 @@ GC_THRESHOLDS = (10_000, 4, 2)
 """Collector thresholds. A request creates a few hundred objects and no cycles, so frequent collections are wasted."""
 SLOW_GC_S = 0.015
 MAINTENANCE_INTERVAL_S = 10.0
+COLLECT_AFTER_CPU_S = 1.0
+"""The processor time between regular full collections. An idle agent creates little garbage, so it skips most."""
 UNFREEZE_EVERY_ROUNDS = 360
 """The number of maintenance rounds (one hour) between checks for whether to unfreeze the heap."""
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 LARGE_BUFFER_BYTES = 512 * 1024
 SMALL_MEMORY_BYTES = 1024 * 1024 * 1024
-"""Up to this memory limit, returning large buffers at once is worth the page faults."""
+"""Up to this memory limit, returning memory early is worth more page faults and collections."""
 
 
 class HeapTuner:
@@ -35,6 +37,8 @@ class HeapTuner:
     def __init__(self) -> None:
         self._gc_started_s = 0.0
         self._has_frozen = False
+        self._collect_after_cpu_s = COLLECT_AFTER_CPU_S
+        self._collect_at_cpu_s = 0.0
 
     async def run(self, wait_for_restore: Callable[[], Awaitable[object]]) -> None:
         """Freeze the objects from startup and the first restore, then periodically return free memory to the system."""
@@ -48,6 +52,7 @@ class HeapTuner:
             limit_bytes = read_memory_limit(RealFiles().read)
             if limit_bytes is not None and limit_bytes <= SMALL_MEMORY_BYTES:
                 _map_large_buffers()
+                self._collect_after_cpu_s = 0.0
             await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
@@ -57,13 +62,18 @@ class HeapTuner:
         while True:
             for _ in range(UNFREEZE_EVERY_ROUNDS):
                 await sleep(MAINTENANCE_INTERVAL_S)
-                gc.collect()  # also empties the interpreter's free lists, which pin pages
+                self._collect_if_due()
                 release_freed_memory()
             if self._has_frozen and sys.getallocatedblocks() > 2 * baseline_blocks:
                 gc.unfreeze()
                 gc.collect()
                 baseline_blocks = sys.getallocatedblocks()
                 self._has_frozen = False
+
+    def _collect_if_due(self) -> None:
+        if time.process_time() >= self._collect_at_cpu_s:
+            gc.collect()  # also empties the interpreter's free lists, which pin pages
+            self._collect_at_cpu_s = time.process_time() + self._collect_after_cpu_s
 
     def _on_gc(self, phase: str, info: Mapping[str, int]) -> None:
         if phase == "start":

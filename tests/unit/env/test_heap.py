@@ -1,0 +1,35 @@
+"""Regular garbage collections follow the work that an agent does."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from pyconsul_agent.env import heap
+
+GIB = 1024**3
+ROUNDS = 12
+
+
+@pytest.mark.parametrize(
+    ("limit_bytes", "cpu_per_round_s", "collections"),
+    [
+        pytest.param(4 * GIB, 0.25, 3, id="idle"),
+        pytest.param(4 * GIB, 2.0, ROUNDS, id="busy"),
+        pytest.param(GIB // 4, 0.25, ROUNDS, id="idle with little memory"),
+    ],
+)
+async def test_only_an_idle_agent_with_enough_memory_skips_collections(
+    monkeypatch, limit_bytes, cpu_per_round_s, collections
+):
+    collector = Mock()
+    sleep = AsyncMock(side_effect=[*[None] * ROUNDS, asyncio.CancelledError])
+    monkeypatch.setattr(heap, "gc", collector)
+    monkeypatch.setattr(heap, "sleep", sleep)
+    monkeypatch.setattr(heap, "time", SimpleNamespace(process_time=lambda: sleep.await_count * cpu_per_round_s))
+    monkeypatch.setattr(heap, "read_memory_limit", lambda _: limit_bytes)
+    monkeypatch.setattr(heap, "_map_large_buffers", Mock())
+    with pytest.raises(asyncio.CancelledError):
+        await heap.HeapTuner().run(AsyncMock())
+    assert collector.collect.call_count == collections
