@@ -67,7 +67,8 @@ class CertificateInspector:
             material.chain[0]: material for material in (now.https_material, now.rpc_material) if material.chain
         }
         for certificate, der in zip(self._certificates(), now.certificates, strict=True):
-            left_s, material = self._remaining_lifetime_s(certificate), materials.get(der)
+            left_s = self._remaining_lifetime_s(certificate)
+            material = materials.get(der)
             pairs: dict[str, object] = {"certificate": certificate.subject}
             if material and material.settings.cert_file and der != now.issued_certificate:
                 pairs["file"] = material.settings.cert_file

@@ -95,7 +95,8 @@ class DiskProbe:
         self._inspect_stopwatch.stop(self._now())
 
     def _read_directory(self) -> Inspection:
-        options, files = self._options, self._files
+        options = self._options
+        files = self._files
         raft = f"{options.data_dir}/raft"
         has_raft = files.is_dir(raft)
         return Inspection(
@@ -122,7 +123,8 @@ class DiskProbe:
         self._write_stopwatch.stop(self._now())
 
     def _append_and_sync(self) -> None:
-        files, path = self._files, f"{self._options.data_dir}/{PROBE_FILE}"
+        files = self._files
+        path = f"{self._options.data_dir}/{PROBE_FILE}"
         if files.exists(path) and files.size(path) >= PROBE_BYTES_MAX:
             files.remove(path)
         files.append(path, b".", sync=True)

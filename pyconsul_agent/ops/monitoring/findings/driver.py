@@ -201,7 +201,9 @@ class Findings:
         self._denied_secret = None if is_allowed else secret
 
     async def _poll(self, *, is_requested: bool = False) -> None:
-        options, node, clock = self._options, self._node, self._env.clock
+        options = self._options
+        node = self._node
+        clock = self._env.clock
         other_members = [member for member in node.lan_members() if member.name != options.node_name]
         self._interval_scale = 1 + len(other_members) // MEMBERS_PER_INTERVAL
         is_alone = not any(member.status is MemberStatus.ALIVE for member in other_members)
@@ -270,7 +272,8 @@ class Findings:
         return replace(observations, lost_index=lost_index)
 
     def _publish_report(self, observations: Observations) -> None:
-        position, enrollment = observations.server.position, self._sources.enrollment
+        position = observations.server.position
+        enrollment = self._sources.enrollment
         if position and enrollment:
             position = replace(position, recovery=enrollment.last_recovery)
         self._node.reports.publish(
@@ -389,7 +392,8 @@ class Findings:
     async def _with_tokens(self, observations: Observations) -> Observations:
         if not self._options.acl.enabled or observations.leaderless or observations.call_errors:
             return observations
-        used_tokens, now = self._used_tokens(), self._env.clock.monotonic()
+        used_tokens = self._used_tokens()
+        now = self._env.clock.monotonic()
         known_tokens = self._known_tokens = {
             key: known_tokens for key, known_tokens in self._known_tokens.items() if key in used_tokens.values()
         }
@@ -427,7 +431,8 @@ class Findings:
         )
 
     def _with_overload(self, observations: Observations) -> Observations:
-        sources, now = self._sources, self._env.clock.monotonic()
+        sources = self._sources
+        now = self._env.clock.monotonic()
         http = sources.http()
         limits = sources.overload.limits_reached({**http.limit_log.refused, **self._node.refusal_totals()}, now)
         if http.is_refusing:

@@ -60,7 +60,8 @@ class ServerObserver:
         core = self._core
         await self._scan_state()
         self._count_servers()
-        is_leader, now = core.raft.is_leader, core.env.clock.monotonic()
+        is_leader = core.raft.is_leader
+        now = core.env.clock.monotonic()
         states = list(self._server_states().values()) if is_leader else []
         commits = core.evidence.commits
         peerings = tuple(self._peering.peerings()) if is_leader else ()
@@ -137,7 +138,8 @@ class ServerObserver:
 
     def _lacks_connect_ca(self) -> bool:
         """Return whether there should be a CA and there is none. With `-dev` it is created at its first use."""
-        config, store = self._core.config, self._core.store
+        config = self._core.config
+        store = self._core.store
         if not config.connect_enabled or len(store.tables.ca_roots):
             return False
         return not config.ca_on_demand or connect_ca.config(store, WatchSet())[1] is not None
@@ -197,7 +199,8 @@ def unattended_nodes(store: Store) -> Steps[dict[str, str]]:
     has_esm = tables.services.first("name", b"consul-esm") is not None
     reasons: dict[str, str] = {}
     for row in (yield from external_checks(store, Runners(store))):
-        node, check = tables.nodes.get(fold(row.node)), tables.checks.get(check_key(row.node, row.check_id))
+        node = tables.nodes.get(fold(row.node))
+        check = tables.checks.get(check_key(row.node, row.check_id))
         if row.state != UNATTENDED or node is None or check is None or (has_esm and is_external(node)):
             continue
         if not row.agent or row.reason in PROBLEM_MESSAGES.values() or check.output.startswith(NOT_RUN_PREFIX):

@@ -30,7 +30,8 @@ def peering_faults(observations: Observations) -> Iterator[Condition]:
 
 def _stream_faults(observations: Observations) -> Iterator[Condition]:
     for peering in observations.server.peerings:
-        name, cause = peering.name, (peering.stream_status or StreamStatus()).cause
+        name = peering.name
+        cause = (peering.stream_status or StreamStatus()).cause
         if peering.state == PeeringState.TERMINATED:
             yield Condition("peering-terminated", "", f"The peer {name} deleted this peering.", name)
         elif peering.state == PeeringState.ACTIVE and cause:

@@ -39,7 +39,8 @@ class RevertDetector:
                 if len(self._earlier_term_positions) < EARLIER_TERM_POSITIONS_MIN:
                     return
             if not _continues(latest_position, position):
-                self._lost_index, self._detected_at = latest_position.commit_index, now
+                self._lost_index = latest_position.commit_index
+                self._detected_at = now
         self._latest_position = position
         self._earlier_term_positions.clear()
 

@@ -173,7 +173,8 @@ def _check_failure_tolerance(observations: Observations) -> Iterator[Condition]:
     if not server.judged or max(len(server.judged), server.expected_servers, len(server.enrolled_servers)) < 2:
         return
     voters = [state for state in server.judged if state.is_voter]
-    healthy_count, quorum = sum(not (voter.silence or voter.lag) for voter in voters), len(voters) // 2 + 1
+    healthy_count = sum(not (voter.silence or voter.lag) for voter in voters)
+    quorum = len(voters) // 2 + 1
     if server.commit_stalled_s:
         yield Condition(
             "no-failure-tolerance", "", "The cluster cannot tolerate a server failure: writes are already stalled."
@@ -264,7 +265,8 @@ def _check_registrations(observations: Observations) -> Iterator[Condition]:
 
 def _check_storage(observations: Observations) -> Iterator[Condition]:
     if observations.disk is not None:
-        (free_bytes, total), (min_bytes, max_bytes) = observations.disk, DISK_WARNING_BYTES
+        (free_bytes, total) = observations.disk
+        (min_bytes, max_bytes) = DISK_WARNING_BYTES
         if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
             summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
             yield Condition(
@@ -290,7 +292,8 @@ def _check_storage(observations: Observations) -> Iterator[Condition]:
 
 
 def _check_backups(observations: Observations) -> Iterator[Condition]:
-    age_s, failure = observations.backups.age_s, observations.backups.failure
+    age_s = observations.backups.age_s
+    failure = observations.backups.failure
     if age_s is None:
         backup_summary = "The server has no verified backup"
     else:

@@ -200,7 +200,8 @@ class Channel:
 
     async def send_test(self, problem: Problem) -> str:
         """Send a test message, and return the response. Raises DeliveryError."""
-        sender, incident = self._sender, self._new_incident(problem)
+        sender = self._sender
+        incident = self._new_incident(problem)
         message = render(self.receiver.format, TEST, incident, datacenter=sender.datacenter, sender=sender.name)
         return await sender.post(self.receiver, message)
 

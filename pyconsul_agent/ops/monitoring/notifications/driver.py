@@ -49,7 +49,8 @@ class Notifications:
         self._env = env
         self._client = client
         self._receivers: Sequence[Receiver] = ()
-        monitor, log = node.monitoring, log.named("notifications")
+        monitor = node.monitoring
+        log = log.named("notifications")
         sender = Sender(
             name=options.node_name,
             datacenter=options.datacenter,

@@ -46,7 +46,8 @@ class IncidentTable:
 
     def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers."""
-        self._receivers, self._metadata_version = receivers, None
+        self._receivers = receivers
+        self._metadata_version = None
 
     def for_receiver(self, receiver: Receiver | None) -> list[Incident]:
         """Return a receiver's incidents, the oldest first. Those of None belong to no configured receiver."""
@@ -68,8 +69,11 @@ class IncidentTable:
     def _read(self) -> None:
         if (version := metadata_version(self._store)) == self._metadata_version:
             return
-        cache, self._metadata_version = self._decoded_incidents, version
-        self._decoded_incidents, self._row_ids, self._by_receiver = {}, {}, {}
+        cache = self._decoded_incidents
+        self._metadata_version = version
+        self._decoded_incidents = {}
+        self._row_ids = {}
+        self._by_receiver = {}
         for entry in sorted(INCIDENTS.entries(self._store.tables), key=lambda entry: entry.create_index):
             incident = cache.get(entry.value) or INCIDENTS.decode(entry.value)
             if incident is None:

@@ -43,7 +43,8 @@ class FatalErrorNotifier:
 
     async def send(self, reason: str) -> None:
         """Try to report a fatal error within a few seconds, unless the previous one is still unresolved."""
-        wall_s, incident_id = self._env.clock.wall_ns() // 10**9, self._env.uuid()
+        wall_s = self._env.clock.wall_ns() // 10**9
+        incident_id = self._env.uuid()
         path = f"{self._data_dir}/fatal-error.{wall_s}.{incident_id}"
         try:
             async with timeout(DISK_TIMEOUT_S):
@@ -90,7 +91,8 @@ class FatalErrorNotifier:
 
     async def _post_to_receivers(self, status: str, incident: Incident) -> bool:
         """Send a message to all receivers, and return whether any accepted it."""
-        sender, notified_receivers = self._sender, []
+        sender = self._sender
+        notified_receivers = []
 
         async def post(receiver: Receiver) -> None:
             message = render(receiver.format, status, incident, datacenter=sender.datacenter, sender=sender.name)

@@ -43,7 +43,8 @@ class Outbox:
     def record_delivery(self) -> None:
         """Note that the receiver has accepted a message."""
         self._failure_counts.clear()
-        self._consecutive_failures, self._sends_singly = 0, False
+        self._consecutive_failures = 0
+        self._sends_singly = False
 
     def record_failure(self, first_incident: Incident, error: DeliveryError) -> float:
         """Note a failed message that began with `first_incident`, and return the seconds to wait."""

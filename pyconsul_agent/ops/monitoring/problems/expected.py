@@ -411,7 +411,8 @@ class ExpectationTracker:
         return sum(machine.role == "server" for machine in self._enrolled_reader.values())
 
     def _has_instance_in_use(self, name: str) -> bool:
-        checks, revival = self._store.tables.checks, self._revived_reader.get()
+        checks = self._store.tables.checks
+        revival = self._revived_reader.get()
         return any(
             checks.get(check_key(row.node, NODE_MAINTENANCE_CHECK_ID)) is None
             and checks.get(check_key(row.node, SERVICE_MAINTENANCE_PREFIX + row.service.id)) is None

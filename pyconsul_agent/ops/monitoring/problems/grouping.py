@@ -67,7 +67,8 @@ def _finding_problem(findings: Sequence[Condition]) -> Problem:
 
 def describe_problem(problem: Problem) -> Problem:
     """Return a problem whose texts name the services in `down` and `missing`, which ACLs may have filtered."""
-    summary, action = problem.summary, problem.action
+    summary = problem.summary
+    action = problem.action
     if problem.kind == NODE and problem.down:
         summary += f" No healthy instance is left of {', '.join(truncate_lines(problem.down))}."
     if problem.missing:

@@ -175,7 +175,8 @@ class ProblemMonitor(RPCService):
     async def restoring(self, snapshot_index: int) -> AsyncIterator[None]:
         """Wrap a restore on the leader, so that it neither revives a problem that is over nor forgets a current one."""
         async with self._write_lock:
-            previous, is_older = self.store.tables, snapshot_index <= self.raft.applied_index
+            previous = self.store.tables
+            is_older = snapshot_index <= self.raft.applied_index
             self._is_restoring = True
             try:
                 yield
