@@ -424,11 +424,9 @@ class Findings:
             f"acl.tokens.{name}": secret for name, secret in self._tokens.secrets_for_servers().items()
         }
         external_checks = self._options.external_checks
-        return secrets_by_setting | (
-            {"external_checks.token": external_checks.token}
-            if external_checks.enabled and external_checks.token
-            else {}
-        )
+        if external_checks.enabled and external_checks.token:
+            secrets_by_setting["external_checks.token"] = external_checks.token
+        return secrets_by_setting
 
     def _with_overload(self, observations: Observations) -> Observations:
         sources = self._sources

@@ -32,7 +32,7 @@ REASON_CHARACTERS_MAX = 300
 
 
 class FatalErrorNotifier:
-    """Reports this server's fatal errors to all receivers. `receivers` returns the current ones."""
+    """Reports this server's fatal errors to all receivers. `get_receivers` returns the current ones."""
 
     def __init__(self, sender: Sender, data_dir: str, get_receivers: Callable[[], Sequence[Receiver]]) -> None:
         self._sender = sender
