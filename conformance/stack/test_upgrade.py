@@ -24,6 +24,7 @@ pytestmark = pytest.mark.long
 
 RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146"}
 """The commit of each release."""
+PREVIOUS_RELEASE = list(RELEASES)[-1]
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
 WRITE_EVERY_S = 0.2
@@ -112,7 +113,8 @@ class Application:
         wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
 
 
-def test_upgrade_loses_no_write_lock_or_change(lan, released):
+def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
+    """The cluster of the previous release also goes back, while the application keeps running."""
     *servers, client = machines = start_cluster(lan, released)
     first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
@@ -136,8 +138,8 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
         )
         wait_for(lambda: leader() is server, f"{server} leads")
 
-    def upgrade(machine):
-        machine.install(ROOT)
+    def switch(machine, package, version):
+        machine.install(package)
         assert "Configuration is valid!" in page.run("validate", machine)
         if machine is client:
             client.run("systemctl restart pyconsul")
@@ -146,7 +148,23 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
             if machine is leader():
                 restart.run("transfer-leader", machine)
             restart.run("systemctl restart", machine)
-        application.goes_on(f"the upgrade of {machine}")
+        application.goes_on(f"the switch of {machine} to {version}")
+
+    def switch_cluster(package, version):
+        last = leader()
+        first_follower, second_follower = (entry for entry in servers if entry is not last)
+        switch(first_follower, package, version)
+        for server in (first_follower, last):
+            hand_lead_to(server)
+            application.goes_on(f"the election of {server}")
+        for machine in (second_follower, last, client):
+            switch(machine, package, version)
+        for machine in machines:
+            wait_for(
+                lambda machine=machine: "all is well" in page.run("troubleshoot", machine), "no finding", every_s=1
+            )
+        assert re.search(rf"^pyconsul {version}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
+        first.until_status_passes("-token-file management.token")
 
     wait_for(lambda: client.call("GET /v1/catalog/node/c1", token=admin).json(), "the client is in the catalog")
     with client.inside(), complete_recipe("upgrade") as page, ExitStack() as running:
@@ -159,14 +177,9 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
         application.goes_on("the start")
 
         page.run("snapshot save", first, AS_OPERATOR)
-        last = leader()
-        first_follower, two = (entry for entry in servers if entry is not last)
-        upgrade(first_follower)
-        for server in (first_follower, last):
-            hand_lead_to(server)
-            application.goes_on(f"the election of {server}")
-        for machine in (two, last, client):
-            upgrade(machine)
+        switch_cluster(ROOT, VERSION)
+        if release == PREVIOUS_RELEASE:
+            switch_cluster(released, release)
 
         application.goes_on(END)
         application.ended.set()
@@ -189,12 +202,6 @@ def test_upgrade_loses_no_write_lock_or_change(lan, released):
         assert client.call("GET /v1/kv/app/lock", token=token).json()[0]["Session"] == lock.session
         assert client.call("PUT /v1/kv/other", b"1", token=token).status == 403
         assert client.call("PUT /v1/kv/app/anonymous", b"1").status == 403
-        for machine in machines:
-            wait_for(
-                lambda machine=machine: "all is well" in page.run("troubleshoot", machine), "no finding", every_s=1
-            )
-        assert re.search(rf"^pyconsul {VERSION}: c1, s1, s2, s3$", page.run("troubleshoot", first), re.MULTILINE)
-    first.until_status_passes("-token-file management.token")
 
 
 def test_older_release_reads_current_log_and_snapshots(lan, release, released):
