@@ -218,10 +218,16 @@ browse("a long name leaves room beside it, and an unprintable one is explained",
 if (isFull)
   browse("a page that stays open keeps no more than it shows", async (page, context) => {
     const client = await context.newCDPSession(page);
+    // The page keeps polling between a collection and the count, which then includes new garbage. Hence the minimum.
     const counted = async () => {
       await settled(page);
-      await client.send("HeapProfiler.collectGarbage");
-      return client.send("Memory.getDOMCounters");
+      const samples = [];
+      for (let round = 0; round < 5; round += 1) {
+        await client.send("HeapProfiler.collectGarbage");
+        samples.push(await client.send("Memory.getDOMCounters"));
+      }
+      const least = (name) => Math.min(...samples.map((sample) => sample[name]));
+      return { nodes: least("nodes"), jsEventListeners: least("jsEventListeners") };
     };
     await register("app-01", { Check: { Node: "app-01", CheckID: "long", Name: "Long", Status: "passing" } });
     const flip = async (Status) => {
