@@ -19,7 +19,7 @@ from tests.support.tiers import seed_params
 
 STEPS = 8
 PLANTED_SEEDS_MAX = 30
-CAUGHT = r"lost a machine|is in another cluster|writes are lost|a removed key works|a leader: not"
+CAUGHT = r"lost a machine|is in another cluster|writes are lost|a removed key works|a leader: condition not met"
 RETURN_S = 150
 """From the last step until all serve. A stage may wait 90 s for a machine that was cut off."""
 NOTICED_S = 4
