@@ -70,7 +70,9 @@ def make_plan(arguments: Sequence[str], host: Host) -> StartPlan:
             return _plan_agent_in_progrium_dirs(rest, host)
         return _plan_official_agent(rest, host)
 
-    from pyconsul_agent.cli.main import COMMANDS, PROGRAM_NAMES  # the agents above start sooner without this import
+    # The agents above start sooner without these imports.
+    from pyconsul_agent.cli.command_table import COMMANDS
+    from pyconsul_agent.cli.main import PROGRAM_NAMES
 
     if first in COMMANDS:
         return StartPlan(_pyconsul_command(arguments, host))

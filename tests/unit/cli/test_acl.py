@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_agent.cli.main import COMMANDS, load, main
+from pyconsul_agent.cli.command_table import COMMANDS, load
+from pyconsul_agent.cli.main import main
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
 from tests.support.addresses import worker_ip
 from tests.support.issuer import Issuer

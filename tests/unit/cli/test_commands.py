@@ -14,9 +14,10 @@ import pytest
 from cryptography import x509
 
 from pyconsul_agent.cli import children
+from pyconsul_agent.cli.command_table import COMMANDS, HELP_SECTIONS
 from pyconsul_agent.cli.commands.config_entries import parse_entry
 from pyconsul_agent.cli.commands.services import to_request_body
-from pyconsul_agent.cli.main import COMMANDS, HELP_SECTIONS, main
+from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import add_path_to_errors, format_os_error
 from pyconsul_agent.structs.base import duration

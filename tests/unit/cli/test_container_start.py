@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.cli.command_table import COMMANDS
 from pyconsul_agent.cli.commands.agent import FLAGS
 from pyconsul_agent.cli.container.hints import BITNAMI
 from pyconsul_agent.cli.container.host import SETGID, SETUID
@@ -17,7 +18,6 @@ from pyconsul_agent.cli.container.main import require_writable, write_local_conf
 from pyconsul_agent.cli.container.plan import User, make_plan
 from pyconsul_agent.cli.container.run_line import docker_run_line
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.main import COMMANDS
 from tests.support.platforms import needs_proc
 
 ROOT = Path(__file__).resolve().parents[3]

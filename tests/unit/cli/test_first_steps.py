@@ -4,8 +4,8 @@ import re
 
 import pytest
 
+from pyconsul_agent.cli.command_table import COMMANDS
 from pyconsul_agent.cli.failures import NO_AGENT_ADVICE
-from pyconsul_agent.cli.main import COMMANDS
 from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
 

@@ -9,7 +9,8 @@ import sys
 
 import pytest
 
-from pyconsul_agent.cli.main import COMMANDS, main
+from pyconsul_agent.cli.command_table import COMMANDS
+from pyconsul_agent.cli.main import main
 from tests.unit.cli.golden_support import CLOSED, GOLDEN, assert_same, case, recorded_runs, replay, server
 
 # --- without an agent ----------------------------------------------------------------------------------------------

@@ -4,9 +4,9 @@ import shlex
 
 import pytest
 
+from pyconsul_agent.cli.command_table import COMMANDS, load
 from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.flags import parse
-from pyconsul_agent.cli.main import COMMANDS, load
 from tests.unit.cli.commands_support import run_command
 
 RUNNABLE = [name for name, entry in COMMANDS.items() if entry.target]
