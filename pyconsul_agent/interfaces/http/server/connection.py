@@ -424,31 +424,8 @@ class Connection(TimedProtocol):
                 stamp = None
                 self._in_progress = item
                 response = item.target if isinstance(item, Head) else item
-                if isinstance(item, Head) and isinstance(target := response, Target):
-                    if item.stream is not None and not item.stream.complete:
-                        self._set_deadline(server.timeouts.body_s)  # here the handler itself waits for the body
-                    request = item.request(target, self._client_address)
-                    record_status = None if server.recorder is None else server.recorder(request)
-                    request_log = server.request_log
-                    if request_log is None:
-                        log_finished = None
-                    else:
-                        log_finished = request_log.started(item.method, target, self._client_address)
-                    stamp_of = server.pipeline.caller_stamp if item.uses_agent_cache else server.pipeline.stamp
-                    stamp = stamp_of(target, item.headers) if item.cacheable or item.uses_agent_cache else None
-                    response = await server.pipeline.answer(target, request)
-                    if record_status is not None:
-                        record_status(response.status)
-                    if log_finished is not None:
-                        log_finished(response.status)
-                    # If a write was committed or the caller's rights changed while the handler ran, the response may
-                    # show either state. Cached under the wrong stamp, it would be served to later requests as current.
-                    if stamp is not None and stamp != stamp_of(target, item.headers):
-                        stamp = None
-                    if item.uses_agent_cache and response.is_current is None:
-                        stamp = None
-                    if response.stream is None and should_gzip(response, item.headers.get("accept-encoding", "")):
-                        response.packed = await server.compressor.packed(response.body)
+                if isinstance(item, Head) and isinstance(item.target, Target):
+                    response, stamp = await self._run_handler(item, item.target)
                 assert isinstance(response, Response)
                 self._in_progress = response
                 if self._job is not None and response.stream is None:
@@ -486,6 +463,35 @@ class Connection(TimedProtocol):
             self._in_progress = None
             if not self._closing and not self._request_queue:
                 self._set_deadline(self._server.timeouts.idle_s)
+
+    async def _run_handler(self, head: Head, target: Target) -> tuple[Response, Hashable | None]:
+        """Return the response to a request, and the stamp to cache it under, or None if it must not be cached."""
+        server = self._server
+        if head.stream is not None and not head.stream.complete:
+            self._set_deadline(server.timeouts.body_s)  # here the handler itself waits for the body
+        request = head.request(target, self._client_address)
+        record_status = None if server.recorder is None else server.recorder(request)
+        log_finished = None
+        if server.request_log is not None:
+            log_finished = server.request_log.started(head.method, target, self._client_address)
+        stamp_of = server.pipeline.caller_stamp if head.uses_agent_cache else server.pipeline.stamp
+        stamp = stamp_of(target, head.headers) if head.cacheable or head.uses_agent_cache else None
+
+        response = await server.pipeline.answer(target, request)
+
+        if record_status is not None:
+            record_status(response.status)
+        if log_finished is not None:
+            log_finished(response.status)
+        # If a write was committed or the caller's rights changed while the handler ran, the response may show either
+        # state. Cached under the wrong stamp, it would be served to later requests as current.
+        if stamp is not None and stamp != stamp_of(target, head.headers):
+            stamp = None
+        if head.uses_agent_cache and response.is_current is None:
+            stamp = None
+        if response.stream is None and should_gzip(response, head.headers.get("accept-encoding", "")):
+            response.packed = await server.compressor.packed(response.body)
+        return response, stamp
 
     def _on_fast_path_result(self, response: bytes | Head) -> None:
         """Handle a fast path's result: a response, or a request that must fall back to the pipeline."""
