@@ -373,7 +373,14 @@ class StorageError(ConsulError):
 
 
 class StorageDamaged(StorageError):
-    """The disk works, but the Raft data on it is corrupt or incomplete."""
+    """The disk works, but the Raft data on it is corrupt or incomplete.
+
+    `advice` applies only if no other server can replace the data.
+    """
+
+    def __init__(self, reason: str, *, advice: str | None = None) -> None:
+        super().__init__(reason if advice is None else f"{reason}. {advice}")
+        self.reason = reason
 
 
 class NetError(ConsulError):

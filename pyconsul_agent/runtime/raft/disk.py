@@ -53,7 +53,7 @@ class Persister:
             directory = await self.storage.set_aside()
             self._log.error(
                 "the raft log is damaged: setting it aside and fetching it again from the other servers",
-                error=str(error).partition(". ")[0],
+                error=error.reason,
                 directory=directory,
             )
             initial_state = await self.storage.load()

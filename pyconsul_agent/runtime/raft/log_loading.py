@@ -154,8 +154,9 @@ class LogLoader:
             if (last_index or 0) < index or (row is not None and row[0] == name):
                 raise StorageDamaged(
                     f"raft storage: snapshot {name} is damaged and the log does not cover it: this server has lost "
-                    "what it had acknowledged. If it is the only server, restore a backup, or remove that snapshot "
-                    f"from {self._directory} to continue with what is left"
+                    "what it had acknowledged",
+                    advice="If it is the only server, restore a backup, or remove that snapshot "
+                    f"from {self._directory} to continue with what is left",
                 )
 
     def _check_high_water(
@@ -175,8 +176,9 @@ class LogLoader:
         if not high_water.covers(mark.reached):
             raise StorageDamaged(
                 f"raft storage: {self._path} is at {high_water}, but had already reached {mark.reached}: "
-                "this server has lost what it had acknowledged. If it is the only server, restore a backup, or remove "
-                f"{HIGH_WATER_FILE} from {self._directory} to continue with what is left"
+                "this server has lost what it had acknowledged",
+                advice="If it is the only server, restore a backup, or remove "
+                f"{HIGH_WATER_FILE} from {self._directory} to continue with what is left",
             )
 
     def _drop_superseded(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
