@@ -102,7 +102,7 @@ class Agent:
         self.exit_code = 0
         self.failure: str | None = None
         """A one-line reason if the agent stopped because of a failure."""
-        self._unreported_error = ""
+        self._unreported_error: str | None = None
         self._notifications: Notifications | None = None
         self._logs = logs
         self._storage_factory = storage
@@ -611,6 +611,6 @@ class Agent:
             return
         self._log.error("fatal error, stopping", error=str(error))
         self.failure = str(error)
-        self._unreported_error = "" if isinstance(error, Removed) else str(error)
+        self._unreported_error = None if isinstance(error, Removed) else str(error)
         self.exit_code = EXIT_REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

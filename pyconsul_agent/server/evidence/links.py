@@ -28,7 +28,7 @@ RESULT_TTL_S = 20.0
 
 class _Result(Record):
     checked_at: float
-    error: str
+    error: str | None
 
 
 class LinkProbe:
@@ -48,7 +48,9 @@ class LinkProbe:
     def links(self) -> dict[str, str]:
         """Return the recent results by server ID: an error, or an empty string for a link that works."""
         now = self._now()
-        return {id_: result.error for id_, result in self._results.items() if now - result.checked_at < RESULT_TTL_S}
+        return {
+            id_: result.error or "" for id_, result in self._results.items() if now - result.checked_at < RESULT_TTL_S
+        }
 
     async def run(self) -> None:
         """Check the links until cancelled."""
@@ -64,7 +66,7 @@ class LinkProbe:
 
     def _is_due(self, peer: Server) -> bool:
         result = self._results.get(peer.id)
-        return result is None or bool(result.error) or self._now() - result.checked_at >= INTERVAL_S
+        return result is None or result.error is not None or self._now() - result.checked_at >= INTERVAL_S
 
     async def _check(self, peer: Server) -> None:
         info = self._directory.by_id(peer.id)
@@ -72,7 +74,7 @@ class LinkProbe:
             self._results[peer.id] = _Result(self._now(), "gossip does not report the server as alive")
             return
         server = ServerAddress(info.name, info.address, info.port, info.datacenter)
-        problem = ""
+        problem = None
         try:
             async with timeout(PROBE_TIMEOUT_S):
                 await self._pool.probe(server, STATUS_PING, Empty())
@@ -81,5 +83,5 @@ class LinkProbe:
         except ConsulError as error:
             problem = strip_error_prefixes(str(error)) or type(error).__name__
         self._results[peer.id] = _Result(self._now(), problem)
-        if info.is_ours or problem:  # Consul can log an error for a connection that closes
+        if info.is_ours or problem is not None:  # Consul can log an error for a connection that closes
             self._pool.forget(server)

@@ -51,8 +51,8 @@ class DiskProbe:
         self._inspect_stopwatch = Stopwatch()
         self._write_stopwatch = Stopwatch()
         self._write_due_at = -math.inf
-        self._write_error = ""
-        self._inspect_error = "timed out waiting for the disk"
+        self._write_error: str | None = None
+        self._inspect_error: str | None = "timed out waiting for the disk"
         self._inspection = Inspection()
         self._had_python = env.files.exists(sys.executable)
 
@@ -64,13 +64,13 @@ class DiskProbe:
             if inspection.done() and (self._write_stopwatch.was_slow or self._now() >= self._write_due_at):
                 self._tasks.start(self._write(), "disk probe")
         now = self._now()
-        unobserved_items = (f"its disk ({self._inspect_error})",) if self._inspect_error else ()
+        unobserved_items = () if self._inspect_error is None else (f"its disk ({self._inspect_error})",)
         return replace(
             observations,
             disk=self._inspection.space,
             disk_stalled_s=max(self._inspect_stopwatch.stalled_s(now), self._write_stopwatch.stalled_s(now)),
             disk_slow_s=max(self._inspect_stopwatch.slow_s(now), self._write_stopwatch.slow_s(now)),
-            disk_error=self._write_error,
+            disk_error=self._write_error or "",
             missing_python=self._inspection.missing_python,
             unused_raft=self._inspection.unused_raft,
             set_aside=self._inspection.set_aside,
@@ -91,7 +91,7 @@ class DiskProbe:
             self._inspection = replace(self._inspection, space=None)
             self._inspect_error = error.strerror or str(error)
         else:
-            self._inspect_error = ""
+            self._inspect_error = None
         self._inspect_stopwatch.stop(self._now())
 
     def _read_directory(self) -> Inspection:
@@ -119,7 +119,8 @@ class DiskProbe:
             if error.errno not in NON_DISK_ERRNOS:
                 self._write_error = error.strerror or str(error)
         else:
-            self._write_error, self._write_due_at = "", self._now() + WRITE_INTERVAL_S
+            self._write_error = None
+            self._write_due_at = self._now() + WRITE_INTERVAL_S
         self._write_stopwatch.stop(self._now())
 
     def _append_and_sync(self) -> None:

@@ -84,7 +84,7 @@ class Notifications:
             errors_by_receiver[self._heartbeat_label()] = self._heartbeat.error
         return errors_by_receiver
 
-    async def close(self, fatal_error: str) -> None:
+    async def close(self, fatal_error: str | None) -> None:
         """Stop, and then report the fatal error if there is one."""
         await self._tasks.close()
         await self._dispatcher.close()
