@@ -56,7 +56,7 @@ class CertificateTemplate(Record, kw_only=True):
 def issue(template: CertificateTemplate, signer: Key, parent: x509.Certificate | None = None) -> str:
     """Issue a certificate that expires no later than `parent`. Without a parent, it is self-signed."""
     ca = template.ca
-    (not_before, end) = template.validity
+    not_before, end = template.validity
     own_id = _public_key_digest(template.public_key)
     usage = x509.KeyUsage(
         digital_signature=True,

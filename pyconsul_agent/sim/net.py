@@ -316,7 +316,7 @@ class SimNetwork:
 
     def _on_syn(self, client: SimTransport, target: SimHost, outcome: asyncio.Future[None]) -> None:
         source = client.host
-        (ip, port) = client.peer
+        ip, port = client.peer
         if outcome.done() or client.joined or is_dead(client.owner):
             return
         if not (self.reaches(source, target) and self.reaches(target, source)):

@@ -76,7 +76,7 @@ def listener_and_routes(
     """Build one of the entry's listeners on each of the gateway's addresses, and its route tables."""
     if listener_config.protocol in HTTP_PROTOCOLS:
         name = listener_config.protocol
-        (chains, tables) = _http(snapshot, listener_config, upstreams)
+        chains, tables = _http(snapshot, listener_config, upstreams)
     else:
         name = outbound.upstream_id(upstreams[0].upstream)
         tables = []

@@ -265,8 +265,8 @@ def _check_registrations(observations: Observations) -> Iterator[Condition]:
 
 def _check_storage(observations: Observations) -> Iterator[Condition]:
     if observations.disk is not None:
-        (free_bytes, total) = observations.disk
-        (min_bytes, max_bytes) = DISK_WARNING_BYTES
+        free_bytes, total = observations.disk
+        min_bytes, max_bytes = DISK_WARNING_BYTES
         if free_bytes < min(max(total // 20, min_bytes), max_bytes, total // 2):
             summary = f"The agent's data disk has {free_bytes // MIB} of {total // MIB} MiB free."
             yield Condition(
