@@ -150,6 +150,18 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
             restart.run("systemctl restart", machine)
         application.goes_on(f"the switch of {machine} to {version}")
 
+    def assert_writes_are_kept():
+        """Return the keys acknowledged so far, once every server has them."""
+        written_keys = set().union(*application.written.values())
+        for server in servers:
+            wait_for(
+                lambda server=server: (
+                    written_keys <= set(server.call("GET /v1/kv/app/?keys&stale", token=token).json())
+                ),
+                f"{server} has every acknowledged write",
+            )
+        return written_keys
+
     def switch_cluster(package, version):
         last = leader()
         first_follower, second_follower = (entry for entry in servers if entry is not last)
@@ -179,6 +191,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
         page.run("snapshot save", first, AS_OPERATOR)
         switch_cluster(ROOT, VERSION)
         if release == PREVIOUS_RELEASE:
+            assert_writes_are_kept()
             switch_cluster(released, release)
 
         application.goes_on(END)
@@ -187,14 +200,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
             writer.join()
         consul.kv.put("app/end", "")
         wait_for(lambda: not any(reader.is_alive() for reader in readers), "both readers see the end")
-        written_keys = {key for keys in application.written.values() for key in keys}
-        for server in servers:
-            wait_for(
-                lambda server=server: (
-                    written_keys <= set(server.call("GET /v1/kv/app/?keys&stale", token=token).json())
-                ),
-                f"{server} has every acknowledged write",
-            )
+        written_keys = assert_writes_are_kept()
         assert written_keys - {entry.key for entry in application.journal} == set()
         indexes = [entry.index for entry in application.journal]
         assert indexes == sorted(set(indexes)), "each change once, in order"
