@@ -87,7 +87,14 @@ class DecodeError(ConsulError):
 
 
 class ConfigError(ConsulError):
-    """The configuration is invalid. The message is a single line intended for the operator."""
+    """The configuration is invalid. The message is a single line intended for the operator.
+
+    `keys` are the configuration keys at fault, for a message that does not name them.
+    """
+
+    def __init__(self, *args: object, keys: tuple[str, ...] = ()) -> None:
+        super().__init__(*args)
+        self.keys = keys
 
 
 class RPCError(ConsulError):

@@ -99,9 +99,13 @@ def node_id(env: Env, data_dir: str, configured_id: str, *, use_host_id: bool = 
 def validate_node_id(text: str) -> str:
     """Return `text` if it is a UUID. Otherwise, raise ConfigError with Consul's error message."""
     if len(text) != 36:
-        raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid string is wrong length")
+        raise ConfigError(
+            "failed to setup node ID: specified NodeID is invalid: uuid string is wrong length", keys=("node_id",)
+        )
     if not _UUID_PATTERN.match(text):
-        raise ConfigError("failed to setup node ID: specified NodeID is invalid: uuid is improperly formatted")
+        raise ConfigError(
+            "failed to setup node ID: specified NodeID is invalid: uuid is improperly formatted", keys=("node_id",)
+        )
     return text
 
 

@@ -500,7 +500,7 @@ class Agent:
         try:
             contexts = self._load_tls_contexts(options)
         except ConfigError as error:
-            raise ConfigError(f"Failed reloading tls configuration: {error}") from None
+            raise ConfigError(f"Failed reloading tls configuration: {error}", keys=error.keys) from None
         level = parse_level(new_options.log_level)
         assert level is not None, "the log level was already validated"
         self._logs.set_level(level)

@@ -401,7 +401,7 @@ def _recursor(text: str) -> tuple[str, int]:
     try:
         return str(ipaddress.ip_address(host)), int(port)
     except ValueError:
-        raise ConfigError(f"Invalid recursor address: {text}") from None
+        raise ConfigError(f"Invalid recursor address: {text}", keys=("recursors", "recursor")) from None
 
 
 def _peering_host(options: Options) -> str:

@@ -1,6 +1,6 @@
 """Finds the file and line where a key was set, for errors that appear only after all sources are merged.
 
-An error message refers to keys by name, by list element (`services[3]`), or in Consul's wording (`MESSAGE_KEYS`).
+An error refers to keys by name, by list element (`services[3]`), or in `ConfigError.keys`.
 `add_locations` adds the file and line of each key that a file sets. Keys set by flags get no location, since the user
 has just typed them. Files are scanned only when there is an error.
 """
@@ -17,22 +17,6 @@ from pyconsul_agent.record import Record, field
 
 LOCATIONS_MAX = 4
 """The maximum number of locations added to one line of an error."""
-
-MESSAGE_KEYS: tuple[tuple[str, tuple[str, ...]], ...] = (
-    ("Invalid log level", ("log_level",)),
-    ("Invalid log format", ("log_format",)),
-    ("Protocol version", ("protocol",)),
-    ("Unsupported default ACL policy", ("acl.default_policy",)),
-    ("NodeID is invalid", ("node_id",)),
-    ("Advertise address", ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6")),
-    ("Advertise WAN address", ("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6")),
-    ("DNS recursor address", ("recursors", "recursor")),
-    ("Invalid recursor address", ("recursors", "recursor")),
-    ("DNS address", ("addresses.dns", "client_addr")),
-    ("HTTP address", ("addresses.http", "client_addr", "ports.http")),
-    ("VerifyIncoming", ("verify_incoming", "verify_incoming_rpc", "verify_incoming_https")),
-)
-"""The prefixes of errors that do not name their key, and the keys that each refers to."""
 
 _SINGULAR_BY_PLURAL = {"services": "service", "checks": "check"}
 _KEY_PATTERN = patterns.pattern(r"(?<![\w./-])[a-z][a-z0-9_]*+(?:\.[a-z0-9_]++)*+(?![\w\[/])")
@@ -57,12 +41,12 @@ class Origins(Record):
     """The -config-file and -config-dir values that these files were loaded from."""
     config_format: str = ""
 
-    def add_locations(self, text: str) -> str:
-        """Return the error message with the locations of the keys it mentions added to each line."""
+    def add_locations(self, text: str, keys: Sequence[str] = ()) -> str:
+        """Return the error message with the locations of `keys`, and of the keys it mentions, added to each line."""
         if not self.files:
             return text
         key_lines_by_file = [(name, _key_lines(content)) for name, content in self.files]
-        return "\n".join(_with_location(line, key_lines_by_file) for line in text.split("\n"))
+        return "\n".join(_with_location(line, keys, key_lines_by_file) for line in text.split("\n"))
 
 
 @contextmanager
@@ -71,20 +55,18 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(origins.add_locations(str(error))) from None
+        raise ConfigError(origins.add_locations(str(error), error.keys)) from None
 
 
-def _with_location(line: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:
-    locations = [location for key in _mentioned_keys(line) if (location := _last_location(key, file_locations))]
+def _with_location(
+    line: str, keys: Sequence[str], file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]
+) -> str:
+    all_keys = [*keys, *_KEY_PATTERN.findall(line)]
+    locations = [location for key in all_keys if (location := _last_location(key, file_locations))]
     for name, number in _LIST_ELEMENT_PATTERN.findall(line):
         locations += _element_location(name, int(number), file_locations)
     location_text = ", ".join(list(dict.fromkeys(locations))[:LOCATIONS_MAX])
     return f"{line} ({location_text})" if location_text else line
-
-
-def _mentioned_keys(line: str) -> list[str]:
-    implied_keys = [key for phrase, keys in MESSAGE_KEYS if phrase in line for key in keys]
-    return [*implied_keys, *_KEY_PATTERN.findall(line)]
 
 
 def _last_location(key: str, file_locations: Sequence[tuple[str, Mapping[str, list[int]]]]) -> str:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.options import GRPCTLS, TLS, Options, PortTLS, ServerTLS
-from pyconsul_agent.env.tls import SUITES, VERSIONS
+from pyconsul_agent.env.tls import SUITES, VERIFY_INCOMING_KEYS, VERSIONS
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.record import fields, replace
 
@@ -141,7 +141,7 @@ def _validate_authorities(port: PortTLS) -> None:
     if port.verify_outgoing:
         raise ConfigError("VerifyOutgoing set, and no CA certificate provided!")
     if port.verify_incoming:
-        raise ConfigError("VerifyIncoming set but no CA certificates were provided")
+        raise ConfigError("VerifyIncoming set but no CA certificates were provided", keys=VERIFY_INCOMING_KEYS)
 
 
 def cipher_suite_names(port: PortTLS) -> tuple[str, ...]:

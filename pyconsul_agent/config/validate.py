@@ -35,6 +35,8 @@ LOG_LEVELS = ("TRACE", "DEBUG", "INFO", "WARN", "ERR", "ERROR")
 CONTAINER_ADDRESS_MODES = ("published", "internal")
 LOG_FORMATS = ("classic", "modern", "json")
 ANY_ADDRESSES = ("0.0.0.0", "::", "[::]")  # noqa: S104
+DNS_ADDRESS_KEYS = ("addresses.dns", "client_addr")
+HTTP_ADDRESS_KEYS = ("addresses.http", "client_addr", "ports.http")
 
 RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
 """The Raft timeouts before `raft_multiplier` is applied."""
@@ -192,7 +194,7 @@ class _AddressExpander:
         for part in addresses:
             if part.startswith("unix://"):
                 if not unix:
-                    raise ConfigError("DNS address cannot be a unix socket")
+                    raise ConfigError("DNS address cannot be a unix socket", keys=DNS_ADDRESS_KEYS)
             elif parse_ip(part) is None:
                 raise ConfigError(multi_error([f"{key}: invalid ip address: {part}"]))
         return addresses or fallback
@@ -255,7 +257,10 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     missing_network = ""
     if advertise in ANY_ADDRESSES:
         if expander.texts("advertise_addr", options.advertise_addr):
-            raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]")
+            raise ConfigError(
+                "Advertise address cannot be 0.0.0.0, :: or [::]",
+                keys=("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"),
+            )
         bind_address, advertise, missing_network = _choose_default_address(
             options, bind_address, interfaces, expander.warnings.append
         )
@@ -265,7 +270,10 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
         single_address(f"advertise_addr_wan_{family}", own_wan, advertise),
     )
     if advertise_wan in ANY_ADDRESSES:
-        raise ConfigError("Advertise WAN address cannot be 0.0.0.0, :: or [::]")
+        raise ConfigError(
+            "Advertise WAN address cannot be 0.0.0.0, :: or [::]",
+            keys=("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"),
+        )
     client = listeners("client_addr", options.client_addr, ("127.0.0.1",))
     address_options = options.addresses
     resolved_addresses = Resolved(
@@ -286,7 +294,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     recursors = expander.expand_each("recursors", options.recursors)
     for address in recursors:
         if address.partition("%")[0] in ANY_ADDRESSES:
-            raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]")
+            raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]", keys=("recursors", "recursor"))
     return replace(
         options,
         resolved=resolved_addresses,
@@ -305,17 +313,19 @@ def _validate_unique_addresses(options: Options) -> None:
     addresses = options.resolved
     ports = options.ports
 
-    def take(name: str, ips: Sequence[str], port: int) -> None:
+    def take(name: str, ips: Sequence[str], port: int, keys: tuple[str, ...] = ()) -> None:
         if port <= 0:
             return
         for ip in ips:
             address = ip if ip.startswith("unix://") else endpoint(ip, port)
             if address in name_by_address:
-                raise ConfigError(f"{name} address {address} already configured for {name_by_address[address]}")
+                raise ConfigError(
+                    f"{name} address {address} already configured for {name_by_address[address]}", keys=keys
+                )
             name_by_address[address] = name
 
-    take("DNS", addresses.dns, ports.dns)
-    take("HTTP", addresses.http, ports.http)
+    take("DNS", addresses.dns, ports.dns, DNS_ADDRESS_KEYS)
+    take("HTTP", addresses.http, ports.http, HTTP_ADDRESS_KEYS)
     take("HTTPS", addresses.https, ports.https)
     take("RPC", addresses.rpc, ports.rpc)
     take("RPC Advertise", (addresses.advertise,), ports.server)
@@ -366,7 +376,9 @@ def _validate_numbers(options: Options) -> None:
         raise ConfigError(f"raft_protocol version {options.raft_protocol} is not supported by this version of Consul")
     if not 2 <= options.protocol <= 3:
         side = "low" if options.protocol < 2 else "high"
-        raise ConfigError(f"Protocol version '{options.protocol}' too {side}. Must be in range: [2, 3]")
+        raise ConfigError(
+            f"Protocol version '{options.protocol}' too {side}. Must be in range: [2, 3]", keys=("protocol",)
+        )
     if options.check_output_max_size < 1:
         raise ConfigError(
             "check_output_max_size must be positive, to discard check output use the discard_check_output flag"
@@ -393,21 +405,27 @@ def _validate_numbers(options: Options) -> None:
             "Must be greater than or equal to zero"
         )
     if options.log_level.upper() not in LOG_LEVELS:
-        raise ConfigError(f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]")
+        raise ConfigError(
+            f"Invalid log level: {options.log_level}. Valid log levels are: [{' '.join(LOG_LEVELS)}]",
+            keys=("log_level",),
+        )
     if options.register_containers not in ("", *CONTAINER_ADDRESS_MODES):
         raise ConfigError(
             f"register_containers cannot be {options.register_containers!r}: "
             f"it must be {' or '.join(CONTAINER_ADDRESS_MODES)}"
         )
     if options.log_format not in LOG_FORMATS:
-        raise ConfigError(f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]")
+        raise ConfigError(
+            f"Invalid log format: {options.log_format}. Valid log formats are: [{' '.join(LOG_FORMATS)}]",
+            keys=("log_format",),
+        )
 
 
 def _validate_security(options: Options) -> None:
     if options.encrypt:
         decode_key(options.encrypt)
     if options.acl.default_policy not in ("allow", "deny"):
-        raise ConfigError(f"Unsupported default ACL policy: {options.acl.default_policy}")
+        raise ConfigError(f"Unsupported default ACL policy: {options.acl.default_policy}", keys=("acl.default_policy",))
     if options.acl.down_policy not in ("allow", "deny", "extend-cache", "async-cache"):
         raise ConfigError(f"invalid ACL down policy {quote(options.acl.down_policy)}")
     if options.auto_encrypt.tls and options.server:

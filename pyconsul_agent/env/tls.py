@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from pyconsul_agent.env.base import Blocking, Files
 
+VERIFY_INCOMING_KEYS = ("verify_incoming", "verify_incoming_rpc", "verify_incoming_https")
 VERSIONS = {
     "tls10": ssl.TLSVersion.TLSv1,
     "tls11": ssl.TLSVersion.TLSv1_1,
@@ -289,7 +290,8 @@ def load_contexts(
         if settings.verify_incoming and not material.chain and not is_issued:
             raise ConfigError(
                 "VerifyIncoming requires either a Cert and Key pair in the configuration file, "
-                "or auto_encrypt/auto_config be enabled"
+                "or auto_encrypt/auto_config be enabled",
+                keys=VERIFY_INCOMING_KEYS,
             )
     native_rpc_context = None
     if rpc_material.authorities:

@@ -152,6 +152,31 @@ def test_validate_rejects_unstartable_config(block, reason, tmp_path):
     assert f"{file}" in err.getvalue()
 
 
+@pytest.mark.parametrize(
+    ("setting", "reason"),
+    [
+        ('log_format = "loud"', "Invalid log format"),
+        ("protocol = 9", "Protocol version"),
+        ('acl { default_policy = "maybe" }', "Unsupported default ACL policy"),
+        ('node_id = "x"', "NodeID is invalid"),
+        ('advertise_addr = "0.0.0.0"', "Advertise address"),
+        ('advertise_addr_wan = "0.0.0.0"', "Advertise WAN address"),
+        ('recursors = ["0.0.0.0"]', "DNS recursor address"),
+        ('recursors = ["10.0.0.256"]', "Invalid recursor address"),
+        ('addresses { dns = "unix://dns.sock" }', "DNS address"),
+        ("ports { http = 8600 }", "HTTP address"),
+        ("verify_incoming = true", "VerifyIncoming"),
+    ],
+)
+def test_validate_locates_error_that_does_not_name_its_key(setting, reason, tmp_path):
+    file = tmp_path / "agent.hcl"
+    file.write_text(f'data_dir = "/d"\nbind_addr = "127.0.0.1"\n{setting}\n')
+    err = io.StringIO()
+    assert main(["validate", str(file)], out=io.StringIO(), err=err, environ={}, make_env=real_env) == 1
+    assert reason in err.getvalue()
+    assert f"({file}:3)" in err.getvalue()
+
+
 def test_validate_allows_missing_data_dir(tmp_path):
     file = tmp_path / "agent.hcl"
     file.write_text('bind_addr = "127.0.0.1"')
