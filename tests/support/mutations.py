@@ -44,7 +44,7 @@ SUITES = {
     "indexes": ("server/test_watch_indexes",),
     "storage": ("runtime/test_raft_storage",),
     "stalls": ("../sim/raft/test_stalls",),
-    "foreign": ("../sim/raft/test_foreign_logs",),
+    "foreign": ("raft/test_log_identity", "../sim/raft/test_foreign_logs"),
     "forks": ("../sim/ops/recovery/test_servers_that_left",),
     "detached": ("runtime/test_raft_detached",),
     "mark": ("runtime/test_raft_mark",),
