@@ -7,9 +7,10 @@ import sys
 import pytest
 
 from pyconsul_agent.env.cache_budget import MIB
+from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports a memory limit")
+pytestmark = needs_proc
 
 PROGRAM = """#!{python}
 import os, sys
