@@ -16,7 +16,16 @@ import msgpack
 import pytest
 
 from pyconsul_agent.runtime.gossip.cipher import AESCipher
-from pyconsul_agent.wire.gossip import Alive, Dead, IndirectPing, Suspect, UserMessage, decode_message, encode_message
+from pyconsul_agent.wire.gossip import (
+    Ack,
+    Alive,
+    Dead,
+    IndirectPing,
+    Suspect,
+    UserMessage,
+    decode_message,
+    encode_message,
+)
 from pyconsul_agent.wire.gossip_crypto import NONCE_LENGTH, seal_packet, seal_stream
 from pyconsul_agent.wire.gossip_packet import add_crc, compress_message, open_packet_body, pack_compounds
 from pyconsul_agent.wire.gossip_stream import StreamReader
@@ -343,8 +352,10 @@ def test_both_encryption_versions_are_accepted_and_replies_encrypted(agents, ins
         (answer,) = insider.datagrams(SILENCE_S, at_least=1)
         assert answer[0] == 1
         assert b"SeqNo" not in answer
-        (body,) = open_packet_body(insider.seal.unpack(answer)).messages
-        assert decode_message(body).sequence_number == number
+        messages = open_packet_body(insider.seal.unpack(answer)).messages
+        ack = decode_message(messages[0])  # queued broadcasts may follow it
+        assert isinstance(ack, Ack)
+        assert ack.sequence_number == number
 
 
 def stream(message: bytes, key: bytes) -> bytes:
