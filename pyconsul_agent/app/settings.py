@@ -14,7 +14,7 @@ from pyconsul_agent.capabilities import Server
 from pyconsul_agent.client.node import ClientConfig
 from pyconsul_agent.config.options import Gossip, Options, PortTLS
 from pyconsul_agent.config.tls import cipher_suite_names
-from pyconsul_agent.config.validate import decode_key
+from pyconsul_agent.config.validate import RECURSOR_KEYS, decode_key
 from pyconsul_agent.env.tls import TLSSettings
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.hostport import dialable_host, split
@@ -401,7 +401,7 @@ def _recursor(text: str) -> tuple[str, int]:
     try:
         return str(ipaddress.ip_address(host)), int(port)
     except ValueError:
-        raise ConfigError(f"Invalid recursor address: {text}", keys=("recursors", "recursor")) from None
+        raise ConfigError(f"Invalid recursor address: {text}", keys=RECURSOR_KEYS) from None
 
 
 def _peering_host(options: Options) -> str:

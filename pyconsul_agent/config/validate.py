@@ -37,6 +37,9 @@ LOG_FORMATS = ("classic", "modern", "json")
 ANY_ADDRESSES = ("0.0.0.0", "::", "[::]")  # noqa: S104
 DNS_ADDRESS_KEYS = ("addresses.dns", "client_addr")
 HTTP_ADDRESS_KEYS = ("addresses.http", "client_addr", "ports.http")
+ADVERTISE_KEYS = ("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6")
+ADVERTISE_WAN_KEYS = ("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6")
+RECURSOR_KEYS = ("recursors", "recursor")
 
 RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
 """The Raft timeouts before `raft_multiplier` is applied."""
@@ -257,10 +260,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     missing_network = ""
     if advertise in ANY_ADDRESSES:
         if expander.texts("advertise_addr", options.advertise_addr):
-            raise ConfigError(
-                "Advertise address cannot be 0.0.0.0, :: or [::]",
-                keys=("advertise_addr", "advertise_addr_ipv4", "advertise_addr_ipv6"),
-            )
+            raise ConfigError("Advertise address cannot be 0.0.0.0, :: or [::]", keys=ADVERTISE_KEYS)
         bind_address, advertise, missing_network = _choose_default_address(
             options, bind_address, interfaces, expander.warnings.append
         )
@@ -270,10 +270,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
         single_address(f"advertise_addr_wan_{family}", own_wan, advertise),
     )
     if advertise_wan in ANY_ADDRESSES:
-        raise ConfigError(
-            "Advertise WAN address cannot be 0.0.0.0, :: or [::]",
-            keys=("advertise_addr_wan", "advertise_addr_wan_ipv4", "advertise_addr_wan_ipv6"),
-        )
+        raise ConfigError("Advertise WAN address cannot be 0.0.0.0, :: or [::]", keys=ADVERTISE_WAN_KEYS)
     client = listeners("client_addr", options.client_addr, ("127.0.0.1",))
     address_options = options.addresses
     resolved_addresses = Resolved(
@@ -294,7 +291,7 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     recursors = expander.expand_each("recursors", options.recursors)
     for address in recursors:
         if address.partition("%")[0] in ANY_ADDRESSES:
-            raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]", keys=("recursors", "recursor"))
+            raise ConfigError("DNS recursor address cannot be 0.0.0.0, :: or [::]", keys=RECURSOR_KEYS)
     return replace(
         options,
         resolved=resolved_addresses,
@@ -328,9 +325,9 @@ def _validate_unique_addresses(options: Options) -> None:
     take("HTTP", addresses.http, ports.http, HTTP_ADDRESS_KEYS)
     take("HTTPS", addresses.https, ports.https)
     take("RPC", addresses.rpc, ports.rpc)
-    take("RPC Advertise", (addresses.advertise,), ports.server)
+    take("RPC Advertise", (addresses.advertise,), ports.server, ADVERTISE_KEYS)
     take("Serf Advertise LAN", (addresses.advertise,), ports.serf_lan)
-    take("Serf Advertise WAN", (addresses.advertise_wan,), ports.serf_wan)
+    take("Serf Advertise WAN", (addresses.advertise_wan,), ports.serf_wan, ADVERTISE_WAN_KEYS)
 
 
 # --- the rest ------------------------------------------------------------------------------------------------------

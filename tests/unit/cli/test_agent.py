@@ -165,6 +165,8 @@ def test_validate_rejects_unstartable_config(block, reason, tmp_path):
         ('recursors = ["10.0.0.256"]', "Invalid recursor address"),
         ('addresses { dns = "unix://dns.sock" }', "DNS address"),
         ("ports { http = 8600 }", "HTTP address"),
+        ('advertise_addr = "127.0.0.1"\nports { server = 8500 }', "RPC Advertise address"),
+        ('advertise_addr_wan = "127.0.0.1"\nports { serf_wan = 8500 }', "Serf Advertise WAN address"),
         ("verify_incoming = true", "VerifyIncoming"),
     ],
 )
