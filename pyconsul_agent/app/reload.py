@@ -106,6 +106,8 @@ class Reloader:
                 self._log.error("Reload config failed", error=str(error))
                 if self._reread is not None:
                     self.error = str(error)
+                if isinstance(error, ConfigError):
+                    raise
                 raise ConfigError(str(error)) from None
             else:
                 self.error = None

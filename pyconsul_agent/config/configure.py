@@ -39,9 +39,10 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
     except ConfigError as error:
         # The missing setting may be in a file that was skipped.
         skip_warnings = [text for text in options.warnings if text.startswith(SKIPPED_FILE_MESSAGE)]
-        raise ConfigError(
-            "\n".join([str(error).rstrip("\n"), *skip_warnings]) if skip_warnings else str(error)
-        ) from None
+        if not skip_warnings:
+            raise
+        message = "\n".join([str(error).rstrip("\n"), *skip_warnings])
+        raise ConfigError(message, keys=error.keys) from None
 
 
 def _resolve_recursor(text: str) -> str:

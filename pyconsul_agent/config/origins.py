@@ -55,7 +55,8 @@ def add_error_locations(origins: Origins) -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(origins.add_locations(str(error), error.keys)) from None
+        message = origins.add_locations(str(error), error.keys)
+        raise ConfigError(message, keys=error.keys) from None
 
 
 def _with_location(

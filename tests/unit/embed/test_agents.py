@@ -203,6 +203,13 @@ def test_agent_limit_rejects_only_new_agent():
         assert connection.getresponse().status == 200
 
 
+@pytest.mark.parametrize("key", ["log_level", "node_id"])
+async def test_config_error_lists_key_at_fault(key):
+    with pytest.raises(ConfigError) as raised:
+        await Agent(**{key: "x"}).start()
+    assert raised.value.keys == (key,)
+
+
 async def test_failed_start_unlocks_data_dir(tmp_path_factory):
     folder = tmp_path_factory.mktemp("data")
     with pytest.raises(ConfigError, match="NodeID is invalid"):
