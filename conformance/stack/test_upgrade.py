@@ -22,9 +22,9 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146"}
+RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146", "0.6.0": "c814537"}
 """The commit of each release."""
-PREVIOUS_RELEASE = list(RELEASES)[-1]
+WITHOUT_ROLLBACK_UNDER_LOAD = ("0.2.0", "0.3.0", "0.4.0")
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
 WRITE_EVERY_S = 0.2
@@ -114,7 +114,7 @@ class Application:
 
 
 def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
-    """The cluster of the previous release also goes back, while the application keeps running."""
+    """From 0.5.0 on, the cluster also goes back to its release, while the application keeps running."""
     *servers, client = machines = start_cluster(lan, released)
     first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
@@ -190,7 +190,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
 
         page.run("snapshot save", first, AS_OPERATOR)
         switch_cluster(ROOT, VERSION)
-        if release == PREVIOUS_RELEASE:
+        if release not in WITHOUT_ROLLBACK_UNDER_LOAD:
             assert_writes_are_kept()
             switch_cluster(released, release)
 
@@ -262,7 +262,7 @@ def set_service_status(cluster, name, status):
     cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": name, "Port": 5432}, "Check": check})
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
 def test_open_incident_and_new_outages_survive_an_upgrade_and_a_rollback(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     cluster.client.start("receiver", sys.executable, "-c", RECEIVER)
@@ -313,7 +313,7 @@ def peer_with_shop(office):
     return shop
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
 def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     client = cluster.client
