@@ -39,6 +39,7 @@ from pyconsul_agent.structs.config_requests import IndexedConfigEntries, Indexed
 from pyconsul_agent.structs.federation import DatacenterIndexedCheckServiceNodes
 from pyconsul_agent.structs.health import NodeInfo
 from pyconsul_agent.structs.intention_requests import IndexedIntentions
+from pyconsul_agent.structs.kv import common_prefix
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.requests import (
     IndexedCheckServiceNodes,
@@ -121,16 +122,9 @@ _KEY_FILTER = _list_filter("entries", can_see_key, "keys")
 def _filter_entries(reply: IndexedDirEntries, authorizer: Authorizer) -> tuple[IndexedDirEntries, bool]:
     """Filter a list of keys. It skips the scan if everything under their common prefix is readable."""
     keys = [entry.key for entry in reply.entries or ()]
-    if keys and authorizer.keys.lowest_level_under(_common_prefix(min(keys), max(keys))) >= READ:
+    if keys and authorizer.keys.lowest_level_under(common_prefix(keys)) >= READ:
         return reply, False
     return _KEY_FILTER(reply, authorizer)
-
-
-def _common_prefix(first_key: bytes, last_key: bytes) -> bytes:
-    for length, (byte, other_byte) in enumerate(zip(first_key, last_key, strict=False)):
-        if byte != other_byte:
-            return first_key[:length]
-    return first_key
 
 
 # --- replies of other forms -------------------------------------------------------------------------------------

@@ -5,8 +5,13 @@ Keys are bytes: Consul compares and orders them bytewise and they may be any byt
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from typing import TypeVar
+
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.slices import HoldsValue
+
+Key = TypeVar("Key", str, bytes)
 
 
 class DirEntry(GoStruct, HoldsValue):
@@ -19,3 +24,17 @@ class DirEntry(GoStruct, HoldsValue):
     session: str = wire("Session", default="", json_omit=True)
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
+
+
+def common_prefix(keys: Collection[Key]) -> Key:
+    """Return the longest prefix of all the keys, of which there must be at least one.
+
+    >>> common_prefix(["app/color", "app/count", "app/co"])
+    'app/co'
+    """
+    first_key = min(keys)
+    last_key = max(keys)
+    for position in range(len(first_key)):
+        if first_key[position] != last_key[position]:
+            return first_key[:position]
+    return first_key

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import os.path
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -23,6 +22,7 @@ from pyconsul_agent.cli.terminal import Progress
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import GoStruct, wire
+from pyconsul_agent.structs.kv import common_prefix
 from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.wire.go.documents import decode_text, read
 from pyconsul_agent.wire.go.gojson_reader import decode, type_mismatch_error
@@ -103,8 +103,10 @@ def _warn_of_removed_expiries(context: Context, api: API, keys: Sequence[str]) -
 
 def _expiring_among(api: API, keys: Sequence[str]) -> set[str]:
     """Return those of the keys that expire now, using one request. Raises APIError."""
-    prefix = os.path.commonprefix(keys)  # noqa: RUF071 -- a prefix of keys may end inside a segment
-    return expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""]).intersection(keys) if keys else set()
+    if not keys:
+        return set()
+    prefix = common_prefix(keys)
+    return expiring_keys(api, [prefix if is_url_safe_key(prefix) else ""]).intersection(keys)
 
 
 def _warn_of_program_state(context: Context, entries: Mapping[str, Entry]) -> None:
