@@ -13,6 +13,7 @@ Login(user='bob', password=<hidden>)
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, dataclass_transform
 
@@ -57,6 +58,21 @@ def field(
     return Field(default, default_factory, repr, metadata or {})
 
 
+def _annotations_of(body: dict[str, Any]) -> Mapping[str, Any]:
+    """Return the annotations in the namespace of a class that is being defined.
+
+    From Python 3.14 on, the namespace has a function that computes them, unless the class's module imports
+    `annotations` from `__future__`.
+    """
+    if sys.version_info >= (3, 14) and "__annotations__" not in body:
+        import annotationlib
+
+        if annotate := annotationlib.get_annotate_from_class_namespace(body):
+            return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
+    annotations: Mapping[str, Any] = body.get("__annotations__", {})
+    return annotations
+
+
 class _RecordType(msgspec.StructMeta):
     """A metaclass that stores field declarations, passes their defaults to msgspec, and makes `kw_only` inheritable."""
 
@@ -64,7 +80,7 @@ class _RecordType(msgspec.StructMeta):
         declared_fields: dict[str, Field] = {}
         for base in reversed(bases):
             declared_fields |= getattr(base, "_declared", {})
-        for key, hint in body.get("__annotations__", {}).items():
+        for key, hint in _annotations_of(body).items():
             if "ClassVar[" in str(hint):
                 continue
             default = body.get(key, msgspec.NODEFAULT)
