@@ -105,8 +105,7 @@ class AwaitedHealth(Health[Awaited]):
 class AwaitedLocalAgent(LocalAgent[Awaited]):
     """Operations on the local agent. Available as `consul.agent`.
 
-    Services and checks that are registered with the agent appear in the catalog after a short delay.
-    """
+    Services and checks that are registered with the agent appear in the catalog after a short delay."""
     async def register(self, name: str, *, port: int=0, address: str='', id: str='', tags: Sequence[str]=(), meta: Mapping[str, str] | None=None, checks: Sequence[Check]=(), extra: Document | None=None, **options: Unpack[Options]) -> None:
         """Register a service, replacing any service with the same `id` (which defaults to the name).
 
@@ -315,8 +314,7 @@ class AwaitedIntentions(Intentions[Awaited]):
 class AwaitedConfigEntries(ConfigEntries[Awaited]):
     """Operations on config entries. Available as `consul.config`.
 
-    An entry is a mapping in the format that `consul config write` accepts: `{"Kind": ..., "Name": ...}`.
-    """
+    An entry is a mapping in the format that `consul config write` accepts: `{"Kind": ..., "Name": ...}`."""
     async def put(self, entry: Document, *, cas: int | None=None, **options: Unpack[Options]) -> bool:
         """Create or replace a config entry, and return whether it was written.
 
@@ -388,8 +386,7 @@ class AwaitedOperator(Operator[Awaited]):
 class AwaitedSnapshots(Snapshots[Awaited]):
     """Operations on snapshots. Available as `consul.snapshots`.
 
-    These methods hold the whole archive in memory. The `consul snapshot` command streams archives of any size.
-    """
+    These methods hold the whole archive in memory. The `consul snapshot` command streams archives of any size."""
     async def save(self, **options: Unpack[ReadOptions]) -> bytes:
         """Return an archive of the servers' whole state."""
     async def restore(self, archive: bytes, **options: Unpack[Options]) -> None:
@@ -398,8 +395,7 @@ class AwaitedSnapshots(Snapshots[Awaited]):
 class AwaitedPeerings(Peerings[Awaited]):
     """Operations on cluster peerings. Available as `consul.peerings`.
 
-    In every method, `name` is the local name for the other cluster.
-    """
+    In every method, `name` is the local name for the other cluster."""
     async def generate_token(self, name: str, *, external_addresses: Sequence[str]=(), meta: Mapping[str, str] | None=None, **options: Unpack[Options]) -> str:
         """Generate a secret, single-use token that another cluster can use to peer with this one.
 

@@ -31,7 +31,8 @@ def stub(form: str) -> str:
     lines = []
     for kind in (*GROUPS.values(), client.Calls):
         homes[kind.__name__] = kind.__module__
-        lines += ["", f"class {form}{kind.__name__}({kind.__name__}[{form}]):", f'    """{kind.__doc__}"""']
+        docstring = textwrap.indent(f'"""{inspect.getdoc(kind)}"""', "    ")
+        lines += ["", f"class {form}{kind.__name__}({kind.__name__}[{form}]):", docstring]
         if kind is client.Calls:
             lines += [f"    {name}: {form}{group.__name__}" for name, group in GROUPS.items()]
         for method in declared(kind):
