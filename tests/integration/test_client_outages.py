@@ -21,6 +21,7 @@ from pyconsul_agent.api import discovery, registration, tables, watching, worker
 from pyconsul_agent.api.connection import with_fallbacks
 from pyconsul_agent.api.discovery import Destinations
 from pyconsul_agent.env import boot_clock
+from pyconsul_agent.env.tls_client import verify_as_go
 from tests.support.agents import leader_known
 from tests.support.certificates import Authority
 from tests.support.processes import OURS
@@ -214,6 +215,7 @@ async def test_sync_and_async_clients_reload_certificate_files(tmp_path, monkeyp
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=tmp_path / "ca")
         context.load_cert_chain(tmp_path / "cert", tmp_path / "key")
         context.verify_mode = ssl.CERT_REQUIRED
+        verify_as_go(context)  # this server stands in for an agent
         return context
 
     for name, file in {"CACERT": "ca", "CLIENT_CERT": "cert", "CLIENT_KEY": "key"}.items():
