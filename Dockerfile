@@ -2,7 +2,7 @@
 # docker build -t pyconsul:consul --target consul .    the same, with the official image's default command and user
 #
 # BASE_IMAGE is a Debian system with Python 3.11 or newer. This file also works with the legacy builder.
-ARG BASE_IMAGE=python:3.13-slim-bookworm
+ARG BASE_IMAGE=python:3.13-slim-trixie
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_ARGS=""

@@ -1,8 +1,8 @@
 #!/bin/sh
 # Build a substitute for the Dockerfile's base image, for a host that cannot reach an image registry.
 #
-#   scripts/docker-base.sh [--name pyconsul-base] [--suite bookworm] [--mirror URL] [--keep DIR] [--force]
-#   docker build --build-arg BASE_IMAGE=pyconsul-base:bookworm -t pyconsul .
+#   scripts/docker-base.sh [--name pyconsul-base] [--suite trixie] [--mirror URL] [--keep DIR] [--force]
+#   docker build --build-arg BASE_IMAGE=pyconsul-base:trixie -t pyconsul .
 #
 # NAME:SUITE is a small Debian system with Python. It already contains the Debian packages and the wheels that the
 # Dockerfile installs, so that build needs no network. An image that is up to date is rebuilt only with --force.
@@ -12,7 +12,7 @@ set -eu
 checkout=$(cd "$(dirname "$0")/.." && pwd)
 packages=ca-certificates,python3,python3-venv,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
 
-name=pyconsul-base suite=bookworm mirror='' keep='' force=''
+name=pyconsul-base suite=trixie mirror='' keep='' force=''
 while [ $# -gt 0 ]; do
     case "$1" in
         --name) name=$2; shift 2 ;;

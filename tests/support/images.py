@@ -12,7 +12,7 @@ from tests.support.downloads import run_download
 from tests.support.processes import ROOT
 from tests.support.programs import call
 
-SUBSTITUTE = "pyconsul-base:bookworm"
+SUBSTITUTE = "pyconsul-base:trixie"
 SUBSTITUTE_LABEL = "pyconsul.inputs"
 
 
