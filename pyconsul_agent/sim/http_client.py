@@ -68,27 +68,24 @@ def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str =
 
 async def read_response(reader: asyncio.StreamReader) -> HTTPResponse:
     """Read one response, continuing to EOF if it has `Connection: close`. Raises ValueError if it is truncated."""
-    data = b""
+    data = bytearray()
+    ends_at_eof = False
     while part := await reader.read(RESPONSE_BYTES_MAX):
         data += part
+        if ends_at_eof:
+            continue
         with contextlib.suppress(ValueError):  # the response is still incomplete
-            response = parse(data)
-            if response.headers.get("connection") != "close":
-                return response
-    return parse(data)
+            _, headers, _ = _parse_head(data)
+            ends_at_eof = headers.get("connection") == "close"
+            if not ends_at_eof:
+                return parse(bytes(data))
+    return parse(bytes(data))
 
 
 def parse(data: bytes) -> HTTPResponse:
     """Parse a complete response that uses Content-Length or chunked encoding. Raises ValueError if it is truncated."""
-    head, separator, body = data.partition(b"\r\n\r\n")
-    if not separator:
-        raise ValueError("the response headers were cut off")
-    lines = head.decode("latin-1").split("\r\n")
-    status = int(lines[0].split(" ")[1])
-    headers: dict[str, str] = {}
-    for line in lines[1:]:
-        name, _, value = line.partition(":")
-        headers[name.lower()] = value.strip()
+    status, headers, body_start = _parse_head(data)
+    body = data[body_start:]
     if headers.get("transfer-encoding") == "chunked":
         body = _decode_chunked(body)
     elif len(body) != int(headers.get("content-length", "0")):
@@ -96,14 +93,31 @@ def parse(data: bytes) -> HTTPResponse:
     return HTTPResponse(status, headers, body)
 
 
+def _parse_head(data: bytes | bytearray) -> tuple[int, dict[str, str], int]:
+    """Return the status, the headers and the offset of the body."""
+    end = data.find(b"\r\n\r\n")
+    if end < 0:
+        raise ValueError("the response headers were cut off")
+    lines = data[:end].decode("latin-1").split("\r\n")
+    status = int(lines[0].split(" ")[1])
+    headers: dict[str, str] = {}
+    for line in lines[1:]:
+        name, _, value = line.partition(":")
+        headers[name.lower()] = value.strip()
+    return status, headers, end + 4
+
+
 def _decode_chunked(data: bytes) -> bytes:
-    body = b""
-    while True:
-        size, separator, data = data.partition(b"\r\n")
-        count = int(size, 16) if separator else -1
-        if count < 0 or data[count : count + 2] != b"\r\n":
-            raise ValueError("the response body was cut off")
-        if not count:
-            return body
-        body += data[:count]
-        data = data[count + 2 :]
+    chunks: list[bytes] = []
+    position = 0
+    while (size_end := data.find(b"\r\n", position)) >= 0:
+        size = int(data[position:size_end], 16)
+        start = size_end + 2
+        end = start + size
+        if size < 0 or data[end : end + 2] != b"\r\n":
+            break
+        if not size:
+            return b"".join(chunks)
+        chunks.append(data[start:end])
+        position = end + 2
+    raise ValueError("the response body was cut off")
