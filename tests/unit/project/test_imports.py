@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from pyconsul_agent.env.gc_pause import pause_gc
+
 ROOT = Path(__file__).resolve().parents[3]
 PACKAGE = ROOT / "pyconsul_agent"
 
@@ -257,6 +261,14 @@ def package_of(module):
         if candidate in ALLOWED:
             return candidate
     return parts[0]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def syntax_trees():
+    """Keep the trees only for this file. Searching them for garbage would take longer than parsing them."""
+    with pause_gc():
+        yield
+        parse_module.cache_clear()
 
 
 @functools.cache
