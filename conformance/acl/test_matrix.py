@@ -7,6 +7,8 @@ import pytest
 from conformance.acl.matrix import expected, replay
 from tests.support.acl_cluster import simulate
 
+pytestmark = pytest.mark.xdist_group("acl-matrix")  # the tests share two simulations
+
 EXPECTED = {
     policy: expected("answers.json", policy) | expected("differences.json", policy) for policy in ("deny", "allow")
 }

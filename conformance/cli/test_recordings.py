@@ -13,7 +13,7 @@ from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 pytestmark = pytest.mark.process
 
 RUNS = [
-    pytest.param(name, run, id=f"{name}-{run['name']}")
+    pytest.param(name, run, id=f"{name}-{run['name']}", marks=pytest.mark.xdist_group(f"cli-{name}"))
     for name in SETUPS
     for run in load(GOLDEN)
     if run["setup"].removesuffix("-denied") == name and run["name"] not in ON_PURPOSE

@@ -9,7 +9,7 @@ import pytest
 from tests.integration.machines_support import create_machines
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
 
 UNIT = "/etc/systemd/system/pyconsul.service"
 SPECIAL_CHARACTERS = """a b%h 100% $HOME ${USER} $$ "c" 'd' \\n ; é\tx"""

@@ -14,7 +14,7 @@ import pytest
 from tests.integration.machines_support import CHECKOUT, create_machines
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
 
 ADMIN = "CONSUL_HTTP_TOKEN_FILE=/var/lib/pyconsul/admin.token"
 LOAD_LOG = "var/log/load.jsonl"

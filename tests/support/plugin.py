@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+import functools
 import os
-import re
 import secrets
 import shutil
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
-from typing import Any
 from unittest.mock import patch
 
 import pytest
-from xdist.scheduler import LoadScopeScheduling
 
 pytest.register_assert_rewrite("conformance", "tests.support.agents")
 
@@ -27,13 +25,6 @@ from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
 TIER_MARKERS = ("heavy", "process", "docker", "long")
-SAME_WORKER_PATTERN = re.compile(
-    r"cli/test_recordings.py::\w+\[\w+|test_ui_passes_browser_suite\[\w+|test_(install|matrix|tutorials|vectors)\.py"
-)
-CONTAINERS = re.compile(r"conformance/containers/|_in_containers$|test_py_consul_suite.py")
-"""The tests marked `docker`. They share the engine's names and networks, so one worker runs them all."""
-SYSTEMD = re.compile(r"integration/test_(install|machine_changes)\.py")
-"""The tests under a real systemd. They build on each other and share machine names, so one worker runs them all."""
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
@@ -64,7 +55,15 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Apply the `heavy_variants` marker, before `-m` selects tests. Variants that already have a tier keep it."""
+    """Add the markers that follow from others, before `-m` selects tests."""
+    mark_heavy_variants(items)
+    for item in items:
+        if group := worker_group(item):
+            item.add_marker(pytest.mark.xdist_group(group))
+
+
+def mark_heavy_variants(items: list[pytest.Item]) -> None:
+    """Apply the `heavy_variants` marker. Variants that already have a tier keep it."""
     seen: set[str] = set()
     for item in items:
         markers = {marker.name for marker in item.iter_markers()}
@@ -75,37 +74,20 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             seen.add(function)
 
 
-class Scheduling(LoadScopeScheduling):
-    """Tests that share agents or build on one another go to one worker. pytest 9.2 ignores `xdist_group`."""
-
-    def _split_scope(self, nodeid: str) -> str:
-        if CONTAINERS.search(nodeid):
-            return "containers"
-        if SYSTEMD.search(nodeid):
-            return "systemd"
-        return match[0] if (match := SAME_WORKER_PATTERN.search(nodeid)) else nodeid
-
-    def remove_node(self, node: Any) -> str | None:
-        """The test that a worker died in. Only the tests after it go to others: xdist would repeat it, or hang."""
-        left = [test for unit in self.assigned_work.pop(node).values() for test, done in unit.items() if not done]
-        if not left:
-            return None
-        for test in left[1:]:
-            self.workqueue.setdefault(self._split_scope(test), {})[test] = False
-        for other in self.nodes:
-            self._reschedule(other)
-        return left[0]
-
-    def _reschedule(self, node: Any) -> None:
-        """A worker begins a test only when it knows the next one, so one that replaces a dead worker needs two."""
-        if node in self.registered_collections:
-            super()._reschedule(node)
-            if self._pending_of(self.assigned_work[node]) == 1:
-                super()._reschedule(node)
+def worker_group(item: pytest.Item) -> str | None:
+    """Return the group of a test that shares something with others. One worker runs a group's tests, in order."""
+    if item.get_closest_marker("xdist_group"):
+        return None
+    if item.get_closest_marker("docker"):
+        return "containers"  # they share the engine's names and networks
+    if has_module_fixture(item.path):
+        return item.nodeid.partition("::")[0]
+    return None
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling | None:
-    return Scheduling(config, log) if config.getoption("dist") == "loadgroup" else None
+@functools.cache
+def has_module_fixture(path: Path) -> bool:
+    return b'scope="module"' in path.read_bytes()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -117,7 +99,6 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if item.get_closest_marker("docker"):
-        assert CONTAINERS.search(item.nodeid), "the scheduler knows a test only by its name: add it to CONTAINERS"
         network.go_online()
     else:
         network.go_offline()
