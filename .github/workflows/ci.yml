@@ -8,23 +8,30 @@ on:
 permissions:
   contents: read
 
-# These jobs need only what the runner's image has: Python 3.12, Docker with Compose, curl and dig
+# Apart from other Pythons, these jobs need only what the runner's image has: Docker with Compose, curl and dig
 # (images/ubuntu/Ubuntu2404-Readme.md in actions/runner-images). The rest of .ci/run needs Debian and micromamba.
 jobs:
   quick:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 20
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
       - run: scripts/test
 
   containers:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: scripts/test -m "docker and not long" conformance/containers conformance/example
+      - run: scripts/test -m "docker and smoke" conformance/containers conformance/example

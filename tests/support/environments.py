@@ -11,10 +11,10 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from scripts.lib.interpreter import SUPPORTED
 from tests.support.downloads import run_download
 from tests.support.programs import cache
 
-VERSIONS = ("3.14", "3.13", "3.12")
 PYTHON_INSTALL_DIRS = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
 """Directories to search for interpreters that are not in PATH. `.ci/run` installs one in the first."""
 STAMP = "pyconsul-stamp"
@@ -80,7 +80,7 @@ def _has_venv(python: str) -> bool:
 
 def newest() -> str:
     """Return the path of an interpreter newer than the current one, or "" if there is none."""
-    for version in VERSIONS:
+    for version in reversed(SUPPORTED):
         if tuple(map(int, version.split("."))) <= sys.version_info[:2]:
             break
         places = [shutil.which(f"python{version}") or ""]

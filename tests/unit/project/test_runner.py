@@ -1,27 +1,29 @@
-"""scripts/test calls no run a success that did not finish, and notices a damaged environment."""
+"""scripts/test calls no run a success that did not finish, finds a Python, and notices a damaged environment."""
 
+import ast
 import os
-import runpy
+import re
+import subprocess
 import sys
+import tomllib
 from collections import Counter
-from unittest.mock import Mock
 
 import pytest
+import yaml
 
+from scripts.lib import interpreter, runner
+from scripts.lib.stages import Command, Stage
 from tests.support import environments
-from tests.support.plugin import Scheduling
 from tests.support.processes import ROOT
 
 PASSED_CASE = '<testcase name="a"/>'
 
 
-@pytest.fixture
-def runner(tmp_path, monkeypatch):
-    """The names of scripts/test."""
-    monkeypatch.setattr(sys, "path", [*sys.path])
-    names = runpy.run_path(str(ROOT / "scripts" / "test"))
-    monkeypatch.setenv(names["RUN_MARK"], str(tmp_path))
-    return names
+@pytest.fixture(autouse=True)
+def own_run(tmp_path, monkeypatch):
+    """Keep the runner under test away from the processes and reports of the run that this test is part of."""
+    monkeypatch.setenv(runner.RUN_MARK, str(tmp_path))
+    monkeypatch.setattr(runner, "REPORTS", tmp_path)
 
 
 def fake_pytest(cases, final_command):
@@ -42,20 +44,22 @@ def fake_pytest(cases, final_command):
         (None, "kill -9 $$", 0, 1),
     ],
 )
-def test_counts_are_correct_for_any_pytest_exit(cases, ending, passed, failed, runner):
+def test_counts_are_correct_for_any_pytest_exit(cases, ending, passed, failed, tmp_path):
     counts = Counter()
-    runner["run"]([fake_pytest(cases, ending)], counts)
+    report = tmp_path / "report.xml"
+    report.write_text(f"<testsuite>{PASSED_CASE * 3}</testsuite>")  # from an earlier run
+    runner.run({report: fake_pytest(cases, ending)}, counts)
     assert counts == Counter(passed=passed, failed=failed)
 
 
 @pytest.mark.parametrize("order", [list, reversed])
-def test_parallel_runs_report_all_failures(order, runner, tmp_path):
+def test_parallel_runs_report_all_failures(order, tmp_path):
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     passing = fake_pytest(PASSED_CASE, f"timeout 60 tee {pipe} </dev/null || exit 2")
     breaking = fake_pytest(PASSED_CASE, f"timeout 60 cat {pipe} && touch {tmp_path}/met; exit 2")
     counts = Counter()
-    runner["run"](list(order([passing, breaking])), counts)
+    runner.run(dict(order([(tmp_path / "a.xml", passing), (tmp_path / "b.xml", breaking)])), counts)
     assert (tmp_path / "met").exists()
     assert counts == Counter(passed=2, failed=1)
 
@@ -80,16 +84,83 @@ def test_damaged_environment_is_rebuilt(lost, tmp_path, monkeypatch):
     assert len(builds) == 2
 
 
-def test_replacement_worker_gets_unstarted_tests():
-    scheduling = Scheduling(Mock(getvalue=lambda name: ["popen"]), Mock())
-    dead, second = Mock(shutting_down=False), Mock(shutting_down=False)
-    tests = ["passes", "kills", "third", "fourth"]
-    scheduling.add_node(dead)
-    scheduling.add_node_collection(dead, tests)
-    scheduling.schedule()
-    scheduling.mark_test_complete(dead, 0)
-    assert scheduling.remove_node(dead) == "kills"
-    scheduling.add_node(second)
-    scheduling.add_node_collection(second, tests)
-    scheduling.schedule()
-    assert sorted(index for call in second.send_runtest_some.call_args_list for index in call.args[0]) == [2, 3]
+def test_run_stops_after_the_first_failed_stage(tmp_path, monkeypatch):
+    python = tmp_path / "python"
+    python.write_text(
+        """#!/bin/sh
+        echo "<testsuite><testcase name='a'>$3</testcase></testsuite>" > "${4#*=}"
+        [ -z "$3" ]
+        """
+    )
+    python.chmod(0o755)
+    monkeypatch.setattr(runner, "prepare", lambda on_newest_python: str(python))
+    results = {"first": "", "second": "<failure/>", "third": ""}
+    counts = Counter()
+    runner.run_stages([Stage([Command(name, [result])]) for name, result in results.items()], counts)
+    assert counts == Counter(passed=1, failed=1)
+    assert sorted(path.stem for path in tmp_path.glob("*.xml")) == ["first", "second"]
+
+
+SHARING_TESTS = """
+import pytest
+
+@pytest.fixture(scope="module")
+def agent():
+    return []
+
+@pytest.mark.parametrize("number", range(20))
+def test_sees_all_earlier_tests(number, agent):
+    assert agent == list(range(number))
+    agent.append(number)
+"""
+
+
+@pytest.mark.heavy
+def test_tests_that_share_a_fixture_run_on_one_worker_in_order(tmp_path):
+    (tmp_path / "test_sharing.py").write_text(SHARING_TESTS)
+    command = [sys.executable, "-m", "pytest", "-n2", "-c", ROOT / "pyproject.toml", "--rootdir", tmp_path, tmp_path]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "20 passed" in done.stdout
+
+
+def run_as_old_python(script, path):
+    """Run a script in an interpreter that reports version 3.9."""
+    program = (
+        "import runpy, sys; sys.version_info = (3, 9); del sys.argv[0]; runpy.run_path(sys.argv[0], None, '__main__')"
+    )
+    command = [sys.executable, "-c", program, script, "--help"]
+    return subprocess.run(command, cwd=ROOT, env={"PATH": str(path)}, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
+def test_old_python_names_the_version_that_is_needed(script, tmp_path):
+    done = run_as_old_python(script, tmp_path)
+    assert done.returncode == 1
+    assert done.stderr == f"{script}: Python 3.11 or newer is needed; this is 3.9, and PATH has no newer one\n"
+
+
+@pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
+def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
+    for name, body in {"python3.14": "exit 127", "python3.12": 'echo "3.12 runs $*"'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    done = run_as_old_python(script, tmp_path)
+    assert (done.returncode, done.stdout) == (0, f"3.12 runs {script} --help\n")
+
+
+@pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "scripts/lib/interpreter.py"])
+def test_launchers_parse_on_python_3_6(path):
+    source = (ROOT / path).read_text()
+    ast.parse(source, feature_version=(3, 6))
+    assert "__future__" not in source
+
+
+def test_classifiers_workflow_and_ci_name_the_supported_pythons():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
+    supported = list(interpreter.SUPPORTED)
+    assert project["requires-python"] == f">={supported[0]}"
+    assert re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])) == supported
+    assert workflow["jobs"]["quick"]["strategy"]["matrix"]["python"] == supported
+    assert f"version={supported[-1]} " in (ROOT / ".ci/run").read_text()

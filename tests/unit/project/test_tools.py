@@ -21,10 +21,12 @@ def assert_succeeds(*words):
     assert done.returncode == 0, (done.stdout + done.stderr)[-8000:]
 
 
+@pytest.mark.lint
 def test_ruff_format_check_passes():
     assert_succeeds(sys.executable, "-m", "ruff", "format", "--check", "--no-cache")
 
 
+@pytest.mark.lint
 def test_ruff_lint_passes():
     assert_succeeds(sys.executable, "-m", "ruff", "check", "--no-cache", "--output-format=concise")
 
