@@ -18,12 +18,12 @@ from pyconsul_agent import sync
 from pyconsul_agent.version import VERSION
 from tests.support import programs
 from tests.support.processes import ROOT
+from tests.support.releases import PREVIOUS_RELEASE, RELEASES
+from tests.support.tiers import long_marks
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146", "0.6.0": "c814537"}
-"""The commit of each release."""
 WITHOUT_ROLLBACK_UNDER_LOAD = ("0.2.0", "0.3.0", "0.4.0")
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
@@ -32,7 +32,16 @@ WAKE_S = 30
 """Shorter than a blocking query of the client, so a watcher that sleeps through a change is noticed."""
 
 
-@pytest.fixture(params=RELEASES)
+def releases_from(first):
+    """The parameters for this release and all later ones. A new release needs only the previous one."""
+    versions = list(RELEASES)
+    return [
+        pytest.param(version, marks=long_marks(in_release=version == PREVIOUS_RELEASE))
+        for version in versions[versions.index(first) :]
+    ]
+
+
+@pytest.fixture(params=releases_from("0.2.0"))
 def release(request):
     return request.param
 
@@ -262,7 +271,7 @@ def set_service_status(cluster, name, status):
     cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": name, "Port": 5432}, "Check": check})
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", releases_from("0.4.0"))
 def test_open_incident_and_new_outages_survive_an_upgrade_and_a_rollback(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     cluster.client.start("receiver", sys.executable, "-c", RECEIVER)
@@ -313,7 +322,7 @@ def peer_with_shop(office):
     return shop
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("release", releases_from("0.4.0"))
 def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     client = cluster.client

@@ -10,6 +10,8 @@ import pytest
 
 FIRST_FRESH = "PYCONSUL_TEST_SEED"
 """The variable with the first fresh seed. It is drawn for each run and printed; set it to repeat a run."""
+RELEASE_SEEDS = 20
+"""The number of fresh seeds of each test that a release needs."""
 
 
 def fresh_seeds(count: int) -> range:
@@ -18,11 +20,17 @@ def fresh_seeds(count: int) -> range:
 
 
 def seed_params(fixed_seeds: Iterable[int], *marks: pytest.MarkDecorator, long: int) -> list[Any]:
-    """The `fixed_seeds` seeds with `marks`, and `long` fresh ones."""
-    return [
-        *(pytest.param(seed, marks=marks) for seed in fixed_seeds),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in fresh_seeds(long)),
-    ]
+    """The `fixed_seeds` with `marks`, and `long` fresh seeds. A release needs the fixed and the first fresh ones."""
+    fixed_marks = long_marks(in_release=True) if pytest.mark.long in marks else marks
+    params = [pytest.param(seed, marks=fixed_marks) for seed in fixed_seeds]
+    for position, seed in enumerate(fresh_seeds(long)):
+        params.append(pytest.param(seed, marks=long_marks(in_release=position < RELEASE_SEEDS)))
+    return params
+
+
+def long_marks(*, in_release: bool) -> list[pytest.MarkDecorator]:
+    """The marks of a long test that a release may need."""
+    return [pytest.mark.long, pytest.mark.release] if in_release else [pytest.mark.long]
 
 
 def in_ci(*values: object, id: str = "short") -> Any:

@@ -54,8 +54,11 @@ def test_mutated_packets_raise_only_decode_errors_and_hold_no_memory(seed, count
     assert peak_mib() - first_mib <= GROWTH_MIB_MAX
 
 
+FIRST_BATCH, *LATER_BATCHES = fresh_seeds(2000)[::100]
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("first", fresh_seeds(2000)[::100])
+@pytest.mark.parametrize("first", [pytest.param(FIRST_BATCH, marks=pytest.mark.release), *LATER_BATCHES])
 def test_members_agree_after_mixed_faults(first):
     assert {seed: failure for seed in range(first, first + 100) if (failure := run_faults(seed).failure)} == {}
 

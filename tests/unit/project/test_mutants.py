@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.mutations import MUTANTS, SUITES
+from tests.support.releases import has_changed
+from tests.support.tiers import long_marks
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -86,21 +88,26 @@ def run_suite(suite, folder, mutant=None):
     return done.returncode, (done.stdout + done.stderr)[-3000:]
 
 
-def tiered_params(values, ci_values, name):
-    return [
-        pytest.param(value, id=name(value), marks=pytest.mark.heavy if value in ci_values else pytest.mark.long)
-        for value in values
-    ]
+def tier_of(mutants):
+    """The marks of a test that is needed for any of these mutants."""
+    if any(mutant in CI_MUTANTS for mutant in mutants):
+        return [pytest.mark.heavy]
+    return long_marks(in_release=any(has_changed(f"pyconsul_agent/{mutant.file}") for mutant in mutants))
 
 
-@pytest.mark.parametrize("suite", tiered_params(SUITES, [mutant.suite for mutant in CI_MUTANTS], str))
+@pytest.mark.parametrize(
+    "suite",
+    [pytest.param(suite, marks=tier_of([mutant for mutant in MUTANTS if mutant.suite == suite])) for suite in SUITES],
+)
 def test_suite_passes_without_mutant(suite, tmp_path):
     """Else its failure would prove nothing."""
     code, output = run_suite(suite, tmp_path)
     assert code == 0, output
 
 
-@pytest.mark.parametrize("mutant", tiered_params(MUTANTS, CI_MUTANTS, lambda mutant: mutant.name))
+@pytest.mark.parametrize(
+    "mutant", [pytest.param(mutant, id=mutant.name, marks=tier_of([mutant])) for mutant in MUTANTS]
+)
 def test_mutant_is_killed(mutant, tmp_path):
     code, output = run_suite(mutant.suite, tmp_path, mutant)
     assert code in (pytest.ExitCode.TESTS_FAILED, -signal.SIGXCPU), output

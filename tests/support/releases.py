@@ -1,0 +1,28 @@
+"""The releases that clusters are upgraded from, and what has changed since the last one."""
+
+from __future__ import annotations
+
+import functools
+import subprocess
+
+from tests.support.processes import ROOT
+
+RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146", "0.6.0": "c814537"}
+"""The commit of each release. Add a release when the work on the next one starts."""
+PREVIOUS_RELEASE = list(RELEASES)[-1]
+
+
+def has_changed(path: str) -> bool:
+    """Return whether a file differs from the previous release. Without that commit, every file counts as changed."""
+    changed_paths = _changed_paths()
+    return changed_paths is None or path in changed_paths
+
+
+@functools.cache
+def _changed_paths() -> frozenset[str] | None:
+    command = ["git", "diff", "--name-only", RELEASES[PREVIOUS_RELEASE], "--"]
+    try:
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):  # no git, an unpacked archive, or a shallow clone
+        return None
+    return frozenset(done.stdout.splitlines())
