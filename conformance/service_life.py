@@ -13,7 +13,7 @@ from dnslib import DNSRecord
 
 from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT
-from tests.support.waiting import PATIENCE_S, until, wait_for, wait_for_value
+from tests.support.waiting import wait_for, wait_for_value
 
 DNS_TIMEOUT_S = 3.0
 
@@ -109,7 +109,7 @@ def check_services(client: Agent, server: Agent) -> None:
         "Check": {"CheckID": "web-ttl", "TTL": "60s", "Status": "critical"},
     }  # fmt: skip
     assert client.send("/v1/agent/service/register", definition) == "", f"{label} registered"
-    rows = until(lambda: server.peek("/v1/catalog/service/web"), PATIENCE_S) or [{}]
+    rows = wait_for(lambda: server.peek("/v1/catalog/service/web"), f"{label} is in the catalog", tolerate=())
     actual = {
         key: rows[0].get(key) for key in ("Node", "Address", "ServiceID", "ServiceTags", "ServicePort", "ServiceMeta")
     }

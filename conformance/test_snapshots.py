@@ -15,7 +15,7 @@ import pytest
 from conformance.mixed.steps import PATIENT
 from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
 from tests.support.processes import OURS, SERVER_PORT
-from tests.support.waiting import PATIENCE_S, until, wait_for
+from tests.support.waiting import PATIENCE_S, wait_for, wait_for_value
 
 pytestmark = pytest.mark.process
 
@@ -143,8 +143,9 @@ def command_line(program: Program, name: str, agent: Agent) -> None:
         code, text = agent.command(program, "snapshot", "inspect", path)
         assert code == 0 and "Index" in text and "Version" in text, (f"{label}: inspect", text)
         assert agent.command(program, "snapshot", "restore", path) == (0, "Restored snapshot\n"), f"{label}: restore"
-        value = until(lambda: agent.request("GET", "/v1/kv/cli?raw").body == "saved", PATIENCE_S)
-        assert value, f"{label}: the value is back"
+        wait_for_value(
+            lambda: agent.request("GET", "/v1/kv/cli?raw").body, "saved", f"{label}: the value is back", tolerate=()
+        )
         code, text = agent.command(program, "snapshot", "save", "-stale", path)
         assert code == 0, (f"{label}: save -stale", text)
         Path(path).write_bytes(b"garbage")

@@ -18,7 +18,7 @@ import pytest
 
 from tests.support.agents import Agent, Start, leader_known
 from tests.support.processes import HTTP_PORT, OURS, ROOT
-from tests.support.waiting import PATIENCE_S, until, wait_for, wait_for_value
+from tests.support.waiting import PATIENCE_S, wait_for, wait_for_value
 
 pytestmark = pytest.mark.process
 
@@ -196,9 +196,9 @@ def check_watch(line: Line) -> None:
     line.expect_output(["kv", "put", "seen", "one"], "Success!")
     watch = line.started("watch", "-type=key", "-key=seen", "cat; echo")
     first_value, two = (base64.b64encode(text).decode() for text in (b"one", b"two"))
-    until(lambda: watch.said(first_value), PATIENCE_S)
+    wait_for(lambda: watch.said(first_value), "consul watch sees the first value", tolerate=())
     line.expect_output(["kv", "put", "seen", "two"], "Success!")
-    until(lambda: watch.said(two), PATIENCE_S)
+    wait_for(lambda: watch.said(two), "consul watch sees the second value", tolerate=())
     line.interrupts("consul watch sees both values", watch, first_value, two)
 
 
@@ -242,7 +242,11 @@ def monitor(line: Line) -> None:
     follower = line.started("monitor", "-log-level=debug")
     line.expect_output(["event", "-name=monitored"], "Event ID:")
     # Nothing tells when it is connected, so something has to happen until it is.
-    until(lambda: line.agent.send("/v1/event/fire/monitored") and follower.said("[DEBUG] agent"), PATIENCE_S)
+    wait_for(
+        lambda: line.agent.send("/v1/event/fire/monitored") and follower.said("[DEBUG] agent"),
+        "consul monitor is connected",
+        tolerate=(),
+    )
     line.interrupts("consul monitor shows the log", follower, "[DEBUG] agent")
 
 

@@ -27,7 +27,7 @@ from conformance.dns.query import send_query
 from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT
 from tests.support.programs import Missing, program
-from tests.support.waiting import SLOWNESS, until, wait_for, wait_for_value
+from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
 
 ADDRESS = "127.0.21.5"
 POSTGRES_PORT, REST_PORT = 5500, 8100
@@ -242,9 +242,14 @@ def fail_over(
     """Kill the leader's patroni and postgres, and check that a replica takes over."""
     old.kill()
     killed_at, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
-    name = until(lambda: (current_holder := holder(agent)) and current_holder != old.name and current_holder, bound)
+    name = wait_for(
+        lambda: (current_holder := holder(agent)) and current_holder != old.name and current_holder,
+        "another takes over",
+        timeout_s=bound,
+        detail=lambda: repr(holder(agent)),
+        tolerate=(),
+    )
     elapsed_s = time.monotonic() - killed_at
-    assert name, (f"another takes over within {bound:.0f} s", f"{holder(agent)!r} after {elapsed_s:.0f} s")
     print(f"...  {scenario.name}: taken over after {elapsed_s:.1f} s, ttl {times.ttl} s", flush=True)
     new = members_by_name[name]
 

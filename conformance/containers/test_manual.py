@@ -20,7 +20,7 @@ import pytest
 from conformance.containers.engine import docker
 from tests.support.docker_cleanup import COMPOSE_PROJECT, remove_test_objects
 from tests.support.processes import ROOT
-from tests.support.waiting import SLOWNESS, until
+from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
 
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 
@@ -77,13 +77,13 @@ def section_holds(file: str, section: str) -> str:
         done = run(["sh", "-e"], script)
         if done.returncode:
             return f"exit code {done.returncode}: {done.stdout.strip()[-600:]}"
-        until(lambda: catalog(names[-1]) == sorted(names), PATIENCE_S)  # the commands may have waited for another node
-        nodes = catalog(names[-1])
+        # The commands may have waited for another node.
+        wait_for_value(partial(catalog, names[-1]), sorted(names), "the catalog", timeout_s=PATIENCE_S, tolerate=())
         match = re.search(r'\[\{"ID".*\]$', done.stdout, flags=re.MULTILINE)
         if "/v1/catalog/nodes" in script:
             nodes = sorted(node["Node"] for node in json.loads(match[0])) if match else []
-        if nodes != sorted(names):
-            return f"the catalog has {nodes}, not {sorted(names)}"
+            if nodes != sorted(names):
+                return f"the catalog has {nodes}, not {sorted(names)}"
         if "/v1/status/leader" in script and not re.search(r'"[\d.]+:8300"', done.stdout):
             return "no leader is reported"
         answer = re.search(r"^\S+\.node\.consul\.\s+\d+\s+IN\s+A\s+[\d.]+$", done.stdout, flags=re.MULTILINE)
@@ -109,7 +109,7 @@ def run_compose(file: str) -> Iterator[list[str]]:
             done = run(command)
             assert done.returncode == 0, done.stdout
         members = partial(as_admin, "server1", "members")
-        assert until(lambda: members().count(" alive ") == 4, PATIENCE_S), members()
+        wait_for(lambda: members().count(" alive ") == 4, timeout_s=PATIENCE_S, detail=members, tolerate=())
         yield compose
     finally:
         remove_test_objects()
@@ -171,7 +171,12 @@ def test_compose_cluster_survives_the_loss_of_each_volume(file):
     acknowledged = ""
 
     def wait_until(read, expected):
-        assert until(lambda: read() == expected, 2 * PATIENCE_S), (read(), run([*compose, "logs", "--tail=30"]).stdout)
+        wait_for(
+            lambda: read() == expected,
+            timeout_s=2 * PATIENCE_S,
+            detail=lambda: f"{read()!r} is not {expected!r}\n{run([*compose, 'logs', '--tail=30']).stdout}",
+            tolerate=(),
+        )
 
     with run_compose(file) as compose:
         wait_until(partial(voters, "server1"), servers)
@@ -219,7 +224,7 @@ def test_secure_cluster_replicates_write_within_30s(restarts):
         servers, started_at = names[:3], time.monotonic()
         done = run(["sh", "-e"], script)
         assert done.returncode == 0, done.stdout
-        assert until(lambda: is_replicated(servers, "blue"), PATIENCE_S)
+        wait_for(lambda: is_replicated(servers, "blue"), timeout_s=PATIENCE_S, tolerate=())
         print(f"replicated after {(took_s := time.monotonic() - started_at):.1f} s")
         assert took_s < SECURED_WITHIN_S * SLOWNESS
         assert "Permission denied" in run(["docker", "exec", names[3], "pyconsul", "kv", "put", "a", "b"]).stdout
@@ -227,6 +232,12 @@ def test_secure_cluster_replicates_write_within_30s(restarts):
             run(["docker", "stop", *names])
             for name in reversed(names):
                 run(["docker", "start", name])
-            assert until(lambda: "Success" in as_admin(servers[0], "kv put app/color green"), PATIENCE_S)
-            assert until(lambda: is_replicated(servers, "green"), PATIENCE_S)
-            assert until(lambda: as_admin(servers[0], "members").count(" alive ") == len(names), PATIENCE_S)
+            wait_for(
+                lambda: "Success" in as_admin(servers[0], "kv put app/color green"), timeout_s=PATIENCE_S, tolerate=()
+            )
+            wait_for(lambda: is_replicated(servers, "green"), timeout_s=PATIENCE_S, tolerate=())
+            wait_for(
+                lambda: as_admin(servers[0], "members").count(" alive ") == len(names),
+                timeout_s=PATIENCE_S,
+                tolerate=(),
+            )

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -18,7 +19,7 @@ from conformance.differences.families import KINDS, NODES
 from conformance.differences.messages import PEER, PEER_CLUSTER, SNAPSHOT, Json, Reply, Request
 from conformance.differences.site_writes import AT_THE_PEER
 from conformance.differences.watchers import REFRESHED_PATHS, Watchers
-from tests.support.waiting import until
+from tests.support.waiting import TimedOut, wait_for
 
 LAYOUTS = {
     "apart": "a server of each",
@@ -355,7 +356,8 @@ class Pair:
             differences[:] = compare(ours, real, read)
             return all(difference in known_differences for difference in differences)
 
-        until(has_nothing_new, timeout_s, every_s=0.1)
+        with suppress(TimedOut):  # the caller reports the differences that remain
+            wait_for(has_nothing_new, timeout_s=timeout_s, every_s=0.1, tolerate=())
         return differences
 
     def _find_missed_wakeups(self, read: Request, ours: Reply, real: Reply, watch_s: float) -> Iterator[Difference]:

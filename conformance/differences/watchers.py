@@ -11,7 +11,7 @@ from typing import Any
 from conformance.differences.agents import Agent, receive
 from conformance.differences.caller import Caller, in_order
 from conformance.differences.messages import Reply, Request, with_option
-from tests.support.waiting import until
+from tests.support.waiting import holds_within
 
 REFRESHED_PATHS = re.compile(
     r"/v1/(health/(service|connect|ingress)/|catalog/(service|connect)|discovery-chain|.*/match\?)"
@@ -71,7 +71,7 @@ class Watchers:
         """Return whether the `?cached` read catches up with `now` after a change."""
         cached_read = replace(read, path=with_option(read.path, "cached"))
         is_new, self._expected[read] = self._expected.get(read) != now.body, now.body
-        return not is_new or until(lambda: _agree(self._caller.read(cached_read), now), timeout_s, every_s=0.02)
+        return not is_new or holds_within(lambda: _agree(self._caller.read(cached_read), now), timeout_s, every_s=0.02)
 
     def _park(self, read: Request, last_reply: Reply, connection: HTTPConnection) -> None:
         headers = {"X-Consul-Token": read.token} if read.token else {}

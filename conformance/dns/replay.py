@@ -37,7 +37,7 @@ from conformance.dns.replies import (
 )
 from pyconsul_agent.wire import dns
 from tests.support.processes import AgentProcess
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import TimedOut, wait_for
 
 CASES = Path(__file__).parents[1] / "golden/dns/cases"
 LATER_CASES, LATER_VERSION = Path(__file__).parents[1] / "golden/1.16/dns/cases", "1.16.4"
@@ -345,7 +345,8 @@ class Case:
             return self._spread(agent, live, want)
         elif "dns" in live:
             if self._reloading:
-                until(lambda: not self._query(agent, live, want), WAIT_S)
+                with suppress(TimedOut):  # the query below reports what still differs
+                    wait_for(lambda: not self._query(agent, live, want), timeout_s=WAIT_S, tolerate=())
                 self._reloading = False
             return self._query(agent, live, want)
         return []
@@ -377,13 +378,18 @@ class Case:
         return [] if status == expected else [f"status {status}, not {expected}: {str(body)[:120]}"]
 
     def _wait(self, agent: Agent, path: str, entries: int) -> None:
-        end = time.monotonic() + WAIT_S
-        while time.monotonic() < end:
+        def is_complete() -> bool:
             status, body = agent.http("GET", path)
-            if status == 200 and body is not None and len(body) == entries:
-                return
-            time.sleep(0.1)
-        raise SetupFailed(f"{path} never had {entries} entries")
+            return status == 200 and body is not None and len(body) == entries
+
+        wait_for(
+            is_complete,
+            f"{path} has {entries} entries",
+            timeout_s=WAIT_S,
+            detail=lambda: agent.http("GET", path),
+            error=SetupFailed,
+            tolerate=(),
+        )
 
     def _send_query(self, agent: Agent, spec: Json) -> Json:
         self.queries += 1

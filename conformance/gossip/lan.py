@@ -35,7 +35,7 @@ from conformance.gossip.views import (
 )
 from tests.support.agents import Agent, cluster, member_status
 from tests.support.processes import OURS
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import holds_within, wait_for
 
 KEY = base64.b64encode(bytes(range(32))).decode()
 OTHER_KEY = base64.b64encode(bytes(range(100, 116))).decode()
@@ -211,7 +211,7 @@ def prune(name: str, at: dict[Agent, Program]) -> None:
         for agent in listed()[:1]:
             code, output = agent.command(at[agent], "force-leave", "-prune", name)
             assert code == 0, (f"force-leave -prune of {name} at {agent.name}", output)
-        if until(lambda: not listed(), PRUNED_S):
+        if holds_within(lambda: not listed(), PRUNED_S):
             break
     assert [agent.name for agent in listed()] == [], f"nobody lists {name} any more"
 

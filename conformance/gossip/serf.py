@@ -7,7 +7,7 @@ import base64
 import json
 import tempfile
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -21,7 +21,7 @@ from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.keyring import Keyring
 from tests.support.memory_net import Recorder
-from tests.support.waiting import eventually
+from tests.support.waiting import TimedOut, eventually, holds_within_async
 
 PORT, RPC_PORT = 7946, 7373
 STRANGER_S = 30.0
@@ -69,7 +69,7 @@ class Serf:
                 "-log-level=debug", "-event-handler=query:echo=cat", f"-snapshot={self.folder / self.name}.snapshot",
                 *extra_flags, stdout=log, stderr=log, stdin=asyncio.subprocess.DEVNULL,
             )  # fmt: skip
-        await eventually(self._has_started, START_S)
+        await eventually(self._has_started, f"{self.name} starts", timeout_s=START_S)
         return self
 
     async def _has_started(self) -> bool:
@@ -178,8 +178,10 @@ class Scene:
         async def holds() -> bool:
             return all([look(await member.view()) for member in members])
 
-        agreed = await eventually(holds, timeout_s)
-        assert agreed, (step, "" if agreed else [(m.name, await m.view()) for m in members])
+        async def views() -> list[tuple[str, View]]:
+            return [(member.name, await member.view()) for member in members]
+
+        await eventually(holds, step, timeout_s=timeout_s, detail=views)
 
     async def status(
         self, name: str, status: str, members: list[OurMember | Serf], timeout_s: float = FAILURE_S
@@ -240,8 +242,12 @@ async def live(scene: Scene, secret: list[str]) -> None:
     event_names = [f"from-{member.name}" for member in scene.everybody]
     for member in scene.everybody:
         hears: Callable[[str], bool] = member.has_heard if isinstance(member, OurMember) else member.said
-        heard_all = await eventually(lambda h=hears: all(h(name) for name in event_names), EVENT_S)
-        assert heard_all, (f"{member.name} hears the events of all", [name for name in event_names if not hears(name)])
+        await eventually(
+            lambda h=hears: all(h(name) for name in event_names),
+            f"{member.name} hears the events of all",
+            timeout_s=EVENT_S,
+            detail=lambda h=hears: [name for name in event_names if not h(name)],
+        )
     await queries(scene)
     await check_coordinates(ours[0], theirs[0])
 
@@ -253,9 +259,10 @@ async def check_coordinates(mine: OurMember, other: Serf) -> None:
         rtt = await other.command("rtt", mine.name, other.name)
         return "rtt: " in rtt and " ms" in rtt
 
-    assert await eventually(knows, EVENT_S), "serf knows the distance to ours"
-    has_coordinate = await eventually(lambda: mine.pool.cached_coordinate(other.name) is not None, EVENT_S)
-    assert has_coordinate, "we know serf's coordinate"
+    await eventually(knows, "serf knows the distance to ours", timeout_s=EVENT_S)
+    await eventually(
+        lambda: mine.pool.cached_coordinate(other.name) is not None, "we know serf's coordinate", timeout_s=EVENT_S
+    )
 
 
 async def queries(scene: Scene) -> None:
@@ -319,7 +326,8 @@ async def change_keys(scene: Scene, key: bytes) -> None:
     all_fired = {f"traffic-{n}" for n in range(fired_count)}
     for member in (*scene.ours[1:], *scene.theirs):
         hears: Callable[[str], bool] = member.has_heard if isinstance(member, OurMember) else member.said
-        await eventually(lambda h=hears: all(h(name) for name in all_fired), ARRIVAL_S)
+        with suppress(TimedOut):  # gossip may lose a few events
+            await eventually(lambda h=hears: all(h(name) for name in all_fired), timeout_s=ARRIVAL_S)
         assert_few_missed(member.name, all_fired, {name for name in all_fired if hears(name)})
     failure_reporters = [m.name for m in scene.theirs if m.said("EventMemberFailed")]
     assert failure_reporters == [], "serf took nobody for failed while keys changed"
@@ -328,10 +336,11 @@ async def change_keys(scene: Scene, key: bytes) -> None:
 async def stranger(scene: Scene, newcomer: Serf, secret: list[str]) -> None:
     """Check that a serf agent with a pyconsul member's name loses the name conflict query and exits."""
     await newcomer.start(*secret, f"-join={scene.theirs[0].where}")
-    was_outvoted = await eventually(
-        lambda: newcomer.has_ended or newcomer.said("minority in name conflict"), STRANGER_S
+    await eventually(
+        lambda: newcomer.has_ended or newcomer.said("minority in name conflict"),
+        "a serf with a taken name is outvoted and ends",
+        timeout_s=STRANGER_S,
     )
-    assert was_outvoted, "a serf with a taken name is outvoted and ends"
     await newcomer.kill()
     address = scene.ours[2].where
     await scene.agree(
@@ -381,7 +390,7 @@ async def prune(scene: Scene, name: str, watchers: list[OurMember | Serf]) -> No
                 await member.pool.force_leave(name, prune=True)
             else:
                 await member.command("force-leave", "-prune", name)
-        if not pruners or await eventually(lambda: _is_forgotten(name, watchers), PRUNED_S):
+        if not pruners or await holds_within_async(lambda: _is_forgotten(name, watchers), PRUNED_S):
             break
     await scene.agree(f"all have forgotten {name}", lambda view: bool(view) and name not in view, watchers, FAILURE_S)
 

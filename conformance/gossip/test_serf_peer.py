@@ -26,7 +26,7 @@ from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.keyring import Keyring
 from tests.support.memory_net import Recorder
 from tests.support.programs import program
-from tests.support.waiting import PATIENCE_S, QuietPeriod, eventually
+from tests.support.waiting import QuietPeriod, eventually
 
 pytestmark = pytest.mark.process
 
@@ -59,7 +59,7 @@ class Peer:
         )
         peer = cls(binary, process)
         peer.reader = asyncio.create_task(peer._read())
-        await eventually(peer._answers)
+        await eventually(peer._answers, "serf starts", detail=lambda: peer.lines[-10:])
         return peer
 
     async def _answers(self) -> bool:
@@ -147,23 +147,23 @@ async def live_together(peer: Peer, pool: GossipPool, events: list[object]) -> N
     """Join, talk, hold."""
     count = await pool.join([f"{SERF_GOSSIP[0]}:{SERF_GOSSIP[1]}"])
     assert count == 1, "we join serf"
-    assert await eventually(lambda: serf_status(pool) == "alive"), ("we see serf alive", serf_status(pool))
+    await eventually(lambda: serf_status(pool) == "alive", "we see serf alive", detail=lambda: serf_status(pool))
 
     async def sees_us() -> bool:
         return await peer.status_of("ours") == "alive"
 
-    assert await eventually(sees_us), "serf sees us alive"
+    await eventually(sees_us, "serf sees us alive")
     member = pool.member("real")
     assert member is not None and dict(member.tags) == {"role": "db"}, ("we read its tags", member)
 
     pool.user_event("deploy", b"v1")
-    assert await eventually(lambda: peer.said("deploy")), "our user event reaches serf"
+    await eventually(lambda: peer.said("deploy"), "our user event reaches serf")
     await peer.command("event", "restart", "now")
 
     def heard() -> bool:
         return any(isinstance(e, UserEvent) and (e.name, e.payload) == ("restart", b"now") for e in events)
 
-    assert await eventually(heard), "serf's user event reaches us"
+    await eventually(heard, "serf's user event reaches us")
     output = await peer.command("query", "-timeout=3s", "load", "please")
     assert "0.42 please" in output and "Total Acks: 2" in output, ("our answer and ack to a query arrive", output)
 
@@ -172,7 +172,7 @@ async def live_together(peer: Peer, pool: GossipPool, events: list[object]) -> N
     async def sees_tags() -> bool:
         return "color=blue" in await peer.command("members")
 
-    assert await eventually(sees_tags), "our new tags reach serf"
+    await eventually(sees_tags, "our new tags reach serf")
     await hold(peer, pool, events)
 
 
@@ -184,11 +184,11 @@ async def hold(peer: Peer, pool: GossipPool, events: list[object]) -> None:
 
     print(f"...  holding for {HOLD_S:.0f} s", flush=True)
     quiet_period = QuietPeriod(lambda: len(doubts()), HOLD_S)
-    assert await eventually(quiet_period.has_lasted, PATIENCE_S), ("serf does not suspect us", doubts())
+    await eventually(quiet_period.has_lasted, "serf does not suspect us", detail=doubts)
     assert not peer.said("EventMemberFailed"), ("serf never lost us", doubts())
     event_kinds = [e.kind.value for e in events if isinstance(e, MemberEvent) and e.member.name == "real"]
     assert event_kinds == ["Join"], ("we never lost serf", event_kinds)
-    assert await eventually(lambda: pool.stats()["health_score"] == "0"), ("our health score is 0", pool.stats())
+    await eventually(lambda: pool.stats()["health_score"] == "0", "our health score is 0", detail=pool.stats)
     assert pool.cached_coordinate("real") is not None, "we have serf's coordinate"
 
 
@@ -210,28 +210,31 @@ async def rotate_keys(peer: Peer, pool: GossipPool) -> None:
 async def part(peer: Peer, pool: GossipPool, folder: str, key: bytes | None) -> None:
     """Leave, crash, come back, leave."""
     await peer.command("leave")
-    assert await eventually(lambda: serf_status(pool) == "left"), ("serf's leave is seen as left", serf_status(pool))
+    await eventually(
+        lambda: serf_status(pool) == "left", "serf's leave is seen as left", detail=lambda: serf_status(pool)
+    )
     await peer.stop()
 
     peer.process = (restarted := await Peer.start(peer.binary, folder, key)).process
     peer.lines, peer.reader = restarted.lines, restarted.reader
     await peer.command("join", f"{OUR_HOST}:{OUR_PORT}")
-    assert await eventually(lambda: serf_status(pool) == "alive"), ("serf comes back and joins us", serf_status(pool))
+    await eventually(
+        lambda: serf_status(pool) == "alive", "serf comes back and joins us", detail=lambda: serf_status(pool)
+    )
     await peer.stop()
-    assert await eventually(lambda: serf_status(pool) == "failed"), (
-        "serf's crash is seen as failed",
-        serf_status(pool),
+    await eventually(
+        lambda: serf_status(pool) == "failed", "serf's crash is seen as failed", detail=lambda: serf_status(pool)
     )
     await pool.force_leave("real")
-    assert await eventually(lambda: serf_status(pool) == "left"), ("force-leave makes it left", serf_status(pool))
+    await eventually(lambda: serf_status(pool) == "left", "force-leave makes it left", detail=lambda: serf_status(pool))
 
     peer.process = (restarted := await Peer.start(peer.binary, folder, key)).process
     peer.lines, peer.reader = restarted.lines, restarted.reader
     await peer.command("join", f"{OUR_HOST}:{OUR_PORT}")
-    await eventually(lambda: serf_status(pool) == "alive")
+    await eventually(lambda: serf_status(pool) == "alive", "serf joins us again", detail=lambda: serf_status(pool))
     await pool.leave()
 
     async def sees_left() -> bool:
         return await peer.status_of("ours") == "left"
 
-    assert await eventually(sees_left), ("our leave is seen as left", await peer.status_of("ours"))
+    await eventually(sees_left, "our leave is seen as left", detail=lambda: peer.status_of("ours"))

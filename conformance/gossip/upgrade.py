@@ -23,7 +23,7 @@ from pyconsul_agent.swim.keyring import Keyring
 from tests.support.agents import Agent, cluster
 from tests.support.memory_net import Recorder
 from tests.support.processes import LAN_PORT, OURS
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import wait_for
 
 COMBINATIONS = tuple(product((True, False), repeat=2))
 """All combinations of (verify_incoming, verify_outgoing)."""
@@ -117,7 +117,9 @@ def upgrade(real: Program, net: str) -> None:
                 started_at = time.monotonic()
                 agents[name].kill()
                 agents[name] = agent(name, *encryption_flags(*step))
-                until(lambda n=name: agents[n].peek("/v1/agent/self"), START_S)
+                wait_for(
+                    lambda n=name: agents[n].peek("/v1/agent/self"), f"{name} restarts", timeout_s=START_S, tolerate=()
+                )
                 if (
                     time.monotonic() - started_at > QUICK_S
                 ):  # after a slow restart, the others are right to see a failure

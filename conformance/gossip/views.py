@@ -5,10 +5,11 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from tests.support.agents import Agent, Program, leader_known, member_status
 from tests.support.processes import OURS
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import TimedOut, wait_for
 
 Member = tuple[str, str, tuple[tuple[str, str], ...]]
 
@@ -156,7 +157,8 @@ class Traffic:
         assert self.errors == [], "every event was taken while keys changed"
         recent = set(sorted(self.fired_events, key=lambda name: int(name.partition("-")[2]))[-200:])
         for agent in agents:
-            until(lambda a=agent: event_names(a) >= recent, ARRIVAL_S)
+            with suppress(TimedOut):  # gossip may lose a few events
+                wait_for(lambda a=agent: event_names(a) >= recent, timeout_s=ARRIVAL_S, tolerate=())
             assert_few_missed(agent.name, recent, event_names(agent))
 
 
@@ -238,9 +240,15 @@ def rotate(old: str, new: str, key_changes: dict[str, KeyChange]) -> None:
 def near_each_other(agent: Agent, program: Program, a: str, b: str, *, wan: bool = False) -> None:
     """Assert that `rtt` reports a small round-trip time between two nodes on this machine."""
     words = ["rtt", *(["-wan"] if wan else []), a, b]
-    last = until(lambda: _RTT.search(agent.command(program, *words)[1]), START_S)
+    last = wait_for(
+        lambda: _RTT.search(agent.command(program, *words)[1]),
+        f"rtt of {a} and {b} at {agent.name}",
+        timeout_s=START_S,
+        detail=lambda: agent.command(program, *words),
+        tolerate=(),
+    )
     implementation = "ours" if program == OURS else "the real one's"
-    assert last and 0 < float(last[1]) < 2000, (
+    assert 0 < float(last[1]) < 2000, (
         f"rtt of {a} and {b} at {agent.name} by {implementation} command is under 2 s",
-        last or agent.command(program, *words),
+        last,
     )

@@ -18,7 +18,7 @@ from conformance.mesh.envoy_gateways import Gateways
 from conformance.mesh.envoy_mesh import ADMIN_PORT, APP_PORT, PATIENCE_S, PROXY_PORT, REFUSED, Mesh
 from tests.support.processes import OURS
 from tests.support.tiers import in_ci, in_full
-from tests.support.waiting import until, wait_for
+from tests.support.waiting import wait_for
 
 API, QUERY, IMPOSTOR, HTTP2, EXPOSED = 9191, 9192, 9193, 9194, 21500
 SECRETS = "/config_dump?resource=dynamic_active_secrets"
@@ -178,7 +178,7 @@ class Walk:
             answers.update(self.mesh.ask("web", port) for port in (API, QUERY) * 3)
             return is_done
 
-        assert until(look, PATIENCE_S), step
+        wait_for(look, step, timeout_s=PATIENCE_S, detail=lambda: answers, tolerate=())
         assert answers.keys() <= {"one", "two"}, ("and no request fails meanwhile", answers)
 
     def rotation(self, *, short: bool) -> None:

@@ -23,7 +23,7 @@ from conformance.mixed.api import CLIENT, Client
 from conformance.mixed.steps import is_voter, raft_ids
 from tests.support.agents import Agent, Program, cluster, serf_health
 from tests.support.processes import OURS
-from tests.support.waiting import PATIENCE_S, SLOWNESS, until, wait_for
+from tests.support.waiting import SLOWNESS, holds_within, wait_for
 
 REST_S = 30.0
 """The pause between rounds, which leaves CPU time for other tests."""
@@ -123,8 +123,8 @@ def compare_dns(turn: int, ours: Client, theirs: Client) -> None:
     questions = mixed_dns.list_questions()
     for question in questions:
         # A stale read may come from a server that has not caught up yet.
-        is_same = until(lambda q=question: not differ(q, ours, theirs), 0 if len(different) > PROBLEMS_SHOWN else 30)
-        if not is_same:
+        timeout_s = 0 if len(different) > PROBLEMS_SHOWN else 30
+        if not holds_within(lambda q=question: not differ(q, ours, theirs), timeout_s):
             different.append(f"{question}: {differ(question, ours, theirs)}")
     detail = "\n    ".join(["", *different[:PROBLEMS_SHOWN]])
     assert not different, (f"turn {turn}: DNS, {len(questions)} answers as of real servers", detail)
@@ -147,7 +147,7 @@ def check_health_watches(client: Agent, server: Agent) -> None:
     """Check cached and blocking health reads, which newer clients serve from subscriptions."""
     body = {"Node": "far", "Address": "10.0.0.9", "Service": {"ID": "w", "Service": "watched", "Port": 80}}
     server.send("/v1/catalog/register", body)
-    first = until(lambda: client.request("GET", "/v1/health/service/watched?cached").body, PATIENCE_S)
+    first = wait_for(lambda: client.request("GET", "/v1/health/service/watched?cached").body, tolerate=())
     assert len(first) == 1, "a cached answer"
     index = client.request("GET", "/v1/health/service/watched?index=1").index
     timer = threading.Timer(1.0, server.send, ("/v1/catalog/deregister", {"Node": "far", "ServiceID": "w"}))

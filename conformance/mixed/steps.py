@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.support.agents import Agent, Program, leader_known, member_status, serf_health
 from tests.support.processes import SERVER_PORT
-from tests.support.waiting import PATIENCE_S, QuietPeriod, until, wait_for, wait_for_value
+from tests.support.waiting import PATIENCE_S, QuietPeriod, wait_for, wait_for_value
 
 CALM_S = 10.0
 SUSPICION = "uspect.*failed|failed.*uspect"
@@ -107,8 +107,11 @@ def leader_change(client: Agent, cluster_servers: list[Agent]) -> list[Agent]:
     old = find_leader(cluster_servers)
     old.kill()
     started = time.monotonic()
-    wrote = until(lambda: client.send("/v1/kv/after", b"crash") is True, PATIENCE_S)
-    assert wrote, f"{client.name} writes after the leader's crash"
+    wait_for(
+        lambda: client.send("/v1/kv/after", b"crash") is True,
+        f"{client.name} writes after the leader's crash",
+        tolerate=(),
+    )
     print(f"...  {time.monotonic() - started:.1f} s after it", flush=True)
     return [agent for agent in cluster_servers if agent is not old]
 
@@ -138,8 +141,11 @@ def joins_raft(newcomer: Agent, peers: list[Agent]) -> None:
 def assert_survives(left: list[Agent]) -> None:
     """Assert that the two remaining servers elect a leader and both accept writes."""
     for agent in left:
-        wrote = until(lambda a=agent: leader_known(a) and a.send(f"/v1/kv/{a.name}", b"after") is True, PATIENCE_S)
-        assert wrote, f"{agent.name} writes after the leader's crash"
+        wait_for(
+            lambda a=agent: leader_known(a) and a.send(f"/v1/kv/{a.name}", b"after") is True,
+            f"{agent.name} writes after the leader's crash",
+            tolerate=(),
+        )
     print(f"...  the leader is {leader_known(left[0])}", flush=True)
     wait_for(lambda: all(a.peek(f"/v1/kv/{b.name}?stale") for a in left for b in left), "both have both")
 

@@ -37,7 +37,7 @@ from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
 from tests.support.processes import OURS
 from tests.support.tiers import in_ci, in_full
-from tests.support.waiting import PATIENCE_S, until, wait_for
+from tests.support.waiting import holds_within, wait_for
 
 FAST_TIMING_FLAG = (
     "-hcl=performance { raft_multiplier = 1 } "
@@ -170,7 +170,7 @@ def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program,
 def lead(start: Any, begin: Any, places: Any, agents: dict[str, Agent], target: str) -> None:
     """Make `target` the leader: both others start anew, and it stands for election first."""
     for _ in range(TURNS_MAX):
-        if until(lambda: is_led_by(agents, target), 3):
+        if holds_within(lambda: is_led_by(agents, target), 3):
             return
         for spec in places:
             if spec[1] != target:
@@ -179,7 +179,7 @@ def lead(start: Any, begin: Any, places: Any, agents: dict[str, Agent], target: 
         for spec in places:
             if spec[1] != target:
                 agents[spec[1]] = begin(start, spec)
-        until(lambda: all(leader_known(agent) for agent in agents.values()), PATIENCE_S)
+        wait_for(lambda: all(leader_known(agent) for agent in agents.values()), "all know a leader", tolerate=())
     wait_for(lambda: is_led_by(agents, target), f"{target} leads")
 
 
@@ -256,7 +256,7 @@ def test_rolling_replacement_loses_no_write(start: Start, real: Program, net: st
             replace_server(start, live, program, f"{net}.{number}", writer)
     finally:
         writer.stop()
-    stored_keys = set(until(lambda: live[0].peek("/v1/kv/load?keys&consistent"), PATIENCE_S) or ())
+    stored_keys = set(wait_for(lambda: live[0].peek("/v1/kv/load?keys&consistent"), "the written keys", tolerate=()))
     lost_keys = [key for key in writer.acknowledged if key not in stored_keys]
     assert lost_keys[:5] == [], "no acknowledged write is lost"
     assert len(writer.acknowledged) > 200, ("there was a load", len(writer.acknowledged))

@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler
 from socketserver import ThreadingTCPServer
 
 from conformance.stack.machines import Machine
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import wait_for
 
 ANSWER = "api billing"
 PAUSE_S = 0.1
@@ -67,7 +67,7 @@ def traffic(machine: Machine) -> Iterator[Counter[str]]:
     try:
         yield answers
         target_count = answers.total() + REQUESTS_AFTER
-        until(lambda: answers.total() >= target_count, PATIENCE_S)
+        wait_for(lambda: answers.total() >= target_count, "the traffic continues", detail=lambda: answers)
     finally:
         stop_event.set()
         thread.join()

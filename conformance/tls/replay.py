@@ -24,7 +24,7 @@ from conformance.http.agent import NotReady, combine
 from conformance.tls.calls import Caller, refusal
 from conformance.tls.certificates import describe, make_files, openssl
 from tests.support.processes import AgentProcess
-from tests.support.waiting import until
+from tests.support.waiting import wait_for
 
 FOLDER = Path(__file__).parents[1] / "golden" / "tls"
 PORTS = ("http", "server", "serf_lan", "serf_wan", "dns", "https", "grpc")
@@ -99,8 +99,14 @@ class Agent(AgentProcess):
             except OSError:
                 return False
 
-        if not until(ready, READY_S):
-            raise NotReady(f"agent {self.name} is not ready: {self.recent()[-1500:]}")
+        wait_for(
+            ready,
+            f"agent {self.name} is ready",
+            timeout_s=READY_S,
+            detail=lambda: self.recent()[-1500:],
+            error=NotReady,
+            tolerate=(),
+        )
 
 
 class Names:
@@ -220,7 +226,8 @@ class Run:
                 last = refusal(error)
             return not agent.runs or all(text in json.dumps(last) for text in expected_texts)
 
-        until(satisfied, step.get("timeout", 0) + PATIENCE_S)
+        timeout_s = step.get("timeout", 0) + PATIENCE_S
+        wait_for(satisfied, f"a response with {expected_texts}", timeout_s=timeout_s, detail=lambda: last, tolerate=())
         self._variables |= {
             name: str(_select_path(last.get("body"), path)) for name, path in step.get("capture", {}).items()
         }
@@ -241,7 +248,13 @@ class Run:
 
     def _check_log(self, step: Step) -> dict[str, Any]:
         agent, texts = self._agent(step), step["log"]
-        until(lambda: all(text in agent.recent() for text in texts), PATIENCE_S)
+        wait_for(
+            lambda: all(text in agent.recent() for text in texts),
+            f"a log with {texts}",
+            timeout_s=PATIENCE_S,
+            detail=lambda: agent.recent()[-1500:],
+            tolerate=(),
+        )
         return {text: text in agent.recent() for text in texts}
 
     def _launch(self, step: Step) -> dict[str, Any]:

@@ -50,9 +50,9 @@ async def test_registration_returns_to_home_agent_and_removes_copy(agents):
     home, other = agents
     async with make_client(agents) as client, client.registered("web", address="10.0.0.1", port=80, ttl=3):
         await home.kill()
-        assert await eventually(other.client.agent.services)
+        await eventually(other.client.agent.services)
         await home.restart()
-        assert await eventually(lambda: has_no_services(other))
+        await eventually(lambda: has_no_services(other))
         assert (await home.client.agent.health("web-10.0.0.1-80")).status == "passing"
     assert await has_no_services(home)
 
@@ -61,7 +61,7 @@ async def test_stale_registration_copy_is_removed(agents):
     _, other = agents
     await other.service("web", id="web", address="10.0.0.1", port=80)
     async with make_client(agents) as client, client.registered("web", id="web", address="10.0.0.1", port=80, ttl=3):
-        assert await eventually(lambda: has_no_services(other))
+        await eventually(lambda: has_no_services(other))
 
 
 async def test_service_with_same_id_on_other_host_is_left_unchanged(agents):

@@ -84,7 +84,7 @@ async def test_lifespan_starts_without_consul_and_registers_later(consul):
     await consul.kill()
     async with WebService("web", url=consul.url).lifespan():
         await consul.restart()
-        assert await eventually(lambda: consul.client.instances("web"))
+        await eventually(lambda: consul.client.instances("web"))
 
 
 def test_hung_agent_does_not_block_startup(monkeypatch, caplog):
@@ -184,7 +184,7 @@ async def test_pending_watch_switches_to_new_token(consul, token_file):
         values = client.kv.watch("a")
         assert await anext(values) is None
         next_value = asyncio.ensure_future(anext(values))
-        assert await eventually(lambda: any("index=" in str(request) for request in consul.requests))
+        await eventually(lambda: any("index=" in str(request) for request in consul.requests))
         token_file.write_text(ROOT_TOKEN)
         await consul.client.acl.delete_token(old.accessor)
         await consul.kv.put("a", "1")
@@ -306,7 +306,7 @@ async def test_registration_fails_over_only_with_explicit_address():
             client.registered("moves", address="10.0.0.1", ttl=0.3),
         ):
             await local.kill()
-            assert await eventually(server.client.agent.services)
+            await eventually(server.client.agent.services)
             assert list(await server.client.agent.services()) == ["moves-10.0.0.1"]
         assert await server.client.agent.services() == {}
 

@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent import Check, sync
-from tests.support.waiting import until
+from tests.support.waiting import wait_for
 
 
 @pytest.mark.consul(external_checks={"enabled": True})
@@ -15,7 +15,7 @@ def test_agent_runs_external_checks_registered_by_client(consul):
     ]
     with sync.Consul(consul.url) as client:
         client.catalog.register("rds", "127.0.0.1", service="db", checks=checks)
-        assert until(lambda: all(check.output for check in client.health.node_checks("rds")), 60)
+        wait_for(lambda: all(check.output for check in client.health.node_checks("rds")), timeout_s=60, tolerate=())
         actual = [(row.id, row.service_id, row.status) for row in client.health.node_checks("rds")]
         assert actual == [("right", "db", "passing"), ("service:db:2", "db", "critical")]
         for invalid_check in (Check.script(["true"]), Check.tcp("a:1", failures_before_critical=2)):

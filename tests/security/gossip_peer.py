@@ -11,7 +11,7 @@ from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip import Ack, Ping, decode_message, encode_message
 from pyconsul_agent.wire.gossip_packet import open_packet_body
 from tests.support.sockets import answer_to
-from tests.support.waiting import PATIENCE_S, until
+from tests.support.waiting import PATIENCE_S, holds_within
 
 LAN_PORT = 8301
 REPEAT_S = 0.25
@@ -63,7 +63,7 @@ class Stranger:
             self.send(to, self.seal.packet(message))
             return self.hears_ack(number, REPEAT_S)
 
-        return until(is_acknowledged, seconds, every_s=0)
+        return holds_within(is_acknowledged, seconds)
 
     def hears_ack(self, number: int, seconds: float = PATIENCE_S) -> bool:
         """Whether the ack of that number comes."""

@@ -17,7 +17,7 @@ from pathlib import Path
 from scripts.lib.bench.checks import SAMPLER
 from tests.support.addresses import claimed_net
 from tests.support.processes import HTTP_PORT, AgentProcess, words_of
-from tests.support.waiting import until
+from tests.support.waiting import holds_within
 
 RATE_MIN, STALL_S_MAX = 300, 0.020
 LEAF = "/v1/agent/connect/ca/leaf/web"
@@ -62,7 +62,7 @@ def main(arguments: list[str]) -> int:
         program = [sys.executable, "-c", SAMPLER, str(folder / "lag.json")]
         agent = AgentProcess(words_of(program, "ca", address, folder / "data", *FLAGS), address, folder / "log").start()
         try:
-            if not until(lambda: signs(agent), 60):
+            if not holds_within(lambda: signs(agent), 60):
                 raise SystemExit(f"the server did not sign a certificate:\n{agent.log()}")
             started_at, cpu_s = time.monotonic(), agent.cpu_s()
             count = asyncio.run(load(address, args.connections, started_at + args.seconds))

@@ -38,7 +38,7 @@ from scripts.lib.bench.frame import OURS, Load, Make, Meter, Server, count, firs
 from scripts.lib.bench.rounds import NSD, Rounds, alternate, conclude
 from scripts.lib.bench.ways import CLIENT, FOLLOWER, LEADER, Datacenter, datacenters
 from tests.support.processes import DNS_PORT, AgentProcess, processor_s
-from tests.support.waiting import until
+from tests.support.waiting import holds_within
 
 OUTSTANDING = 100
 COLD_NAMES = 2000
@@ -164,7 +164,7 @@ def nsd(address: str, folder: Path, cold: int) -> Iterator[Nsd | None]:
     """)
     server = Nsd([path, "-d", "-c", str(folder / "nsd.conf")], address, folder / "nsd.log").start()
     try:
-        if not until(lambda: "nsd started" in server.log(), 10, every_s=0.02):
+        if not holds_within(lambda: "nsd started" in server.log(), 10, every_s=0.02):
             sys.exit(f"bench: nsd did not start:\n{server.log()}")
         yield server
     finally:

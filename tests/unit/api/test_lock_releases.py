@@ -70,7 +70,7 @@ async def test_async_release_retries_until_client_closes(consul):
         async with client.lock("job", ttl=3600):
             client.is_away = True
         client.is_away = False
-        assert await eventually(is_released)
+        await eventually(is_released)
         async with client.lock("other"):
             client.is_away = True
     assert "release of other" not in [task.get_name() for task in asyncio.all_tasks()]
