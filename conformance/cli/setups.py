@@ -19,6 +19,7 @@ from urllib.parse import quote
 
 from conformance.http.agent import Exchange, send
 from tests.support.processes import HTTP_PORT, OURS, ROOT, AgentProcess
+from tests.support.waiting import wait_for
 
 KEY = "pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s="
 OTHER_KEY = "GtGw8rtA2YJ6ASxAb0c2mBmbtMmAhnuQ9wjCDXrH3Go="
@@ -139,12 +140,11 @@ class Setup:
 
     def until(self, what: str, look: Callable[[], Any], timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until `look` is true. Raises NotReady."""
-        deadline = time.monotonic() + timeout_s
-        while not look():
-            if time.monotonic() > deadline:
-                logs = "\n".join(f"--- {name}\n{self.log_of(name)}" for name in self._agents)
-                raise NotReady(f"never: {what}\n{logs}")
-            time.sleep(POLL_S)
+
+        def logs() -> str:
+            return "".join(f"\n--- {name}\n{self.log_of(name)}" for name in self._agents)
+
+        wait_for(look, what, timeout_s=timeout_s, every_s=POLL_S, detail=logs, error=NotReady, tolerate=())
 
     # --- HTTP ------------------------------------------------------------------------------------------------------
 

@@ -12,8 +12,8 @@ from pyconsul_agent import Consul, Limits
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
-from tests.support.mesh import ROTATION, can_echo, eventually, log_into, serve_application
-from tests.support.waiting import SLOWNESS
+from tests.support.mesh import PATIENCE_S, ROTATION, can_echo, log_into, serve_application
+from tests.support.waiting import SLOWNESS, eventually
 
 CALLERS = 4
 WATCHES = 4
@@ -43,10 +43,10 @@ async def rotate_under_traffic(url: str, host: str, count: int, pause: Callable[
             proxies.append(await stack.enter_async_context(Proxy(caller, log_into([]))))
             await proxies[-1].apply((await registered_config(caller, f"proxy-{number}"))[0])
 
-        async def listed() -> int:
-            return len((await caller.get("/v1/catalog/services")).json().keys() - {"consul"})
+        async def all_listed() -> bool:
+            return len((await caller.get("/v1/catalog/services")).json().keys() - {"consul"}) == count
 
-        await eventually(listed, count)
+        await eventually(all_listed, f"the catalog lists {count} services", timeout_s=PATIENCE_S)
         old = [proxy.credentials.leaf.value for proxy in proxies]
         outcomes: Counter[str] = Counter()
         turns = itertools.cycle(range(count))

@@ -20,7 +20,7 @@ from conformance.clients.installs import python_client
 from conformance.mesh.envoy_mesh import ADMIN_PORT, PATIENCE_S, REFUSED, Mesh
 from tests.support.api_gateway import Json, certificate, gateway, http_route, listener, route_rule, tcp_route
 from tests.support.tiers import in_ci, in_full
-from tests.support.waiting import wait_for
+from tests.support.waiting import wait_for_value
 
 HTTP, TCP, HTTPS = 8081, 8082, 8443
 SUBSETS = {name: {"Filter": f"Service.Meta.id == {name}"} for name in ("one", "two")}
@@ -41,13 +41,7 @@ class Walk:
 
     def soon(self, step: str, look: Callable[[], object], wanted: object) -> None:
         """Wait until `look` returns this."""
-        last_result: list[object] = [None]
-
-        def holds() -> bool:
-            last_result[0] = look()
-            return last_result[0] == wanted
-
-        wait_for(holds, step, timeout_s=PATIENCE_S, detail=lambda: last_result[0])
+        wait_for_value(look, wanted, step, timeout_s=PATIENCE_S)
 
     def gives(self, step: str, wanted: str, path: str = "/", port: int = HTTP, **headers: str) -> None:
         """Wait until a request has this result."""

@@ -36,6 +36,7 @@ from typing import Any
 import pytest
 
 from tests.support.processes import OURS
+from tests.support.waiting import TimedOut, wait_for
 
 pytestmark = pytest.mark.process
 
@@ -152,15 +153,11 @@ def signs(roots: dict[str, Any], token: str, folder: Path) -> bool:
 
 
 def came_up(agent: subprocess.Popen[bytes], is_ready: Callable[[], bool]) -> bool:
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline and agent.poll() is None:
-        try:
-            if is_ready():
-                return True
-        except (OSError, ValueError):
-            pass
-        time.sleep(0.1)
-    return False
+    try:
+        wait_for(lambda: agent.poll() is not None or is_ready(), timeout_s=START_S, tolerate=(OSError, ValueError))
+    except TimedOut:
+        return False
+    return agent.poll() is None
 
 
 def compared(archive: Path, folder: Path, age_s: float, prefixes: tuple[str, ...]) -> list[str]:

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import aiohttp
 import httpx
@@ -22,10 +23,12 @@ from pyconsul_agent.api.calls import read_call
 from pyconsul_agent.api.discovery import Attempts, Destinations
 from pyconsul_agent.api.seen_changes import SEEN_CHANGES, SeenChanges
 from pyconsul_agent.env import boot_clock
+from tests.support.waiting import eventually
 
 HOST = "web.service.consul"
 URL = f"http://{HOST}/"
 PATIENCE_S = 30.0
+until = partial(eventually, timeout_s=PATIENCE_S, every_s=0.005)
 CONNECT_ERRORS = (aiohttp.ClientConnectorError, httpx.ConnectError, requests.ConnectionError)
 ACL = {
     "enabled": True,
@@ -99,12 +102,6 @@ def clock(monkeypatch):
 
 def count_health_reads(agent):
     return sum("passing=true" in str(request) for request in agent.requests)
-
-
-async def until(holds):
-    async with asyncio.timeout(PATIENCE_S):
-        while not (await result if asyncio.iscoroutine(result := holds()) else result):
-            await asyncio.sleep(0.005)
 
 
 async def catch_connect_error(call):

@@ -15,8 +15,10 @@ from pyconsul_agent import Agent, Consul, ConsulError, Limits, NoAnswer, NoLeade
 from pyconsul_agent.api.errors import error_for_response, is_passing
 from pyconsul_agent.api.transports import delivery, lanes
 from pyconsul_agent.interfaces.http.server.rendering import TOO_MANY_REQUESTS_RESPONSE
+from tests.support.waiting import eventually
 
 PATIENCE_S = 30.0
+until = partial(eventually, timeout_s=PATIENCE_S, every_s=0.005)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue"
 WATCH = "/v1/kv/held?index=5&wait=60s"
 
@@ -61,12 +63,6 @@ async def server():
         for writer in server.open:
             writer.close()
         await until(lambda: not server.open)
-
-
-async def until(holds):
-    async with asyncio.timeout(PATIENCE_S):
-        while not holds():
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture(params=[Consul, sync.Consul], ids=["asyncio", "blocking"])

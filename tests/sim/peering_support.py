@@ -1,6 +1,5 @@
 """Two simulated clusters that can be peered, and a peer that sends whatever a test gives it."""
 
-import asyncio
 import json
 from contextlib import asynccontextmanager
 
@@ -14,6 +13,7 @@ from pyconsul_agent.wire.subscribe import INSTANCE
 from tests.sim import enrollment_support
 from tests.sim.oracle_support import SETTINGS
 from tests.support.acl_cluster import API
+from tests.support.waiting import eventually
 
 
 class PeerSite:
@@ -187,8 +187,13 @@ def service_response(name, *instances):
 
 async def until(site, what, look, wanted, within_s=30):
     """Wait until the coroutine function `look` returns `wanted`."""
-    for _ in range(within_s * 2):
-        if (actual := await look()) == wanted:
-            return
-        await asyncio.sleep(0.5)
-    raise AssertionError(f"{what} at {site.name}: {actual!r}, not {wanted!r}")
+    actual = None
+
+    async def matches():
+        nonlocal actual
+        actual = await look()
+        return actual == wanted
+
+    await eventually(
+        matches, f"{what} at {site.name}", timeout_s=within_s, every_s=0.5, detail=lambda: f"{actual!r}, not {wanted!r}"
+    )

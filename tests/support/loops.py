@@ -6,6 +6,7 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from pyconsul_agent.sim.world import World
+from tests.support.waiting import eventually
 
 T = TypeVar("T")
 
@@ -42,11 +43,10 @@ def _pending_work() -> list[str]:
 
 
 async def until_clean() -> None:
-    """Wait at the end of a test for connections to see their peer close. `left_clean` reports any that remain."""
-    loop = asyncio.get_running_loop()
-    end = loop.time() + CLOSING_S
-    while _pending_work() and loop.time() < end:
-        await asyncio.sleep(0.005)
+    """Wait at the end of a test for connections to see their peer close. Raises AssertionError if any remain."""
+    await eventually(
+        lambda: not _pending_work(), "nothing is left behind", timeout_s=CLOSING_S, every_s=0.005, detail=_pending_work
+    )
 
 
 @asynccontextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import json
 import socket
 from datetime import UTC, datetime, timedelta
@@ -16,6 +15,7 @@ from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.env import issuing
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.telemetry.logging import LogStream
+from tests.support.waiting import eventually
 
 PATIENCE_S = 60
 TRUST_DOMAIN = "11111111-2222-3333-4444-555555555555.consul"
@@ -24,13 +24,6 @@ ROTATION = {"Provider": "consul", "Config": {"PrivateKeyType": "ec", "PrivateKey
 
 def log_into(lines: list[str]):
     return LogStream(write=lines.append, wall_ns=int).logger("proxy")
-
-
-async def eventually(look, expected=True) -> None:
-    """Wait until `look()`, which may be async, returns `expected`."""
-    async with timeout(PATIENCE_S):
-        while (await result if inspect.isawaitable(result := look()) else result) != expected:
-            await asyncio.sleep(0.02)
 
 
 async def echo(reader, writer) -> None:
@@ -129,7 +122,7 @@ class ScriptedAgent:
 
     async def change(self, **values) -> None:
         """Publish a change, and wait until every watch has processed a response that includes it."""
-        await eventually(lambda: len(self._asked) >= 3)
+        await eventually(lambda: len(self._asked) >= 3, timeout_s=PATIENCE_S)
         before = dict(self._asked)
         vars(self).update(values)
         self._index += 1
@@ -140,7 +133,8 @@ class ScriptedAgent:
             lambda: all(
                 task.done() or self._asked[task][1] == self._index or self._asked[task][0] > count + 1
                 for task, (count, _) in before.items()
-            )
+            ),
+            timeout_s=PATIENCE_S,
         )
 
     async def send(self, method: str, target: str, body: bytes) -> Reply:

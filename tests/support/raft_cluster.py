@@ -15,6 +15,7 @@ from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.loops import run_sim
+from tests.support.waiting import eventually
 
 PORT = 8300
 
@@ -244,9 +245,8 @@ class Cluster:
 
 
 async def until(condition, within_s=30):
-    async with asyncio.timeout(within_s):
-        while not condition():
-            await asyncio.sleep(0.005)
+    """Wait for a state of the nodes, polling often enough to see one that lasts only for a round trip."""
+    await eventually(condition, timeout_s=within_s, every_s=0.005)
 
 
 def raft_config(**changes):

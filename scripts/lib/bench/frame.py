@@ -30,6 +30,7 @@ from typing import TypeVar
 from pyconsul_agent.env.shortcuts import ENV_VAR
 from tests.support.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
 from tests.support.programs import Missing, program, real_consul
+from tests.support.waiting import wait_for
 
 FIRST_ADDRESS = 11
 START_TIMEOUT_S = 30.0
@@ -295,11 +296,7 @@ def peers_of(server: Server) -> int:
 
 def until(look: Callable[[], bool], timeout_s: float, what: str) -> None:
     """Poll `look` until it returns true. Raises TimeoutError with the message `what`."""
-    end = time.monotonic() + timeout_s
-    while not look():
-        if time.monotonic() > end:
-            raise TimeoutError(what)
-        time.sleep(0.05)
+    wait_for(look, what, timeout_s=timeout_s, every_s=0.05, error=TimeoutError, tolerate=())
 
 
 # --- load -----------------------------------------------------------------------------------------------------

@@ -15,6 +15,7 @@ from pathlib import Path
 from conformance.gossip.views import FAST, Program, pool
 from tests.support.agents import Agent, cluster, leader_known, member_status
 from tests.support.processes import OURS
+from tests.support.waiting import wait_for
 
 LIMIT_S = 60.0
 POLL_S = 0.02
@@ -58,10 +59,8 @@ def agents_at(net: str) -> Iterator[Callable[..., Agent]]:
 
 def seconds_until(look: Callable[[], object], since: float) -> float:
     """Wait until `look` returns true, and return the seconds elapsed since `since`. Raises TimeoutError."""
-    while not look():
-        if time.monotonic() - since > LIMIT_S:
-            raise TimeoutError(f"timed out after {LIMIT_S:.0f} s")
-        time.sleep(POLL_S)
+    left_s = since + LIMIT_S - time.monotonic()
+    wait_for(look, timeout_s=left_s, every_s=POLL_S, error=TimeoutError, tolerate=())
     return time.monotonic() - since
 
 

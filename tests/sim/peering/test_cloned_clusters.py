@@ -81,7 +81,7 @@ def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, wit
         if is_refused_first:
             await asyncio.sleep(20)
             west.leader.kill()
-        await until(east, "the imported ports", lambda: imported_ports(east, 1), {2}, within_s // 3)
+        await until(east, "the imported ports", lambda: imported_ports(east, 1), {2}, within_s)
         assert await copy.state("east") == ("ACTIVE", "")
         assert sum("has taken over a peering" in line for line in east.lab.log) == int(is_refused_first)
 

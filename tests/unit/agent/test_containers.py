@@ -1,6 +1,7 @@
 """Services of containers: what their labels mean, and how they come and go with an engine's containers."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -21,6 +22,7 @@ from tests.support.checks import make_client
 from tests.support.docker_engine import container, fake_engine
 from tests.support.loops import run_async
 from tests.support.raft_cluster import Recorder
+from tests.support.waiting import eventually
 
 
 def derive_services(mode="published", **options):
@@ -142,10 +144,7 @@ class Registry:
         del self.services[name]
 
 
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.01)
+until = partial(eventually, timeout_s=60, every_s=0.01)
 
 
 def make_engine(host):

@@ -1,6 +1,5 @@
 """Random valid services, written by each way in: the same service is found everywhere."""
 
-import asyncio
 import io
 import json
 from types import SimpleNamespace
@@ -23,6 +22,7 @@ from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.service_rules import definition_checks, to_node_service
 from pyconsul_agent.telemetry.logging import LogStream
 from pyconsul_agent.wire.go.gojson_reader import decode
+from tests.support.waiting import eventually
 
 IP = "10.0.0.1"
 EXAMPLES = 40
@@ -218,12 +218,15 @@ class SharedServer:
 
     async def until(self, path, holds):
         """The answer as soon as it is as wanted."""
-        for _ in range(300):
+        answer = None
+
+        async def is_wanted():
+            nonlocal answer
             answer = await request(self.net, (IP, 8500), "GET", path)
-            if answer.status == 200 and holds(body := json.loads(answer.body)):
-                return body
-            await asyncio.sleep(0.1)
-        raise AssertionError(f"{path}: {answer}")
+            return answer.status == 200 and holds(json.loads(answer.body))
+
+        await eventually(is_wanted, path, timeout_s=30, every_s=0.1, detail=lambda: answer)
+        return json.loads(answer.body)
 
     async def found(self, node, count):
         """The service and its checks in the catalog, without what is of this registration only."""

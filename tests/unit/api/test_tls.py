@@ -15,7 +15,8 @@ from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.env.pem import certificates, load_key_pair
 from tests.support.loops import run_async
-from tests.support.mesh import TRUST_DOMAIN, Root, ScriptedAgent, can_echo, eventually, serve_application, spiffe_uri
+from tests.support.mesh import PATIENCE_S, TRUST_DOMAIN, Root, ScriptedAgent, can_echo, serve_application, spiffe_uri
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -211,7 +212,7 @@ async def test_outage_is_logged_once_despite_cache_hits(agent, caplog):
 
     agent.send = without_servers
     async with ServiceTLS(Caller(agent), "db"):
-        await eventually(lambda: len(failed_targets) > 3)
+        await eventually(lambda: len(failed_targets) > 3, timeout_s=PATIENCE_S)
     assert caplog.text.count("No known Consul servers") == 1
 
 
