@@ -31,6 +31,7 @@ async function until(step, look) {
   let result;
   while (!(result = await look()) && Date.now() < end) await sleep(100);
   note(step, result, `last: ${show(result)}`);
+  if (!result) throw new Error(`${step}: not within ${WAIT_MS / 1000} s, last: ${show(result)}`);
   return result;
 }
 

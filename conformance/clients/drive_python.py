@@ -49,6 +49,8 @@ def until(step: str, look: Any) -> Any:
     while not (result := look()) and time.monotonic() < end:
         time.sleep(0.1)
     note(step, result, f"last: {result!r}")
+    if not result:
+        raise AssertionError(f"{step}: not within {WAIT_S} s, last: {result!r}")
     return result
 
 

@@ -42,9 +42,9 @@ async def retire(site, name):
     for _ in range(30):
         status, text = await site.said(f"POST {ROUTES}retirement", {"Subject": name})
         if UNDECIDED_ERROR not in text:
-            break
+            return status, text
         await asyncio.sleep(0.5)
-    return status, text
+    raise AssertionError(f"the retirement of {name} is still undecided: {text}")
 
 
 async def list_machines(site):

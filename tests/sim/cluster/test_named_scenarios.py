@@ -461,6 +461,7 @@ def test_t_watch_sees_last_write_across_failover():
                 if answer.status == 200:
                     break
                 await asyncio.sleep(0.2)
+            assert answer.status == 200, answer
             await asyncio.sleep(0.05)
         written_at = now(run)
         await asyncio.wait_for(asyncio.gather(*watchers), 15)

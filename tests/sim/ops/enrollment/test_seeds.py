@@ -163,9 +163,12 @@ class Run:
 
     async def replace(self, node):
         for _ in range(RETURN_S):
-            if (await self.tried(f"DELETE {ROUTES}machines", node.name) or "no machine").startswith("no machine"):
+            refusal = await self.tried(f"DELETE {ROUTES}machines", node.name)
+            if not refusal or refusal.startswith("no machine"):
                 break
             await asyncio.sleep(1)
+        else:
+            raise AssertionError(f"{node.name} is not removed: {refusal}")
         await self.site.serving(*self.members)
         await self.site.settled(RETURN_S)
         assert not set(trust_secrets(self.site, node)["gossip"]) & set(
