@@ -129,7 +129,7 @@ class PoolDay:
         killed_at = world.now
         self._failures.pop(victim.name, None)
         world.kill(victim, vanish=self._vanish)
-        elapsed_s = world.run_until(lambda: _all_hold(observers, victim, MemberStatus.FAILED), DOWN_S, 0.1)
+        elapsed_s = world.seconds_until(lambda: _all_hold(observers, victim, MemberStatus.FAILED), DOWN_S, 0.1)
         failure_times = self._failures.get(victim.name)
         if elapsed_s is None or not failure_times:
             report.undetected.append(f"{victim.name} at {killed_at:.0f}")
@@ -140,7 +140,7 @@ class PoolDay:
         world.restart(victim)
         contacts = world.rng.sample(observers, 3)
         world.join(victim, contacts)
-        back = world.run_until(lambda: _all_hold(observers, victim, MemberStatus.ALIVE), DOWN_S, 0.1)
+        back = world.seconds_until(lambda: _all_hold(observers, victim, MemberStatus.ALIVE), DOWN_S, 0.1)
         if back is None:
             report.undetected.append(f"return of {victim.name} at {killed_at:.0f}")
         else:
@@ -160,7 +160,7 @@ class PoolDay:
         def agreed() -> bool:
             return all(_all_hold(healthy, agent, MemberStatus.ALIVE) for agent in healthy)
 
-        elapsed_s = world.run_until(agreed, 300.0, 0.1)
+        elapsed_s = world.seconds_until(agreed, 300.0, 0.1)
         if elapsed_s is None:
             self.report.undetected.append(f"no agreement after the cut at {world.now:.0f}")
         else:

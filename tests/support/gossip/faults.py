@@ -64,7 +64,7 @@ class PoolFaults:
             self._do(kind)
             world.run(rng.uniform(*PAUSE_S))
         self._stop_faults()
-        elapsed_s = world.run_until(self._has_converged, CALM_LIMIT_S, 0.25)
+        elapsed_s = world.seconds_until(self._has_converged, CALM_LIMIT_S, 0.25)
         if elapsed_s is None:
             outcome.is_split = world.is_split()
         if outcome.is_split:

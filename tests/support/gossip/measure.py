@@ -80,7 +80,7 @@ def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
     def all_know() -> bool:
         return all(_considers_alive(agent, newcomer) for agent in members)
 
-    join_s = world.run_until(all_know, 60.0, 0.01)
+    join_s = world.seconds_until(all_know, 60.0, 0.01)
     assert join_s is not None, "a join was not known by all within a minute"
     failures: dict[str, list[float]] = {}
 
@@ -92,7 +92,7 @@ def convergence(seed: int, agents: int, *, loss: float = 0.0) -> Convergence:
     victim = members[agents // 2]
     died_at = world.now
     world.kill(victim, vanish=True)
-    elapsed_s = world.run_until(lambda: len(failures.get(victim.name, ())) >= agents, 120.0, 0.1)
+    elapsed_s = world.seconds_until(lambda: len(failures.get(victim.name, ())) >= agents, 120.0, 0.1)
     assert elapsed_s is not None, "a death was not known by all within two minutes"
     times = failures.pop(victim.name)
     return Convergence(agents, join_s, times[0] - died_at, times[-1] - died_at, sum(map(len, failures.values())))

@@ -122,7 +122,7 @@ class PoolWorld:
             action(*arguments)
         self.now = end
 
-    def run_until(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.05) -> float | None:
+    def seconds_until(self, condition: Callable[[], bool], limit_s: float, step_s: float = 0.05) -> float | None:
         """Run until `condition` is true and return the elapsed seconds, or None after `limit_s`."""
         start = self.now
         while not condition():

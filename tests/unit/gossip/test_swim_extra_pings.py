@@ -175,7 +175,7 @@ def test_lossy_pool_of_30_detects_failures_within_8s(seed):
     world.run(3.0 + seed / 4)
     world.stall(agents[0], 20.0)
     world.kill(agents[7])
-    elapsed_s = world.run_until(lambda: any(event.member.name == "n7" for event in failures), DETECTION_S_MAX)
+    elapsed_s = world.seconds_until(lambda: any(event.member.name == "n7" for event in failures), DETECTION_S_MAX)
     assert elapsed_s is not None
     assert {event.member.name for event in failures} <= {"n0", "n7"}
 

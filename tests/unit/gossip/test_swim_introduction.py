@@ -119,7 +119,7 @@ def time_until_one_that_missed_a_refutation_agrees(seed, steps):
         agent.swim._queue.prune(0)
         world.settle(agent)
     assert doubter.serf.member("n1").status is MemberStatus.FAILED
-    return world.run_until(lambda: doubter.serf.member("n1").status is MemberStatus.ALIVE, 60.0)
+    return world.seconds_until(lambda: doubter.serf.member("n1").status is MemberStatus.ALIVE, 60.0)
 
 
 def test_missed_refutation_is_delivered_directly():

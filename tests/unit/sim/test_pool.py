@@ -106,7 +106,7 @@ def test_stalled_member_fails_and_recovers():
     world.run(29)
     assert member_status(agents[0], agents[3]) is MemberStatus.FAILED
     world.run(1)
-    assert world.run_until(lambda: not world.disagreements(), 5.0) is not None
+    assert world.seconds_until(lambda: not world.disagreements(), 5.0) is not None
 
 
 @pytest.mark.heavy
@@ -116,7 +116,7 @@ def test_members_converge_quickly_after_long_partition():
     world.run(240)
     assert member_status(agents[0], agents[5]) is member_status(agents[5], agents[0]) is MemberStatus.FAILED
     world.island = {}
-    assert world.run_until(lambda: not world.disagreements(), 10.0) is not None
+    assert world.seconds_until(lambda: not world.disagreements(), 10.0) is not None
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -125,7 +125,7 @@ def test_moved_member_is_alive_everywhere_within_3s(seed):
     world.run(5)
     world.kill(agents[2])
     world.restart(agents[2], move=True)
-    assert world.run_until(lambda: not world.disagreements(), 3.0) is not None
+    assert world.seconds_until(lambda: not world.disagreements(), 3.0) is not None
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -138,7 +138,7 @@ def test_pool_heals_after_any_number_of_moves(seed):
         world.run(2)
         for agent in agents[:move_count]:
             world.restart(agent, move=True)
-        assert world.run_until(lambda world=world: not world.disagreements(), 10.0) is not None, move_count
+        assert world.seconds_until(lambda world=world: not world.disagreements(), 10.0) is not None, move_count
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -147,7 +147,7 @@ def test_killed_member_is_detected_in_4_to_8s(seed):
     world.run(7 + seed / 3)
     world.kill(agents[1])
     survivors = [agent for agent in agents if agent is not agents[1]]
-    elapsed_s = world.run_until(
+    elapsed_s = world.seconds_until(
         lambda: all(member_status(agent, agents[1]) is MemberStatus.FAILED for agent in survivors), 10.0
     )
     assert elapsed_s is not None
