@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.addresses import worker_ip
-from tests.support.waiting import SLOWNESS, until
+from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = pytest.mark.process
 ROOT = Path(__file__).resolve().parents[2]
@@ -43,8 +43,7 @@ class Terminal:
                 self.text += os.read(self._master_fd, 1 << 20).decode(errors="replace")
             return re.search(pattern, self.text)
 
-        match = until(look, PATIENCE_S, every_s=0.05)
-        assert match, f"no {pattern!r} in:\n{self.text[-3000:]}"
+        wait_for(look, repr(pattern), timeout_s=PATIENCE_S, every_s=0.05, detail=lambda: self.text[-3000:], tolerate=())
 
     def agents(self):
         """Processes of this cluster."""
