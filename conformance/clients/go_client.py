@@ -35,18 +35,18 @@ def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: s
     count_reports(scenario, (binary, version), DRIVE_TIMEOUT_S, variables)
 
 
-def default_version(scenario: Scenario) -> None:
-    """Test against one server that presents the default version."""
+def run_on_one_server(scenario: Scenario) -> None:
+    """Test the features of Consul 1.10.11 against one server."""
     binary = go_program("go")
     with scenario.agent("127.0.21.8", *FLAGS) as agent:
         drive(scenario, binary, agent, agent.address, CONSUL_VERSION)
 
 
-def run_later_version(scenario: Scenario) -> None:
-    """Test against a client agent and two servers that present 1.22."""
+def run_on_cluster(scenario: Scenario) -> None:
+    """Test the features of Consul 1.22 against a client agent and two servers."""
     binary = go_program("go")
     first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"
-    flags = (*FLAGS, *scenario.presenting("1.22"))
+    flags = (*FLAGS, *scenario.version_flags())
     joining = (f"-retry-join={first}", "-retry-interval=1s")
     with cluster() as start:
         ready(  # a client agent that asks for a token before it exists refuses it for 30 s

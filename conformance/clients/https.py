@@ -99,8 +99,7 @@ def prometheus(scenario: Scenario, agent: Agent, folder: Path, ca: str, certific
     tls = f"scheme: https, tls_config: {{ca_file: {ca}, cert_file: {certificate}, key_file: {key}}}"
     config = folder / "prometheus.yml"
     config.write_text(
-        "scrape_configs:\n- job_name: found\n"
-        f"  consul_sd_configs: [{{server: '{ADDRESS}:{HTTPS_PORT}', refresh_interval: 1s, {tls}}}]\n"
+        f"scrape_configs:\n- job_name: found\n  consul_sd_configs: [{{server: '{ADDRESS}:{HTTPS_PORT}', {tls}}}]\n"
     )
     with (folder / "prometheus.log").open("wb") as log:
         process = subprocess.Popen(

@@ -1,7 +1,7 @@
 """Tests Debian's Patroni, which elects and replaces a PostgreSQL leader through pyconsul.
 
-The short variant has two members and a session TTL below Consul's default minimum. The long variant has three members
-and typical Patroni timings, and also covers the killed leader's return and a switchover.
+Patroni has its default timings. The short variant has two members. The long variant has three, and also covers the
+killed leader's return and a switchover.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import partial
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -37,19 +36,8 @@ START_S, FOLLOW_S = 120.0, 60.0
 SLACK_S = 5.0 * SLOWNESS
 """Extra time for a takeover on a busy machine, on top of Patroni's own timings."""
 LEADER_KEY = f"/v1/kv/service/{SCOPE}/leader?raw"
-
-
-@dataclass(frozen=True)
-class Times:
-    """Patroni's timing settings in seconds, and the number of members."""
-
-    members: int
-    ttl: int
-    loop_wait: int
-    retry_timeout: int
-
-
-SHORT, LONG = Times(2, 10, 2, 3), Times(3, 20, 5, 5)
+TTL_S, LOOP_WAIT_S = 30, 10
+"""Patroni's defaults for `ttl` and `loop_wait`."""
 
 
 def postgres_folder() -> str:
@@ -63,16 +51,16 @@ def postgres_folder() -> str:
 class Member:
     """A member of the PostgreSQL cluster: patroni with its postgres."""
 
-    def __init__(self, number: int, folder: Path, times: Times) -> None:
+    def __init__(self, number: int, folder: Path) -> None:
         self.name = f"m{number}"
         self.postgres_port, self.rest_port = POSTGRES_PORT + number, REST_PORT + number
         self.data = folder / self.name
         self.config = folder / f"{self.name}.yml"
         self.log_path = folder / f"{self.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
-        self.config.write_text(json.dumps(self._configuration(folder, times)))
+        self.config.write_text(json.dumps(self._configuration(folder)))
 
-    def _configuration(self, folder: Path, times: Times) -> dict[str, Any]:
+    def _configuration(self, folder: Path) -> dict[str, Any]:
         postgres, rest = f"{ADDRESS}:{self.postgres_port}", f"{ADDRESS}:{self.rest_port}"
         hba = [f"{kind} {base} all {network} trust" for kind, network in (("local", ""), ("host", "127.0.0.0/8"))
                for base in ("all", "replication")]  # fmt: skip
@@ -80,18 +68,16 @@ class Member:
             "scope": SCOPE,
             "name": self.name,
             "restapi": {"listen": rest, "connect_address": rest},
-            "consul": {"host": f"{ADDRESS}:{HTTP_PORT}", "register_service": True, "service_check_interval": "1s"},
+            "consul": {"host": f"{ADDRESS}:{HTTP_PORT}", "register_service": True},
             "bootstrap": {
-                "dcs": {
-                    "ttl": times.ttl, "loop_wait": times.loop_wait, "retry_timeout": times.retry_timeout,
-                    "postgresql": {"use_pg_rewind": True},
-                },
+                "dcs": {"postgresql": {"use_pg_rewind": True}},
                 "initdb": [{"encoding": "UTF8"}, "data-checksums", "no-sync"],
             },
             "postgresql": {
                 "listen": postgres, "connect_address": postgres, "data_dir": str(self.data),
                 "bin_dir": postgres_folder(), "pg_hba": hba, "pgpass": str(folder / f"{self.name}.pgpass"),
                 "authentication": {"superuser": {"username": "postgres"}, "replication": {"username": "replicator"}},
+                # These only spare the test machine's disk and memory. Consul sees none of them.
                 "parameters": {"fsync": "off", "shared_buffers": "16MB", "unix_socket_directories": str(folder)},
                 "basebackup": [{"checkpoint": "fast"}, "no-sync"],
             },
@@ -144,10 +130,10 @@ class Member:
 
 
 @contextmanager
-def create_members(scenario: Scenario, times: Times) -> Iterator[dict[str, Member]]:
+def create_members(count: int) -> Iterator[dict[str, Member]]:
     """Yield the members without starting them. Clean up on exit, and show their logs after a failure."""
     folder = Path(tempfile.mkdtemp(prefix="patroni-"))
-    by_name = {member.name: member for member in (Member(n, folder, times) for n in range(1, times.members + 1))}
+    by_name = {member.name: member for member in (Member(n, folder) for n in range(1, count + 1))}
     try:
         if os.getuid() == 0:
             account = pwd.getpwnam("postgres")
@@ -184,13 +170,11 @@ def run(scenario: Scenario) -> None:
     for name in ("patroni", "psql"):
         program(name)
     postgres_folder()
-    times = LONG if scenario.long else SHORT
-    extra_flags = () if scenario.long else ("-hcl", f'session_ttl_min = "{times.ttl // 2}s"')
-    with scenario.agent(ADDRESS, *extra_flags) as agent, create_members(scenario, times) as members_by_name:
+    with scenario.agent(ADDRESS) as agent, create_members(3 if scenario.long else 2) as members_by_name:
         leader = bootstrap(scenario, agent, members_by_name)
         replicas = [member for member in members_by_name.values() if member is not leader]
         replicate(scenario, agent, leader, replicas)
-        leader = fail_over(scenario, agent, members_by_name, leader, times)
+        leader = fail_over(scenario, agent, members_by_name, leader)
         if scenario.long:
             come_back(scenario, agent, members_by_name, leader)
 
@@ -236,12 +220,10 @@ def replicate(scenario: Scenario, agent: Agent, leader: Member, replicas: list[M
     assert listed_roles == wanted_roles, ("patronictl lists them", done)
 
 
-def fail_over(
-    scenario: Scenario, agent: Agent, members_by_name: dict[str, Member], old: Member, times: Times
-) -> Member:
+def fail_over(scenario: Scenario, agent: Agent, members_by_name: dict[str, Member], old: Member) -> Member:
     """Kill the leader's patroni and postgres, and check that a replica takes over."""
     old.kill()
-    killed_at, bound = time.monotonic(), times.ttl + times.loop_wait + SLACK_S
+    killed_at, bound = time.monotonic(), TTL_S + LOOP_WAIT_S + SLACK_S
     name = wait_for(
         lambda: (current_holder := holder(agent)) and current_holder != old.name and current_holder,
         "another takes over",
@@ -250,7 +232,7 @@ def fail_over(
         tolerate=(),
     )
     elapsed_s = time.monotonic() - killed_at
-    print(f"...  {scenario.name}: taken over after {elapsed_s:.1f} s, ttl {times.ttl} s", flush=True)
+    print(f"...  {scenario.name}: taken over after {elapsed_s:.1f} s, ttl {TTL_S} s", flush=True)
     new = members_by_name[name]
 
     def writes() -> bool:

@@ -30,17 +30,18 @@ CONFIG = """
 global: {{scrape_interval: 1s, scrape_timeout: 1s}}
 scrape_configs:
 - job_name: found
-  consul_sd_configs: [{{server: '{agent}', refresh_interval: 1s, node_meta: {{rack: r1}}}}]
+  consul_sd_configs: [{{server: '{agent}', node_meta: {{rack: r1}}}}]
   relabel_configs:
   - {{source_labels: [__meta_consul_service], regex: web, action: keep}}
   - {{source_labels: [__meta_consul_service_id], target_label: id}}
 - job_name: tagged
-  consul_sd_configs: [{{server: '{agent}', refresh_interval: 1s, services: [web], tags: [blue]}}]
+  consul_sd_configs: [{{server: '{agent}', services: [web], tags: [blue]}}]
 - job_name: agent
   metrics_path: /v1/agent/metrics
   params: {{format: [prometheus]}}
   static_configs: [{{targets: ['{agent}']}}]
 """
+"""Discovery has its defaults. Scrapes are a minute apart by default, which would only make the test slower."""
 METRICS = "/v1/agent/metrics"
 TELEMETRY = 'telemetry { prometheus_retention_time = "1m", disable_hostname = true }'
 """Telemetry settings. The Prometheus format needs a retention time, and a host name would change the metric names."""

@@ -31,15 +31,11 @@ JOBS = {
 
 
 def run(scenario: Scenario) -> None:
-    """Run the scenario with default-deny ACLs, presenting the first version that can filter the service list."""
+    """Run the scenario with default-deny ACLs."""
     binary = go_program("prometheus3")
-    with scenario.agent(ADDRESS, DEFAULT_DENY, *scenario.presenting("1.16.4")) as agent:
+    with scenario.agent(ADDRESS, DEFAULT_DENY) as agent:
         ready(agent)
-        common_config = {
-            "server": f"{ADDRESS}:{HTTP_PORT}",
-            "refresh_interval": "100ms",
-            "token": create_token(agent, RULES),
-        }
+        common_config = {"server": f"{ADDRESS}:{HTTP_PORT}", "token": create_token(agent, RULES)}
         jobs = json.dumps({name: common_config | job for name, job in JOBS.items()})
         with tempfile.TemporaryDirectory() as folder, scenario.process((binary, jobs), Path(folder) / "log"):
             follow(scenario, agent, Path(folder) / "log")

@@ -29,10 +29,12 @@ class Scenario:
     name: str
     long: bool
     program: tuple[str, ...]
+    version: str = "latest"
+    """The `present_version` of the agents, or "" to leave it unset."""
 
-    def presenting(self, version: str) -> tuple[str, ...]:
-        """Return the flags that make an agent present a later version. A Consul binary must already be that version."""
-        return (f"-present-version={version}",) if self.program == OURS else ()
+    def version_flags(self) -> tuple[str, ...]:
+        """Return the flags that make an agent present the version. A Consul binary must already be that version."""
+        return (f"-present-version={self.version}",) if self.version and self.program == OURS else ()
 
     @contextmanager
     def process(self, command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
@@ -52,6 +54,7 @@ class Scenario:
     def agent(self, address: str, *arguments: str) -> Iterator[Agent]:
         """Run a single-server cluster for the duration of the block."""
         with cluster() as start:
-            agent = start(self.program, self.name, address, "-server", "-bootstrap-expect=1", *arguments)
+            flags = ("-server", "-bootstrap-expect=1", *self.version_flags(), *arguments)
+            agent = start(self.program, self.name, address, *flags)
             wait_for(lambda: leader_known(agent), "the agent leads")
             yield agent

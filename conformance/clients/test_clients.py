@@ -26,11 +26,14 @@ CLIENTS = {
     "prometheus": prometheus.run,
     "patroni": patroni.run,
     "https": https.run,
-    "go": go_client.default_version,
-    "go-later": go_client.run_later_version,
+    "go": go_client.run_on_one_server,
+    "go-later": go_client.run_on_cluster,
+    "go-latest": go_client.run_on_cluster,
     "prometheus3": prometheus_discovery.run,
     "spring": spring_cloud.run,
 }
+VERSIONS = {"go": "", "go-later": "1.22"}
+"""The scenarios whose agents do not present `latest`."""
 LONG = {"patroni": patroni.run, "terraform": provisioning.terraform, "ansible": provisioning.ansible}
 INSTALLS = {
     "go": lambda: installs.go_program("go"),
@@ -55,7 +58,7 @@ def test_client_library_installs(name):
 @pytest.mark.process
 @pytest.mark.parametrize("name", CLIENTS)
 def test_client_library_passes_basic_checks(name):
-    CLIENTS[name](Scenario(name, False, OURS))
+    CLIENTS[name](Scenario(name, False, OURS, VERSIONS.get(name, "latest")))
 
 
 @pytest.mark.long

@@ -213,8 +213,9 @@ def leak_sessions_and_services(cluster, vaults):
 
 
 def test_agents_with_256_mib_survive_leaks_and_reads_and_vault_keeps_working(image, tmp_path):
+    flags = (*RAFT_TIMING, "-present-version=latest")
     containers = Containers(
-        image, "pyconsul-small", "172.28.6", "127.28.6", servers=3, clients=1, memory="256m", flags=RAFT_TIMING
+        image, "pyconsul-small", "172.28.6", "127.28.6", servers=3, clients=1, memory="256m", flags=flags
     )
     cluster = SmallCluster(containers)
     vaults = Vaults(containers, cluster.client, image, str(conda_programs("stack") / "bin" / "vault"))

@@ -69,7 +69,7 @@ class Vaults:
             "storage": {"consul": {"address": f"{self._containers.address(self._agent)}:8500"}},
             "listener": {"tcp": {"address": f"0.0.0.0:{PORT}", "tls_disable": True}},
             "api_addr": f"http://{address}:{PORT}",
-            "disable_mlock": True,
+            "disable_mlock": True,  # the container lacks IPC_LOCK
         }
         docker(
             "run", "-d", "--name", node.name, "--label", LABEL, "--network", self._containers.name, "--ip", address,

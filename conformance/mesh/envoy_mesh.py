@@ -22,6 +22,8 @@ from tests.support.waiting import wait_for
 PATIENCE_S = 60.0
 APP_PORT, ADMIN_PORT, PROXY_PORT = 8080, 19000, 21000
 REFUSED = "refused"
+ENVOY_FLAGS = ("--concurrency", "1", "--log-level", "warn")
+"""Many Envoys share the test machine, so each gets one worker and a short log. Neither setting affects xDS."""
 
 
 class Mesh:
@@ -42,6 +44,7 @@ class Mesh:
             "acl": {"enabled": True, "default_policy": "deny", "token_ttl": "3s", "tokens": tokens},
             "connect": {"enabled": True},
             "performance": {"raft_multiplier": 1},
+            "present_version": "latest",
             "tls": {"grpc": {"ca_file": f"{certs}/ca.pem", "verify_incoming": True, **pair}},
         }
         (folder / "agent.json").write_text(json.dumps(config))
@@ -97,7 +100,7 @@ class Mesh:
         self.environs[identity] = environ
         words = [
             *OURS, "connect", "envoy", *flags, f"-admin-bind={host}:{ADMIN_PORT}",
-            f"-envoy-binary={self._envoy}", "--", "--concurrency", "1", "--log-level", "warn",
+            f"-envoy-binary={self._envoy}", "--", *ENVOY_FLAGS,
         ]  # fmt: skip
         envoy = AgentProcess(words, host, self._folder / f"{identity}.log", environ=environ)
         self.envoys[identity] = envoy.start()

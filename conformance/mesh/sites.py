@@ -16,6 +16,7 @@ from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Any
 
+from conformance.mesh.envoy_mesh import ENVOY_FLAGS
 from tests.support.acl import MANAGEMENT
 from tests.support.agents import Agent, Program, Start
 from tests.support.processes import OURS, AgentProcess
@@ -176,8 +177,9 @@ class Site:
         wait_for(lambda: agent.request("GET", "/v1/acl/token/self", Authorization=f"Bearer {token}").status == 200)
         environ = {"CONSUL_HTTP_ADDR": f"{agent.ip}:{agent.http_port}", "CONSUL_HTTP_TOKEN": token}
         flags = [*role, f"-grpc-addr={agent.ip}:8502", f"-admin-bind={host}:{ADMIN_PORT}", f"-envoy-binary={lab.envoy}"]
-        of_envoy = ["--concurrency", "1", "-l", "warn"]
-        words = [*self._program, "connect", "envoy", *flags, "-ignore-envoy-compatibility", "--", *of_envoy]
+        if self._program != OURS:
+            flags.append("-ignore-envoy-compatibility")  # this Envoy is newer than Consul 1.16.4
+        words = [*self._program, "connect", "envoy", *flags, "--", *ENVOY_FLAGS]
         name = f"{self.name}-{identity}"
         lab.envoys[name] = AgentProcess(words, host, lab.directory / f"{name}.log", environ=environ).start()
         lab.stack.callback(lab.envoys[name].kill)

@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from conformance.clients.installs import python_client
+from conformance.mesh.envoy_mesh import ENVOY_FLAGS
 from conformance.stack.machines import Lan, Machine, create_lan
 from conformance.tls.certificates import make_files
 from tests.support.acl import MANAGEMENT
@@ -47,6 +48,7 @@ class Site:
         config = {
             "acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": MANAGEMENT}},
             "connect": {"enabled": True},
+            "present_version": "latest",
             "ports": {"grpc": 8502, "grpc_tls": 8503},
             "performance": {"raft_multiplier": 1},
         }
@@ -107,7 +109,7 @@ class Site:
         token = self.api("PUT /v1/acl/token", {"ServiceIdentities": identities})["SecretID"] if services else MANAGEMENT
         agent = (f"-http-addr={self.hub.address}:8500", f"-grpc-addr={self.hub.address}:8502")
         words = (f"-proxy-id={proxy_id}", f"-token={token}", *agent, *flags)
-        machine.start("envoy", "pyconsul", "connect", "envoy", *words, "--", "--concurrency", "1", "-l", "warn")
+        machine.start("envoy", "pyconsul", "connect", "envoy", *words, "--", *ENVOY_FLAGS)
         self.envoys[proxy_id] = machine
 
     def redirect(self, machine: Machine, name: str) -> str:

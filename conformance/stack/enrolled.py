@@ -17,6 +17,8 @@ from tests.support.waiting import wait_for
 
 ADMIN_TOKEN = "/var/lib/pyconsul/admin.token"
 WRITE_EVERY_S = 0.1
+LATEST = 'present_version = "latest"\n'
+"""The configuration that the guide recommends for a new cluster. Tests with other programs use it."""
 
 
 class EnrolledCluster:

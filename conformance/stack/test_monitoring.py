@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from conformance.stack.enrolled import LATEST, EnrolledCluster
 from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.processes import ROOT
 from tests.support.programs import debian11
@@ -21,6 +22,13 @@ pytestmark = pytest.mark.long
 FIRES_S = 240.0
 IDLE_S = 100.0
 """Longer than the page's `prometheus_retention_time` and two scrapes."""
+
+
+@pytest.fixture
+def enrolled(lan):
+    cluster = EnrolledCluster(lan, LATEST)
+    cluster.until_well()
+    return cluster
 
 
 class Prometheus:

@@ -1,4 +1,4 @@
-"""Nomad jobs with a transparent proxy and with a mesh gateway, on an enrolled cluster in the default version."""
+"""Nomad jobs with a transparent proxy and with a mesh gateway, on an enrolled cluster."""
 
 import shutil
 from collections.abc import Callable
@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from conformance.stack.enrolled import EnrolledCluster
+from conformance.mesh.envoy_mesh import ENVOY_FLAGS
+from conformance.stack.enrolled import LATEST, EnrolledCluster
 from conformance.stack.machines import Machine
 from conformance.stack.recipes import complete_recipe
 from conformance.stack.second_cluster import api, start_shop
@@ -42,7 +43,7 @@ def check_intentions(
 
 def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
     plugins = provide_programs(lan)
-    cluster = EnrolledCluster(lan)
+    cluster = EnrolledCluster(lan, LATEST)
     host, walk = cluster.client, Walk(cluster, f"{plugins}:{STAND_INS}")
     shutil.copy(ROOT / "examples" / "nomad" / "transparent.nomad.hcl", lan.folder)
     with complete_recipe("nomad", "A transparent proxy") as page:
@@ -62,7 +63,7 @@ def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
 
 def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     plugins = provide_programs(lan)
-    office = EnrolledCluster(lan)
+    office = EnrolledCluster(lan, LATEST)
     server, host = office.servers[0], office.client
     shop, till = start_shop(office)
     token = office.api("POST /v1/peering/token", {"PeerName": "shop"})
@@ -86,8 +87,7 @@ def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
         "-sidecar-for=till",
         "-grpc-addr=127.0.0.1:8502",
         "--",
-        "--concurrency",
-        "1",
+        *ENVOY_FLAGS,
     )
     till.start("envoy", *envoy, token="till.token")
     soon(lambda: fetch(till, 9191) == "stock", "traffic through the gateway")

@@ -3,7 +3,7 @@
 import pytest
 
 from conformance.clients.installs import go_program
-from conformance.stack.enrolled import EnrolledCluster
+from conformance.stack.enrolled import LATEST, EnrolledCluster
 from conformance.stack.recipes import complete_recipe
 from conformance.stack.traffic import billing
 from conformance.stack.walk import Walk, provide_programs
@@ -11,7 +11,15 @@ from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
 
 
-@pytest.mark.parametrize(("version", "short"), [in_ci("", True), in_full("", False), in_full("1.22", False, id="1.22")])
+@pytest.mark.parametrize(
+    ("version", "short"),
+    [
+        in_ci("latest", True),
+        in_full("latest", False),
+        in_full("", False, id="default"),
+        in_full("1.22", False, id="1.22"),
+    ],
+)
 def test_nomad_job_survives_rotation_and_failover(lan, version, short):
     plugins = provide_programs(lan)
     cluster = EnrolledCluster(lan, f'present_version = "{version}"' if version else "")
@@ -37,7 +45,7 @@ def test_nomad_job_survives_rotation_and_failover(lan, version, short):
 @pytest.mark.long
 def test_consul_template_renders_with_application_token(lan):
     lan.provide("consul-template", go_program("template", "github.com/hashicorp/consul-template"))
-    cluster = EnrolledCluster(lan)
+    cluster = EnrolledCluster(lan, LATEST)
     cluster.application_token()
     cluster.production.run("services register", cluster.client)
     wait_for(lambda: cluster.api("GET /v1/health/service/web?passing"), "web is in the catalog")

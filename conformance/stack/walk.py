@@ -238,6 +238,7 @@ class Walk:
 
 
 def _nomad_client(plugins: Path | str) -> dict[str, Any]:
+    """Return what a client needs on a simulated machine, without cloud look-ups. None of it concerns Consul."""
     options = {"fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean", "driver.allowlist": "raw_exec"}
     client = {
         "enabled": True, "network_interface": "eth0", "cpu_total_compute": 4000, "memory_total_mb": 4000,

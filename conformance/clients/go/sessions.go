@@ -6,7 +6,7 @@ import (
 	"github.com/hashicorp/consul/api"
 )
 
-// sessionTTL is long enough that no session expires on a loaded machine.
+// sessionTTL is for a session that is not renewed periodically. Locks and semaphores have their default TTL.
 const sessionTTL = "600s"
 
 func sessions() {
@@ -46,9 +46,10 @@ func sessionChecks() {
 	equal("makes its check fail at its end", status(), api.HealthCritical)
 }
 
+// A contender waits longer than its default of 15 s, which would hide a missed wake-up.
 func locks() {
 	contender := func(name string, once bool) *api.Lock {
-		options := &api.LockOptions{Key: "leader", Value: []byte(name), SessionTTL: sessionTTL, LockWaitTime: 2 * timeout}
+		options := &api.LockOptions{Key: "leader", Value: []byte(name), LockWaitTime: 2 * timeout}
 		if once {
 			options.LockTryOnce, options.LockWaitTime = true, 100*time.Millisecond
 		}
@@ -73,7 +74,7 @@ func locks() {
 
 func semaphores() {
 	contender := func(limit int, once bool) *api.Semaphore {
-		options := &api.SemaphoreOptions{Prefix: "slots", Limit: limit, SessionTTL: sessionTTL, SemaphoreWaitTime: 2 * timeout}
+		options := &api.SemaphoreOptions{Prefix: "slots", Limit: limit, SemaphoreWaitTime: 2 * timeout}
 		if once {
 			options.SemaphoreTryOnce, options.SemaphoreWaitTime = true, 100*time.Millisecond
 		}
