@@ -44,7 +44,7 @@ def stages(words: list[str]) -> list[Stage]:
         case []:
             return [lint(), quick()]
         case ["gate"]:
-            return [lint(), quick(), *quick_on_newest_python(), *real_programs("smoke")]
+            return [lint(), quick(), *quick_on_newest_python(), *real_programs("gate")]
         case ["ci"]:
             return [lint(), quick(), *real_programs("not long")]
         case ["release" | "long" as marker]:
@@ -60,7 +60,7 @@ def lint() -> Stage:
 def quick(name: str = "quick") -> Stage:
     """The fast tests. Each file stays on one worker."""
     options = [f"-n{PROCESSORS}", "--dist=loadfile", "--no-loadscope-reorder", "--doctest-modules", *HANGING]
-    selection = ["-m", "not (lint or heavy or process or docker or long)"]
+    selection = ["-m", "not (lint or gate or heavy or process or docker or long)"]
     paths = [*map(str, sorted(Path("conformance").rglob("test_*.py"))), "tests", "pyconsul_agent"]
     return Stage([Command(name, [*options, *selection, *paths])])
 
@@ -75,7 +75,8 @@ def quick_on_newest_python() -> list[Stage]:
 
 def real_programs(selection: str) -> list[Stage]:
     """The slower tests. Those marked `process` have their own stage, so that compilers do not slow their clusters."""
-    heavy = [workers(PROCESSORS + 1), "-m", f"(heavy or docker) and {selection}", *files_marked("heavy", "docker")]
+    slow = "(gate or heavy or docker) and not process"
+    heavy = [workers(PROCESSORS + 1), "-m", f"{slow} and {selection}", *files_marked("gate", "heavy", "docker")]
     processes = [workers(2 * PROCESSORS), "-m", f"process and {selection}", *files_marked("process")]
     return [Stage([Command("heavy", [*HANGING, *heavy])]), Stage([Command("process", [*HANGING, *processes])])]
 

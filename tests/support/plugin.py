@@ -24,7 +24,7 @@ from tests.support.docker_cleanup import exclusive_engine  # noqa: E402
 from tests.support.processes import ROOT  # noqa: E402
 from tests.support.tiers import FIRST_FRESH  # noqa: E402
 
-TIER_MARKERS = ("heavy", "process", "docker", "long")
+TIER_MARKERS = ("gate", "heavy", "process", "docker", "long")
 
 
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
