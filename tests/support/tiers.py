@@ -1,4 +1,4 @@
-"""Parameters by tier: fixed seeds and short forms for CI, fresh seeds and full forms for the long tier."""
+"""Parameters by tier: fixed seeds and short forms for the ci tier, fresh seeds and full forms for the long tier."""
 
 from __future__ import annotations
 
