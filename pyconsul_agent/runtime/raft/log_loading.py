@@ -42,7 +42,7 @@ _CONFIGURATION_TYPES = (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, 
 class LogLoader:
     """Checks the log file at `path` against the snapshots and the high-water mark, and reads Raft's initial state."""
 
-    def __init__(self, path: str, snapshots: SnapshotFiles, high_water_file: HighWaterFile | None, log: Log) -> None:
+    def __init__(self, path: str, snapshots: SnapshotFiles, high_water_file: HighWaterFile, log: Log) -> None:
         self._path = path
         self._directory = os.path.dirname(path)
         self._snapshots = snapshots
@@ -84,9 +84,8 @@ class LogLoader:
         """Return the state that Raft starts from. Raises StorageDamaged if the log has lost entries."""
         hard_state = read_hard_state(writer)
         self._check_snapshot_coverage(writer)
-        if self._high_water_file is not None:
-            (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
-            self._check_high_water(self._high_water_file, end or 0, hard_state, snapshot)
+        (end,) = writer.execute("SELECT max(idx) FROM log").fetchone()
+        self._check_high_water(self._high_water_file, end or 0, hard_state, snapshot)
         is_unproven = self._is_revertible(writer, snapshot)
         if not is_unproven:
             self._drop_superseded(writer, snapshot)
@@ -125,8 +124,7 @@ class LogLoader:
         index, name = row
         if snapshot is not None and snapshot.id == name:
             return True
-        if self._high_water_file is not None:
-            self._high_water_file.lower_to(0)
+        self._high_water_file.lower_to(0)
         with transaction(writer):
             if snapshot is not None and snapshot.index > index:
                 writer.execute("DELETE FROM log")  # a leader's snapshot was installed over it
@@ -193,8 +191,7 @@ class LogLoader:
             self._log.warn(
                 "raft log ends before the newest snapshot, dropping it", last_index=last_index, id=snapshot.id
             )
-            if self._high_water_file is not None:
-                self._high_water_file.lower_to(0)
+            self._high_water_file.lower_to(0)
             with transaction(writer):
                 writer.execute("DELETE FROM log")
 

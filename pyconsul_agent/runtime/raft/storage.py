@@ -280,17 +280,18 @@ class SqliteRaftStorage:
     async def revert(self) -> InitialState:
         """Durably discard the restored snapshot and all later entries, and return the state from before it."""
         writer = self._connection()
+        mark = self._high_water_file
+        assert mark is not None
 
         def work() -> InitialState:
             with storage_errors("revert"):
                 row = writer.execute("SELECT snapshot FROM restored").fetchone()
                 if row is not None:
-                    if self._high_water_file is not None:
-                        self._high_water_file.lower_to(0)
+                    mark.lower_to(0)
                     # Remove the snapshot first. After a crash, a marker without its snapshot makes startup finish the
                     # revert.
                     self._snapshots.remove(row[0])
-                return self._loader().read_initial_state(writer, self._snapshots.newest())
+                return self._loader(mark).read_initial_state(writer, self._snapshots.newest())
 
         await self.check_location()
         await self._wait_until_attached()  # a revert finds the snapshots by their paths
@@ -435,7 +436,7 @@ class SqliteRaftStorage:
                 high_water_file.close()
                 raise
             try:
-                loader = self._loader()
+                loader = self._loader(high_water_file)
                 loader.prepare_schema(writer)
                 if move is not None:
                     with transaction(writer):
@@ -461,8 +462,8 @@ class SqliteRaftStorage:
             self._writer = writer
             return state
 
-    def _loader(self) -> LogLoader:
-        return LogLoader(self._path, self._snapshots, self._high_water_file, self._log)
+    def _loader(self, high_water_file: HighWaterFile) -> LogLoader:
+        return LogLoader(self._path, self._snapshots, high_water_file, self._log)
 
     def _rebuild_if_mostly_free(self, writer: sqlite3.Connection) -> None:
         from pyconsul_agent.runtime.raft.log_space import rebuild_if_mostly_free
