@@ -22,7 +22,6 @@ from typing import Any
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import missing_permission
 from pyconsul_agent.acl.rules import NAMED_RESOURCES, READ
-from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import Record, replace
 
@@ -101,7 +100,7 @@ class Access(Record, eq=False):
         return replace(self, large_request_access=permissions, free_bytes=free_bytes)
 
     def with_denial_text(self, text: str) -> Access:
-        """Return a copy with a different error text for denied callers."""
+        """Return a copy with a different error text for denied callers. It must start with DENIED_MESSAGE."""
         return replace(self, refusal=text)
 
     def with_empty_reply(self) -> Access:
@@ -146,13 +145,11 @@ def is_allowed(access: Access, authorizer: Authorizer, request: Any) -> bool:
 
 
 def enforce(access: Access, authorizer: Authorizer, request: Any) -> bool:
-    """Return True to run the method, or False to send an empty reply. Raises RPCError if access is denied."""
+    """Return True to run the method, or False to send an empty reply. Raises PermissionDenied if access is denied."""
     if access.allows is None or access.allows(authorizer, request):
         return True
     if access.hides_denial:
         return False
-    if not find_code(access.refusal, ErrorCode.DIRECT_DENIAL):  # compat: other denial messages do not result in a 403
-        raise RPCError(access.refusal)
     permission, name = missing_permission(access.allows, authorizer, request)
     raise PermissionDenied(access.refusal, lacks=permission, on=name)
 

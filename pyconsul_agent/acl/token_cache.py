@@ -18,9 +18,6 @@ class RowCache(Generic[ValueT]):
         self._ttl_s = ttl_s
         self._entries = BoundedCache[str, tuple[ValueT, float]](entries_max)
 
-    def __len__(self) -> int:
-        return len(self._entries)
-
     def get(self, key: str) -> ValueT | None:
         """Return the cached value regardless of its age, or None."""
         entry = self._entries.get(key)
